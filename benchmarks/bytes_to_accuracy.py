@@ -28,8 +28,8 @@ from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data import ShardedBatches
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.data_source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.trainer import Trainer
 
 RATES = (4.0, 2.0, 1.0, 0.5, 0.25, 0.125)

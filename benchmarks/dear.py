@@ -24,17 +24,17 @@ from torch import Tensor, nn
 from geartrain.common.units import format_time, parse_bandwidth, parse_size
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.capture.accounting import charge
+from geartrain.perf.capture.compute_accounting import charge_op_cost
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Placement, Star
 from geartrain.perf.compute.compute import OpCost, Roofline
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.means import MeanStep, mean_step
+from geartrain.perf.trace.mean_step_times import MeanStep, mean_step
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.trainer import Trainer
 
 BAR, FACTOR, BUSY = 0.60, 5.0, 0.80
@@ -47,12 +47,12 @@ class _Layer(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, signal: Tensor, weight: Tensor, seconds: float) -> Tensor:
         ctx.shape, ctx.seconds = weight.shape, seconds
-        charge(OpCost("forward", flop=seconds * FLOPS, nbytes=0))
+        charge_op_cost(OpCost("forward", flop=seconds * FLOPS, nbytes=0))
         return signal.clone()
 
     @staticmethod
     def backward(ctx: Any, *outputs: Any) -> tuple[Tensor, Tensor, None]:
-        charge(OpCost("backward", flop=2 * ctx.seconds * FLOPS, nbytes=0))
+        charge_op_cost(OpCost("backward", flop=2 * ctx.seconds * FLOPS, nbytes=0))
         return outputs[0], outputs[0].new_ones(ctx.shape), None
 
 

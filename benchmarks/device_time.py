@@ -4,7 +4,7 @@
 
 These predictions are compared with the median step of real runs, which are not used for fitting:
 
-    curves only      kernels by class, as `measure_profile` finds them on grids of shapes
+    curves only      kernels by class, as `measure_device_profile` finds them on grids of shapes
     + operations     every distinct operation of the step, measured alone (`measure_operations`); the step is never run
 
 All processes are configured to retain freed memory. Otherwise glibc returns large blocks to the OS unpredictably: a
@@ -43,13 +43,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.analysis.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
-from geartrain.analysis.calibration.contention import ContentionBenchmark, fit_contention
-from geartrain.analysis.calibration.kernels import measure_profile
-from geartrain.analysis.calibration.op_benchmark import measure_operations, merge_fastest
-from geartrain.analysis.calibration.overheads import PHASES
-from geartrain.analysis.calibration.quiet_host import QuietHost
-from geartrain.analysis.calibration.recording import RecordedStep, record_step
+from geartrain.analysis.calibration.host_contention import ContentionBenchmark, fit_contention
+from geartrain.analysis.calibration.host_overheads import STEP_PHASES
+from geartrain.analysis.calibration.idle_host_wait import IdleHostWaiter
+from geartrain.analysis.calibration.kernel_benchmark import measure_device_profile
+from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
+from geartrain.analysis.calibration.op_benchmark import measure_operations, merge_min_timings
+from geartrain.analysis.calibration.step_recording import RecordedStep, record_step
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.engines.real.engine import RealEngine
@@ -58,15 +58,15 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.resnet import resnet18
 from geartrain.perf.cluster import local_cluster
-from geartrain.perf.cluster.measured import Measurements
-from geartrain.perf.compute.profile import DeviceProfile, ProfiledCompute
+from geartrain.perf.cluster.measurements import Measurements
+from geartrain.perf.compute.device_profile import DeviceProfile, ProfiledCompute
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.trainer import Trainer
 
 BARS = {1: (0.08, 0.15), 2: (0.10, 0.20), 4: (0.10, 0.20)}
@@ -203,10 +203,10 @@ class StepTimer:
     trainings: int
 
     def __call__(self, ctx: Context) -> list[list[tuple[float, float]]]:
-        still = QuietHost(ctx)
+        still = IdleHostWaiter(ctx)
         return [self._once(ctx, still) for _ in range(self.trainings)]
 
-    def _once(self, ctx: Context, still: QuietHost) -> list[tuple[float, float]]:
+    def _once(self, ctx: Context, still: IdleHostWaiter) -> list[tuple[float, float]]:
         marks: list[tuple[float, float]] = []
         mark = ctx.mark_step
 
@@ -256,7 +256,7 @@ def fit_device_profile(asked: dict[str, Any]) -> dict[str, Any]:
     """Fit and save the device profile, and return its errors."""
     effort = QUICK_BUDGET if asked["quick"] else DEFAULT_BUDGET
     device = torch.device(asked["device"])
-    found = measure_profile(device, effort, name="here", stage=lambda what: nullcontext(), clock=clock_of(asked))
+    found = measure_device_profile(device, effort, name="here", stage=lambda what: nullcontext(), clock=clock_of(asked))
     found.save(asked["profile"])
     return {"errors": dict(found.errors)}
 
@@ -279,7 +279,9 @@ def predict_steps(asked: dict[str, Any]) -> dict[str, Any]:
     recorded = {
         each: record_step(training(case, each, 1), each, real_tensors=case.numbers, steps=steps) for each in ranks
     }
-    table = merge_fastest([measured_table(asked, [*recorded.values()]) for _ in range(1 if asked["quick"] else TABLES)])
+    table = merge_min_timings(
+        [measured_table(asked, [*recorded.values()]) for _ in range(1 if asked["quick"] else TABLES)]
+    )
     fine = replace(rough, table=table)
     return {
         str(each): {
@@ -321,8 +323,8 @@ def step_seconds(case: Case, ranks: int, profile: DeviceProfile, measured: Mappi
 def by_phase(recorded: RecordedStep, profile: DeviceProfile) -> dict[str, float]:
     """Sum operation times by phase, excluding overheads."""
     entries = profile.table.entries if profile.table else {}
-    sums = dict.fromkeys(PHASES, 0.0)
-    for call in recorded.step:
+    sums = dict.fromkeys(STEP_PHASES, 0.0)
+    for call in recorded.ops:
         sums[call.phase] += entries[call.cost.key].seconds if call.cost.key in entries else 0.0
     return dict(sums)
 

@@ -19,7 +19,7 @@ from geartrain.distributed.collectives.ring import ring_all_reduce
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, Matrix, NodeGroup, Star
 from geartrain.perf.comm.collectives import plan_collective
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 
 TRIES = 5

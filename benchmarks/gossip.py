@@ -19,7 +19,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import ConstantCompute
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.batch import Batch, Batches

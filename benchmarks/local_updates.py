@@ -41,7 +41,7 @@ from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.recording_group import RecordingGroup
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch

@@ -16,7 +16,7 @@ from itertools import cycle, islice, product
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.cluster_edits import with_cluster_value
 from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.sweep.axis import parse_vary
+from geartrain.analysis.sweep.axis import parse_sweep_axis
 from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.models import get_workload
 from geartrain.perf.cluster import load_cluster
@@ -71,7 +71,7 @@ def run_large_sweep() -> None:
         )
         for strategy in SWEPT
     ]
-    axes = [parse_vary("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_vary("ranks=2..1024")]
+    axes = [parse_sweep_axis("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_sweep_axis("ranks=2..1024")]
     found = run_sweep(base, axes)
     assert len(found.points) == POINTS, len(found.points)
 

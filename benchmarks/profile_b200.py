@@ -24,9 +24,9 @@ from statistics import median
 from typing import Any, get_args
 
 from geartrain.perf.cluster import load_device
-from geartrain.perf.compute.curves import MatmulFit, TimeCurve
+from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
 from geartrain.perf.compute.kernel_class import COMPUTE_BOUND, KernelClass
-from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
+from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
 
 SIZES = (1.0, *(float(1 << power) for power in range(16, 35)))
@@ -40,7 +40,7 @@ def main(path: str) -> None:
     entries = dict([*_matmuls(system["op"]["matmul"]), *_attention(system["op"])])
     memory = system["bandwidth"]["default"]
     rate, latency = memory["gbps"] * 1e9 * memory["efficient_factor"], memory["latency_us"] * 1e-6
-    curve = TimeCurve(tuple((size, latency + size / rate) for size in SIZES))
+    curve = KernelTimeCurve(tuple((size, latency + size / rate) for size in SIZES))
     made = DeviceProfile(
         name="b200",
         host="SimuMax",
@@ -97,9 +97,9 @@ def _attention(ops: Mapping[str, Any]) -> Iterator[tuple[OpSignature, TimingEntr
             yield (name + suffix, shapes, ("bfloat16",) * len(shapes)), TimingEntry(seconds, flop, moved)
 
 
-def _fit(entries: Mapping[OpSignature, TimingEntry], *names: str) -> MatmulFit:
+def _fit(entries: Mapping[OpSignature, TimingEntry], *names: str) -> MatmulTimeFit:
     rates = [entry.flop / entry.seconds for (op, _, _), entry in entries.items() if any(one in op for one in names)]
-    return MatmulFit(median(rates), (0.0, 0.0, 0.0), 0.0)
+    return MatmulTimeFit(median(rates), (0.0, 0.0, 0.0), 0.0)
 
 
 def _with_short_rows(text: str) -> str:

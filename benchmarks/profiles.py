@@ -10,7 +10,7 @@
 
 SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples
 (geartrain/analysis/studies/universal-perf.toml checks them against other batches, devices and models), HOST on the
-recommendation model of `geartrain.analysis.studies.dlrm`.
+recommendation model of `geartrain.analysis.studies.dlrm_step_time`.
 
 Source: peaks, caches and steps measured by the code of Lin and others (2024, arXiv 2404.12674), as they stand in
 `geartrain.analysis.validation`; data sheets for what they did not measure.
@@ -21,12 +21,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import get_args
 
-from geartrain.analysis.studies.dlrm import GPUS, KERNEL_OVERHEAD
-from geartrain.analysis.studies.measured_devices import PEAKS
+from geartrain.analysis.studies.dlrm_step_time import GPUS, KERNEL_OVERHEAD
+from geartrain.analysis.studies.gpu_roofline_fit import PEAK_FLOPS_AND_BANDWIDTH
 from geartrain.perf.cluster import load_device
-from geartrain.perf.compute.curves import MatmulFit, TimeCurve
+from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
 from geartrain.perf.compute.kernel_class import COMPUTE_BOUND, KernelClass
-from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
+from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
 
 SHARE, HALF = 0.658, 1000.0
 HOST, LAUNCH = 40e-6, 4e-6
@@ -53,13 +53,15 @@ class Rates:
 
 def _chip(sheet: str, name: str) -> Rates:
     chip = GPUS[name]
-    rates = {"memory_rate": chip.memory_rate, "cache_rate": chip.cache_rate}
-    return Rates(sheet=sheet, peak=chip.peak, cache=chip.cache, **rates)
+    rates = {"memory_rate": chip.memory_bandwidth, "cache_rate": chip.cache_bandwidth}
+    return Rates(sheet=sheet, peak=chip.peak_flops, cache=chip.cache_bytes, **rates)
 
 
 DEVICES = {
     "a100": _chip("a100-sxm4-40gb", "a100"),
-    "p100": Rates(sheet="p100-sxm2", peak=PEAKS["p100"][0], memory_rate=PEAKS["p100"][1]),
+    "p100": Rates(
+        sheet="p100-sxm2", peak=PEAK_FLOPS_AND_BANDWIDTH["p100"][0], memory_rate=PEAK_FLOPS_AND_BANDWIDTH["p100"][1]
+    ),
     "v100": _chip("v100-sxm2-16gb", "v100"),
 }
 
@@ -84,12 +86,12 @@ def make(name: str) -> DeviceProfile:
         device=sheet.model_copy(update=changed),
         queued=True,
         curves=dict.fromkeys(
-            KINDS, TimeCurve(tuple((size, KERNEL_OVERHEAD + size / measured.memory_rate) for size in SIZES))
+            KINDS, KernelTimeCurve(tuple((size, KERNEL_OVERHEAD + size / measured.memory_rate) for size in SIZES))
         ),
         fits={
-            "product/fp32": MatmulFit(rate, (even, even, even), KERNEL_OVERHEAD),
-            "convolution/fp32": MatmulFit(rate, (HALF, 0.0, 0.0), KERNEL_OVERHEAD),
-            "attention/fp32": MatmulFit(rate, (0.0, 0.0, 0.0), KERNEL_OVERHEAD),
+            "product/fp32": MatmulTimeFit(rate, (even, even, even), KERNEL_OVERHEAD),
+            "convolution/fp32": MatmulTimeFit(rate, (HALF, 0.0, 0.0), KERNEL_OVERHEAD),
+            "attention/fp32": MatmulTimeFit(rate, (0.0, 0.0, 0.0), KERNEL_OVERHEAD),
         },
         overheads=HostOverheads(between=HOST - LAUNCH, before={}, after={}, inside={}, launch=LAUNCH),
         errors={},

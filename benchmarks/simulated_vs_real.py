@@ -19,7 +19,7 @@ from multiprocessing.queues import Queue
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.calibration.op_timing import measure_table
+from geartrain.analysis.calibration.op_timing import measure_op_timing_table
 from geartrain.engines.base import Engine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -38,7 +38,7 @@ BAR = 0.15
 def measure(name: str, repeats: int, found: Queue[tuple[TimingTable, float]]) -> None:
     """Return an operation timing table and the relative standard deviation of the step time."""
     task, samples = get_task(name), BATCH[name] // 2
-    table = measure_table(task, [samples], repeats)
+    table = measure_op_timing_table(task, [samples], repeats)
     torch.set_num_threads(1)
     model = task.build_model(0)
     optimizer = task.build_optimizer(model)

@@ -13,7 +13,7 @@ import time
 
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.models.options import WorkloadOptions
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.zoo.llama import LlamaSize, llama_preset
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.workload.spec import Workload

@@ -19,7 +19,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from geartrain.analysis.studies.krasulina import Krasulina
+from geartrain.analysis.studies.krasulina_streaming_pca import Krasulina
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse

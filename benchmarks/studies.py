@@ -12,13 +12,19 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from geartrain.analysis.planner import lemmas
+from geartrain.analysis.planner import scaling_bounds
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
 from geartrain.analysis.report.rendering import render_svg
-from geartrain.analysis.studies import convolution_choice, interconnects, llm_scaling, measured_devices, servers
+from geartrain.analysis.studies import (
+    convolution_choice,
+    gpu_roofline_fit,
+    interconnects,
+    llm_scaling,
+    parameter_server_scaling,
+)
 from geartrain.analysis.studies.llm_scaling import predict_step
-from geartrain.analysis.validation.published import PublishedFigure, load_figures
-from geartrain.analysis.validation.quantities import bus_bandwidth
+from geartrain.analysis.validation.predicted_metrics import bus_bandwidth
+from geartrain.analysis.validation.published_results import PublishedFigure, load_figures
 
 ROOT = Path(__file__).parents[1]
 OUT = ROOT / "docs" / "images" / "studies"
@@ -56,7 +62,7 @@ def render_plot(
 
 
 def devices(counts: Sequence[int]) -> ChartAxis:
-    return ChartAxis(title="devices", log=True, zero=False, ticks=counts)
+    return ChartAxis(title="devices", log=True, include_zero=False, ticks=counts)
 
 
 # hw-scaling
@@ -114,7 +120,7 @@ def all_reduces() -> str:
         found = [(one.args["size"] / 2**20, bus_bandwidth(**one.args) / 1e9) for one in mine]
         lines.append((f"{nodes} nodes, predicted", found))
         lines.append((f"{nodes} nodes, read", [(one.args["size"] / 2**20, one.published / 1e9) for one in mine]))
-    across = ChartAxis(title="size (MiB)", log=True, zero=False, ticks=(1, 16, 64, 256, 1024))
+    across = ChartAxis(title="size (MiB)", log=True, include_zero=False, ticks=(1, 16, 64, 256, 1024))
     return render_plot("All-reduce on nodes of 8 H100", lines, across, "bus bandwidth (GB/s)", read=[1, 3, 5])
 
 
@@ -146,11 +152,14 @@ def efficiencies(workload: str, title: str) -> str:
 def lemma_1() -> str:
     counts = [1, 2, 4, 8, 16, 32, 64]
     lines: Lines = [
-        (f"{100 * share:g} % do not shrink", [(n, 100 * lemmas.efficiency(n, share)) for n in counts])
+        (f"{100 * share:g} % do not shrink", [(n, 100 * scaling_bounds.efficiency(n, share)) for n in counts])
         for share in (0.01, 0.037, 0.091, 0.2)
     ]
     lines.append(
-        ("20 %, simulated", [(n, 100 * servers.efficiency(devices=n, overhead=0.2)) for n in counts if n <= 16])
+        (
+            "20 %, simulated",
+            [(n, 100 * parameter_server_scaling.efficiency(devices=n, overhead=0.2)) for n in counts if n <= 16],
+        )
     )
     return render_plot(
         "Lemma 1: what does not shrink with devices", lines, devices(counts), "efficiency (%)", read=[4], log=False
@@ -160,16 +169,18 @@ def lemma_1() -> str:
 def lemma_2() -> str:
     lines: Lines = []
     for workload, title, workers in (("alexnet", "AlexNet, 4 workers", 4), ("vgg16", "VGG-16, 8 workers", 8)):
-        size = servers.parameter_bytes(workload=workload)
+        size = parameter_server_scaling.parameter_bytes(workload=workload)
         given = {"workers": workers, "bandwidth": 1.25e9, "compute": 1.0}
         counts = range(1, workers + 1)
-        lines.append((f"{title}, lemma", [(n, lemmas.round_time(size, servers=n, **given)) for n in counts]))  # type: ignore[arg-type]
-        found = [(float(n), servers.round_time(workload=workload, servers=n, **given)) for n in counts]  # type: ignore[arg-type]
+        lines.append(
+            (f"{title}, lemma", [(n, scaling_bounds.push_pull_round_time(size, servers=n, **given)) for n in counts])
+        )  # type: ignore[arg-type]
+        found = [(float(n), parameter_server_scaling.round_time(workload=workload, servers=n, **given)) for n in counts]  # type: ignore[arg-type]
         lines.append((f"{title}, simulated", found))
     return render_plot(
         "Lemma 2: a round of 1 s of computing, 10 Gbit/s",
         lines,
-        ChartAxis(title="servers", zero=False, ticks=range(1, 9)),
+        ChartAxis(title="servers", include_zero=False, ticks=range(1, 9)),
         "seconds",
         read=[1, 3],
     )
@@ -200,7 +211,7 @@ def kernels_alone() -> str:
         figures = [one for one in published("universal-perf", "kernels_error") if one.args["model"] == model]
         lines.append((f"{name}, predicted", [(one.args["samples"], -100 * one.predicted()) for one in figures]))
         lines.append((f"{name}, published", [(one.args["samples"], -100 * one.published) for one in figures]))
-    across = ChartAxis(title="batch", log=True, zero=False, ticks=(512, 1024, 2048, 4096))
+    across = ChartAxis(title="batch", log=True, include_zero=False, ticks=(512, 1024, 2048, 4096))
     title = "What a sum of kernels leaves out of a step, V100"
     return render_plot(title, lines, across, "% of the step", read=[1, 3], log=False)
 
@@ -208,7 +219,7 @@ def kernels_alone() -> str:
 def resnet50() -> str:
     lines: Lines = []
     figures = [one for one in published("universal-perf", "step_time") if one.args["workload"] == "resnet50"]
-    for device in measured_devices.PEAKS:
+    for device in gpu_roofline_fit.PEAK_FLOPS_AND_BANDWIDTH:
         mine = [one for one in figures if one.args["device"] == device]
         lines.append((f"{device}, predicted", [(one.args["batch"], 1e3 * one.predicted()) for one in mine]))
         lines.append((f"{device}, measured", [(one.args["batch"], 1e3 * one.published) for one in mine]))

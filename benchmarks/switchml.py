@@ -18,11 +18,11 @@ from typing import Literal
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.studies.switchml_figures import gain_over_ring
+from geartrain.analysis.studies.switchml_throughput import gain_over_ring
 from geartrain.distributed.collectives.ring import ring_all_reduce
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Placement, ServicePlacement, Star
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.strategies.servers.switchml import SwitchML
 from geartrain.strategies.servers.switchml.protocol.transport import SwitchAllReduce, serve
 from geartrain.training.core.context import Context

@@ -26,11 +26,11 @@ import torch
 from torch import nn
 from tuned import SEEDS, best_rate
 
-from geartrain.analysis.validation.quantities import resolve_cluster
+from geartrain.analysis.validation.predicted_metrics import resolve_cluster
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
-from geartrain.models.tasks.characters import Characters
+from geartrain.models.tasks.character_lm import Characters
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import geartrain as gt
-from geartrain.analysis.report.page import write_report
+from geartrain.analysis.report.html_report import write_report
 
 STRATEGIES = [
     gt.ParameterServer(),

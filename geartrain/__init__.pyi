@@ -1,18 +1,18 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
-from .analysis.conformance.result import CheckReport as CheckReport
+from .analysis.conformance.check_report import CheckReport as CheckReport
 from .api.check import check as check
 from .api.compare import compare as compare
-from .api.integrations.trackers import export as export
+from .api.distributed_init import init as init
+from .api.integrations.experiment_trackers import export as export
 from .api.plan import plan as plan
 from .api.predict import predict as predict
 from .api.run import Run as Run
-from .api.scripts import init as init
 from .api.simulate import simulate as simulate
 from .api.sweep import sweep as sweep
 from .api.train.result import TrainResult as TrainResult
 from .api.train.run import train as train
-from .models.tracing.model import Model as Model
+from .models.tracing.traceable_model import Model as Model
 from .perf.cluster import Cluster as Cluster
 from .perf.workload.spec import Workload as Workload
 from .strategies.compressed.generic import Compressed as Compressed

@@ -94,7 +94,7 @@ def write_table(table):
 
 
 def case(name, strategy):
-    """Leave most cases of FSDP's variants and of context parallelism, half of the total time, to `make slow`."""
+    """Leave most cases of FSDP's variants and of context parallelism, half of the total time, to `make soak`."""
     if name.startswith("timm/"):
         return pytest.param(name, strategy, marks=pytest.mark.cuda_build)
     is_slow = name != "llama" and strategy.startswith(("hsdp", "zero", "parallel"))

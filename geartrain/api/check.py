@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from geartrain.analysis.compare.faults import without_events
-from geartrain.analysis.conformance.result import CheckOutcome, CheckReport
+from geartrain.analysis.compare.fault_impact import cluster_without_faults
+from geartrain.analysis.conformance.check_report import CheckOutcome, CheckReport
 from geartrain.analysis.conformance.suite import ConformanceSuite
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.run_config import validate_batch_size
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import use_argument_names
-from geartrain.common.resource_limits import MAX_SEED, check_int_range, check_ranks
-from geartrain.models.tracing.meta_device import check_models_fit
+from geartrain.common.flag_names import use_argument_names_in_errors
+from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
+from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.task.preflight import validate_task
 from geartrain.training.task.rng import fork_rng
 
 _BATCH_PER_WORKER = 8
-_REFERENCE_MODELS = 2
+_NUM_REFERENCE_MODEL_COPIES = 2
 
 
-@use_argument_names()
+@use_argument_names_in_errors()
 def check(
     task: TaskLike = "digits",
     *,
@@ -58,7 +58,7 @@ def check(
         'passed'
     """
     workers = user_args.resolve_worker_count(workers)
-    check_ranks(workers, simulated=True)
+    check_can_start_ranks(workers, simulated=True)
     batch = _BATCH_PER_WORKER * workers if batch is None else validate_batch_size(batch)
     check_int_range("--steps", user_args.require_int("steps", steps), minimum=1)
     check_int_range("--seed", user_args.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
@@ -67,9 +67,11 @@ def check(
         raise ConfigurationError("nothing to check: give at least one strategy")
     for strategy in candidates:
         check_batch_size(strategy, workers, batch)
-    cluster = without_events(user_args.resolve_cluster(cluster, "equal"))
+    cluster = cluster_without_faults(user_args.resolve_cluster(cluster, "equal"))
     warnings = validate_task(task, batch, seed)
-    check_models_fit(task, workers + _REFERENCE_MODELS, "check a smaller model of the same architecture", seed)
+    check_models_fit_in_ram(
+        task, workers + _NUM_REFERENCE_MODEL_COPIES, "check a smaller model of the same architecture", seed
+    )
     suite = ConformanceSuite(task=task, cluster=cluster, workers=workers, batch=batch, steps=steps, seed=seed)
     outcomes: list[CheckOutcome] = []
     with make_progress(progress, len(candidates)) as reporter, fork_rng():

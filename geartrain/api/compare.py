@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from geartrain.analysis.compare.runner import Comparison
-from geartrain.api.execution import run_on_all_processes
-from geartrain.api.grid import GridOptions, build_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
 from geartrain.api.progress import ProgressOption
-from geartrain.api.run import LOCAL, Run, expand_runs
+from geartrain.api.run import LOCAL_CLUSTER_NAME, Run, expand_runs
+from geartrain.api.run_comparison import run_on_all_processes
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
 from geartrain.perf.compute.compute import ComputeModel
 
 DEFAULT_STRATEGIES = "parameter_server,peer_to_peer,synchronous"
@@ -24,7 +24,7 @@ def compare(
     task: TaskLike | None = None,
     workload: WorkloadLike | None = None,
     strategies: StrategyLike | Iterable[StrategyLike] = DEFAULT_STRATEGIES,
-    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL,
+    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL_CLUSTER_NAME,
     workers: int | Iterable[int] = (2, 4),
     batch: int | None = None,
     engine: str = "simulated",
@@ -87,10 +87,10 @@ def compare(
         >>> [round(result.mean.step_time, 4) for result in found.results]
         [0.2016, 0.1962]
     """
-    with use_argument_names():
+    with use_argument_names_in_errors():
         if resume and out is None:
             raise ConfigurationError("resume continues the comparison in `out`: give its folder")
-        options = GridOptions(
+        options = ComparisonGridOptions(
             steps=steps,
             seed=seed,
             seeds=seeds,

@@ -6,25 +6,30 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from geartrain.api.run_config import ROOFLINE, RunConfig, distinct_local_batch_sizes, resolve_compute_model
+from geartrain.api.run_config import (
+    ROOFLINE_COMPUTE_MODEL,
+    RunConfig,
+    distinct_local_batch_sizes,
+    resolve_compute_model,
+)
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.output_files import write_files_atomically
 from geartrain.common.platforms import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.units import format_time
-from geartrain.common.write import write_files_atomically
 from geartrain.engines.base import Engine
 from geartrain.perf.cluster import Cluster, ServicePlacement
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.timing_table import TimingTable
-from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.training.core.context import Context
 
 META_EXECUTION_NOTE = (
     "shapes alone: one walk through the layers is recorded for each number of samples and replayed on every rank"
 )
 
-HOST_BUSY_THRESHOLD = 0.8
+MAX_HOST_CPU_UTILIZATION = 0.8
 """Host CPU utilization above which OS scheduling distorts emulated timings."""
 
 
@@ -39,7 +44,7 @@ class RealEngineFactory:
     """
 
     def __init__(self, timeout: str | None, max_restarts: int, max_workers: int) -> None:
-        from geartrain.engines.launch.local import parse_timeout
+        from geartrain.engines.launch.local_launcher import parse_timeout
 
         require_posix("a run on real processes")
         self._max_workers = max_workers
@@ -82,7 +87,7 @@ class SimulatedEngineFactory:
         self._batch_sizes = sorted(
             {size for run in runs for size in (run.batch, *distinct_local_batch_sizes(run.batch, run.workers))}
         )
-        self._compute_by_cluster = {run.cluster.name: run.compute or ROOFLINE for run in runs}
+        self._compute_by_cluster = {run.cluster.name: run.compute or ROOFLINE_COMPUTE_MODEL for run in runs}
         self._saved_timings = (
             _load_saved_timings(timings_file) if timings_file and resume and timings_file.exists() else None
         )
@@ -94,7 +99,7 @@ class SimulatedEngineFactory:
         model_name = self.compute_model_name(cluster)
         if model_name not in self._compute_models:
             self._compute_models[model_name] = resolve_compute_model(
-                self._compute_by_cluster[cluster.name], self._measure if self._task else None
+                self._compute_by_cluster[cluster.name], self._measure_op_timings if self._task else None
             )
         return SimulatedEngine(self._compute_models[model_name])
 
@@ -103,20 +108,20 @@ class SimulatedEngineFactory:
 
     def is_roofline(self, cluster: Cluster) -> bool:
         """Return whether `cluster` uses the roofline compute model, as analytical predictions do."""
-        return self.compute_model_name(cluster) == ROOFLINE
+        return self.compute_model_name(cluster) == ROOFLINE_COMPUTE_MODEL
 
     def report(self) -> list[str]:
         """Return notes for the user on the simulation mode and the compute models."""
         mode_notes = [] if self._task else [META_EXECUTION_NOTE]
         return mode_notes + [line for model in self._compute_models.values() for line in model.report()]
 
-    def _measure(self) -> TimingTable:
-        from geartrain.analysis.calibration.op_timing import measure_table
+    def _measure_op_timings(self) -> TimingTable:
+        from geartrain.analysis.calibration.op_timing import measure_op_timing_table
 
         assert self._task is not None, "shapes alone cannot be measured"
         if self._saved_timings:
             return self._saved_timings
-        table = measure_table(self._task, self._batch_sizes)
+        table = measure_op_timing_table(self._task, self._batch_sizes)
         if self._timings_file:
             write_files_atomically({self._timings_file: checksummed_json(table.to_dict())})
         return table
@@ -145,7 +150,7 @@ class EmulatedEngineFactory(Engine):
 
     def __init__(self, compute: str | ComputeModel | None, timeout: str | None) -> None:
         from geartrain.engines.emulated.engine import EmulatedEngine
-        from geartrain.engines.launch.local import parse_timeout
+        from geartrain.engines.launch.local_launcher import parse_timeout
 
         self._compute_model = None if compute is None else resolve_compute_model(compute)
         self._engine = EmulatedEngine(self._compute_model, parse_timeout(timeout))
@@ -173,7 +178,7 @@ class EmulatedEngineFactory(Engine):
 
     def is_roofline(self, cluster: Cluster) -> bool:
         """Return whether `cluster` uses the roofline compute model, as analytical predictions do."""
-        return self.compute_model_name(cluster) == ROOFLINE
+        return self.compute_model_name(cluster) == ROOFLINE_COMPUTE_MODEL
 
     def report(self) -> list[str]:
         """Return notes on emulation accuracy, from the last run on each cluster and worker count."""
@@ -207,7 +212,7 @@ def describe_emulation(emulation: dict[str, Any]) -> list[str]:
         )
     lines.append(
         f"host: {busy:.0%} of all cores in use"
-        + ("; the times may reflect the host, not the network" * (busy > HOST_BUSY_THRESHOLD))
+        + ("; the times may reflect the host, not the network" * (busy > MAX_HOST_CPU_UTILIZATION))
     )
     if "compute" in emulation:
         devices = emulation["compute"]

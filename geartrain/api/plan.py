@@ -12,22 +12,22 @@ from rich.console import Console
 
 from geartrain.analysis.planner.convergence import ConvergenceStats
 from geartrain.analysis.planner.export import PlanInputNames, as_command, as_json, as_python, as_toml
+from geartrain.analysis.planner.plan_types import Plan, PlanCandidate, PlanRequest
 from geartrain.analysis.planner.predictor import ProgressFn
-from geartrain.analysis.planner.request import Candidate, Plan, PlanRequest
 from geartrain.analysis.planner.search import plan as find_plan
-from geartrain.analysis.predict.prediction import LEGEND, Prediction, format_number, predictions_table
-from geartrain.analysis.report.result import DisplayItem, Paragraph, Result, render_result_page
+from geartrain.analysis.predict.prediction import TABLE_LEGEND, Prediction, format_number, predictions_table
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, ProgressUpdate
 from geartrain.api.run import Run, to_run_specs
 from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
 from geartrain.api.user_args import ClusterLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError, PlacementError
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
 from geartrain.common.units import format_time
 from geartrain.perf.cluster import Cluster, Placement
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.trace.files import pretty_json
+from geartrain.perf.trace.run_files import pretty_json
 
 _MAX_REJECTIONS_SHOWN = 16
 """Maximum number of rejection reasons to print. plan.json lists all of them."""
@@ -51,8 +51,8 @@ class PlanResult(Result):
         request, best = self.plan.request, self.plan.best
         is_task = self.names.kind == "task"
         return Run(
-            task=self.names.subject if is_task else None,
-            workload=None if is_task else request.workload_with(best.checkpointing),
+            task=self.names.model_name if is_task else None,
+            workload=None if is_task else request.checkpointed_workload(best.checkpointing),
             cluster=request.cluster,
             strategy=best.strategy,
             workers=best.ranks,
@@ -70,10 +70,10 @@ class PlanResult(Result):
             ("Why the others lost", plan.explanations),
             (
                 "Shorter steps, but perhaps more of them (measure how many, and give --statistics)",
-                _describe_faster(plan),
+                _describe_faster_strategies(plan),
             ),
-            ("Change what is learned, without clearly shorter steps", _describe_slower(plan)),
-            ("Not considered", _describe_rejected(plan)),
+            ("Change what is learned, without clearly shorter steps", _describe_slower_strategies(plan)),
+            ("Not considered", _describe_rejected_strategies(plan)),
         ):
             if lines:
                 yield Paragraph(f"\n{title}", "bold")
@@ -85,11 +85,13 @@ class PlanResult(Result):
         ):
             yield Paragraph(f"\n{title}", "bold")
             yield Paragraph(text.rstrip(), "code")
-        yield Paragraph(f"\n{LEGEND}", "dim")
+        yield Paragraph(f"\n{TABLE_LEGEND}", "dim")
 
     def records(self) -> list[dict[str, Any]]:
         """Return one dict for the best candidate and for each runner-up; see `Prediction.records`."""
-        return [_best_prediction(candidate).records()[0] for candidate in (self.plan.best, *self.plan.runners_up)]
+        return [
+            _most_accurate_prediction(candidate).records()[0] for candidate in (self.plan.best, *self.plan.runners_up)
+        ]
 
     def files(self) -> Mapping[str, bytes]:
         plan, names = self.plan, self.names
@@ -101,7 +103,7 @@ class PlanResult(Result):
         }
 
     def to_html(self) -> str:
-        return render_result_page(f"Plan: {self.names.subject} on {self.names.cluster}", self.display_items())
+        return render_result_page(f"Plan: {self.names.model_name} on {self.names.cluster}", self.display_items())
 
 
 def plan(
@@ -136,7 +138,7 @@ def plan(
         >>> found.run.cluster.name
         'ethernet-10g'
     """
-    with use_argument_names():
+    with use_argument_names_in_errors():
         request_and_names = build_plan_request(
             workload=workload,
             task=task,
@@ -176,7 +178,7 @@ def build_plan_request(
     )
     names = PlanInputNames(
         kind="workload" if run.workload else "task",
-        subject=next((argument for argument in (workload, task) if isinstance(argument, str)), run.subject),
+        model_name=next((argument for argument in (workload, task) if isinstance(argument, str)), run.subject),
         cluster=run.cluster.name if isinstance(cluster, Cluster) else str(cluster),
         batch_split=planning_cluster.batch_split if planning_cluster.batch_split != run.cluster.batch_split else None,
     )
@@ -188,7 +190,7 @@ def build_plan_request(
         compute_model=spec.compute_model,
         min_efficiency=min_efficiency,
         statistics=ConvergenceStats.read(Path(statistics)) if statistics else None,
-        allow_recompute=run.workload is not None and "activation_checkpoint=" not in names.subject,
+        allow_recompute=run.workload is not None and "activation_checkpoint=" not in names.model_name,
     )
     return request, names
 
@@ -221,20 +223,20 @@ def _status_reporter(progress: ProgressOption) -> Iterator[ProgressFn]:
         yield status.update
 
 
-def _best_prediction(candidate: Candidate) -> Prediction:
+def _most_accurate_prediction(candidate: PlanCandidate) -> Prediction:
     """Return the candidate's full-scale simulation if it has one, otherwise its analytical prediction."""
     return candidate.simulated if candidate.simulated and candidate.fully_simulated else candidate.analytical
 
 
-def _comparable_predictions(candidates: Sequence[Candidate]) -> list[Prediction]:
+def _comparable_predictions(candidates: Sequence[PlanCandidate]) -> list[Prediction]:
     """Return the candidates' predictions that use the same estimator as the first candidate's."""
     if not candidates[0].fully_simulated:
         return [candidate.analytical for candidate in candidates]
-    return [_best_prediction(candidate) for candidate in candidates if candidate.fully_simulated]
+    return [_most_accurate_prediction(candidate) for candidate in candidates if candidate.fully_simulated]
 
 
-def _summarize_plan(best: Candidate, names: PlanInputNames) -> str:
-    services = f" and {best.num_services} service(s)" if best.num_services else ""
+def _summarize_plan(best: PlanCandidate, names: PlanInputNames) -> str:
+    services = f" and {best.num_service_ranks} service(s)" if best.num_service_ranks else ""
     estimator = "by the analytical model"
     if best.simulated:
         partial_estimator = f"by the analytical model and a simulation of {best.simulated.spec.ranks} workers"
@@ -248,7 +250,7 @@ def _summarize_plan(best: Candidate, names: PlanInputNames) -> str:
     )
 
 
-def _describe_rejected(plan: Plan) -> list[str]:
+def _describe_rejected_strategies(plan: Plan) -> list[str]:
     """Return one line per rejected strategy and reason, merging option variants with the same reason."""
     descriptions = dict[tuple[str, str], str]()
     for candidate, reason in plan.rejected:
@@ -256,22 +258,23 @@ def _describe_rejected(plan: Plan) -> list[str]:
     return list(descriptions.values())[:_MAX_REJECTIONS_SHOWN]
 
 
-def _describe_faster(plan: Plan) -> list[str]:
+def _describe_faster_strategies(plan: Plan) -> list[str]:
     return [
         f"{candidate.strategy}: {format_time(candidate.step_time)} a step "
         f"of {candidate.batch} samples with {candidate.ranks} worker(s), "
         f"so it wins if it needs less than {plan.best.score / candidate.score:.3g} times the steps"
-        for candidate in plan.faster
+        for candidate in plan.faster_inexact_candidates
     ]
 
 
-def _describe_slower(plan: Plan) -> list[str]:
+def _describe_slower_strategies(plan: Plan) -> list[str]:
     """Return a single line that lists the convergence-changing strategies whose steps are not faster."""
     descriptions = ", ".join(
-        f"{candidate.strategy} {format_time(candidate.score * plan.best.batch)}" for candidate in plan.slower
+        f"{candidate.strategy} {format_time(candidate.score * plan.best.batch)}"
+        for candidate in plan.slower_inexact_candidates
     )
     return (
-        [f"with {plan.slower[0].ranks} worker(s), for {plan.best.batch} samples: {descriptions}"]
+        [f"with {plan.slower_inexact_candidates[0].ranks} worker(s), for {plan.best.batch} samples: {descriptions}"]
         if descriptions
         else []
     )

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from geartrain.analysis.predict.predictions import Predictions, predict_all
-from geartrain.api.run import LOCAL, expand_runs, to_run_specs
+from geartrain.analysis.predict.multi_run import Predictions, predict_all
+from geartrain.api.run import LOCAL_CLUSTER_NAME, expand_runs, to_run_specs
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
 from geartrain.perf.compute.compute import ComputeModel
 
 
@@ -15,7 +15,7 @@ def predict(
     *,
     workload: WorkloadLike | None = None,
     task: TaskLike | None = None,
-    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL,
+    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL_CLUSTER_NAME,
     strategies: StrategyLike | Iterable[StrategyLike] | None = None,
     workers: int | Iterable[int] = (1, 2, 4, 8),
     batch: int | None = None,
@@ -40,7 +40,7 @@ def predict(
         >>> [round(one.efficiency, 2) for one in found]
         [0.62, 0.45]
     """
-    with use_argument_names():
+    with use_argument_names_in_errors():
         all_runs = expand_runs(
             workload=workload,
             task=task,

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from geartrain.analysis.predict.multi_run import predict_one, with_explanation
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.predict.predictions import predict_one, with_explanation
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.api import user_args
 from geartrain.api.run_config import (
-    MEASURED,
+    MEASURED_COMPUTE_MODEL,
     RunConfig,
-    default_compute,
+    default_compute_model,
     distinct_local_batch_sizes,
     resolve_compute_model,
     trace_task,
@@ -22,8 +22,8 @@ from geartrain.api.run_config import (
 )
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import use_argument_names
-from geartrain.perf.cluster.load import LOCAL as LOCAL
+from geartrain.common.flag_names import use_argument_names_in_errors
+from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.timing_table import TimingTable
 from geartrain.perf.workload.spec import Workload
@@ -86,7 +86,7 @@ class Run(RunConfig):
             >>> Run(task="digits", cluster="ethernet-1g", workers=2).train(steps=20).results[0].steps
             20
         """
-        from geartrain.api.execution import train_single_run  # slow to import
+        from geartrain.api.run_comparison import train_single_run  # slow to import
 
         return train_single_run(self, steps=steps, seed=seed, out=out, overwrite=overwrite, progress=progress)
 
@@ -105,7 +105,7 @@ class Run(RunConfig):
             >>> round(run.predict().step_time, 4)
             0.1107
         """
-        with use_argument_names():
+        with use_argument_names_in_errors():
             return with_explanation(predict_one(self.to_spec(), simulated=simulate))
 
 
@@ -113,7 +113,7 @@ def expand_runs(
     *,
     workload: WorkloadLike | None = None,
     task: TaskLike | None = None,
-    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL,
+    cluster: ClusterLike | Iterable[ClusterLike] = LOCAL_CLUSTER_NAME,
     strategies: StrategyLike | Iterable[StrategyLike] | None = None,
     workers: int | Iterable[int],
     batch: int | None = None,
@@ -165,8 +165,8 @@ def _to_run_spec(
     if task is not None:
         workload = workload_cache.get(id(task)) or workload_cache.setdefault(id(task), trace_task(task))
     assert workload is not None, "a run has a workload or a task"
-    compute = default_compute(task, run.cluster) if run.compute is None else run.compute
-    if compute == MEASURED and task is not None:
+    compute = default_compute_model(task, run.cluster) if run.compute is None else run.compute
+    if compute == MEASURED_COMPUTE_MODEL and task is not None:
         if id(task) not in compute_model_cache:
             sizes = {
                 size
@@ -174,7 +174,9 @@ def _to_run_spec(
                 if other.task is task
                 for size in distinct_local_batch_sizes(other.batch, other.workers)
             }
-            compute_model_cache[id(task)] = resolve_compute_model(MEASURED, lambda: _measure_op_times(task, sizes))
+            compute_model_cache[id(task)] = resolve_compute_model(
+                MEASURED_COMPUTE_MODEL, lambda: _measure_op_times(task, sizes)
+            )
         compute_model = compute_model_cache[id(task)]
     else:
         compute_model = resolve_compute_model(compute)
@@ -189,6 +191,6 @@ def _to_run_spec(
 
 
 def _measure_op_times(task: Task, sizes: set[int]) -> TimingTable:
-    from geartrain.analysis.calibration.op_timing import measure_table  # slow to import
+    from geartrain.analysis.calibration.op_timing import measure_op_timing_table  # slow to import
 
-    return measure_table(task, sorted(sizes))
+    return measure_op_timing_table(task, sorted(sizes))

@@ -9,10 +9,10 @@ from typing import Literal, get_args
 from geartrain.api import user_args
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
 from geartrain.common.resource_limits import check_int_range
 from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.load import LOCAL
+from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.compute.timing_table import TimingTable
@@ -23,8 +23,8 @@ from geartrain.training.task.definition import Task
 DEFAULT_BATCH_PER_WORKER = 32
 """Default local batch size. The default global batch is this times the run's own worker count."""
 
-MEASURED = "measured"
-ROOFLINE = "roofline"
+MEASURED_COMPUTE_MODEL = "measured"
+ROOFLINE_COMPUTE_MODEL = "roofline"
 
 EngineName = Literal["emulated", "real", "simulated"]
 
@@ -42,14 +42,14 @@ class RunConfig:
     engine: EngineName
     compute: str | ComputeModel | None
 
-    @use_argument_names()
+    @use_argument_names_in_errors()
     def __init__(
         self,
         *,
         workers: int,
         workload: WorkloadLike | None = None,
         task: TaskLike | None = None,
-        cluster: ClusterLike = LOCAL,
+        cluster: ClusterLike = LOCAL_CLUSTER_NAME,
         strategy: StrategyLike | None = None,
         batch: int | None = None,
         engine: str = "simulated",
@@ -75,8 +75,8 @@ class RunConfig:
             object.__setattr__(self, name, value)
         _check_engine(self)
         if compute is None and engine == "simulated":
-            object.__setattr__(self, "compute", default_compute(self.task, self.cluster))
-        elif compute is not None and not (compute == MEASURED and self.task):
+            object.__setattr__(self, "compute", default_compute_model(self.task, self.cluster))
+        elif compute is not None and not (compute == MEASURED_COMPUTE_MODEL and self.task):
             resolve_compute_model(compute)  # validate early
 
     @property
@@ -94,7 +94,7 @@ class RunConfig:
         }
         if self.engine != "simulated":
             arguments["engine"] = self.engine
-        if self.compute is not None and str(self.compute) != default_compute(self.task, self.cluster):
+        if self.compute is not None and str(self.compute) != default_compute_model(self.task, self.cluster):
             arguments["compute"] = str(self.compute)
         return f"Run({', '.join(f'{name}={value!r}' for name, value in arguments.items())})"
 
@@ -111,9 +111,9 @@ def distinct_local_batch_sizes(batch: int, workers: int) -> set[int]:
     return {size for size in (batch // workers, -(-batch // workers)) if size}
 
 
-def default_compute(task: Task | None, cluster: Cluster) -> str:
+def default_compute_model(task: Task | None, cluster: Cluster) -> str:
     """Return the default compute model: "measured" for a task on this machine, otherwise "roofline"."""
-    return MEASURED if task is not None and cluster.name == LOCAL else ROOFLINE
+    return MEASURED_COMPUTE_MODEL if task is not None and cluster.name == LOCAL_CLUSTER_NAME else ROOFLINE_COMPUTE_MODEL
 
 
 def resolve_compute_model(
@@ -151,11 +151,11 @@ def _check_engine(run: RunConfig) -> None:
             f"--workload {run.subject} has shapes and no numbers, so it cannot run for real; "
             "use --engine simulated, or --task"
         )
-    if run.engine == "emulated" and run.cluster.name == LOCAL:
+    if run.engine == "emulated" and run.cluster.name == LOCAL_CLUSTER_NAME:
         raise ConfigurationError(
             "--engine emulated builds another cluster's links on this machine: give --cluster, e.g. ethernet-1g"
         )
-    if run.engine == "real" and run.cluster.name != LOCAL:
+    if run.engine == "real" and run.cluster.name != LOCAL_CLUSTER_NAME:
         raise ConfigurationError(
             f"--engine real runs on this machine, not on {run.cluster.name!r}; leave out --cluster, "
             "or use --engine simulated"

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.api import user_args
-from geartrain.api.run import LOCAL
-from geartrain.api.run_config import ROOFLINE, resolve_compute_model
-from geartrain.api.script_run import ScriptRun, check_script
+from geartrain.api.run import LOCAL_CLUSTER_NAME
+from geartrain.api.run_config import ROOFLINE_COMPUTE_MODEL, resolve_compute_model
+from geartrain.api.script_result import ScriptRun, check_script
 from geartrain.api.user_args import ClusterLike
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
 from geartrain.engines.simulated.script.run import simulate_script
 from geartrain.perf.compute.compute import ComputeModel
 
@@ -19,9 +19,9 @@ def simulate(
     script: str | Path,
     args: Sequence[object] = (),
     *,
-    cluster: ClusterLike = LOCAL,
+    cluster: ClusterLike = LOCAL_CLUSTER_NAME,
     workers: int = 4,
-    compute: str | ComputeModel = ROOFLINE,
+    compute: str | ComputeModel = ROOFLINE_COMPUTE_MODEL,
     module: bool = False,
     real_clock: bool = False,
     seed: int | None = None,
@@ -46,7 +46,7 @@ def simulate(
     Example:
         >>> simulate("train.py", ["--epochs", 2], cluster="ethernet-10g", workers=8).time  # doctest: +SKIP
     """
-    with use_argument_names():
+    with use_argument_names_in_errors():
         ranks = user_args.require_int("workers", workers)
         check_script(script, ranks, module=module, simulated=True)
         resolved_cluster, compute_model = user_args.resolve_cluster(cluster), resolve_compute_model(compute)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.simulated import simulate
-from geartrain.analysis.sweep.axis import OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_vary
+from geartrain.analysis.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
 from geartrain.analysis.sweep.result import Sweep
 from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.api import user_args
@@ -17,7 +17,7 @@ from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.run import expand_runs, to_run_specs
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.training.core.strategy_format import format_options
@@ -65,7 +65,7 @@ def sweep(
         >>> len(found.grid.points)
         2
     """
-    with use_argument_names():
+    with use_argument_names_in_errors():
         prepared_sweep = prepare_sweep(
             _axis_strings(vary),
             workload=workload,
@@ -147,7 +147,7 @@ def prepare_sweep(
     batch_split: str | None,
 ) -> PreparedSweep:
     """Validate a sweep's arguments, with `vary` in command-line syntax. Raises `ConfigurationError` if invalid."""
-    axes = [parse_vary(text) for text in vary]
+    axes = [parse_sweep_axis(text) for text in vary]
     _check_axes(axes, batch, batch_per_worker)
     base_specs = to_run_specs(
         expand_runs(
@@ -171,7 +171,7 @@ def prepare_sweep(
 
 
 def _axis_strings(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
-    """Convert `vary` to the `KEY=VALUES` strings that `parse_vary` accepts."""
+    """Convert `vary` to the `KEY=VALUES` strings that `parse_sweep_axis` accepts."""
     if isinstance(vary, str):
         return [vary]
     if not isinstance(vary, Mapping):
@@ -207,8 +207,10 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
 
 def _check_option_axis(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
     """Raise `ConfigurationError` if the axis varies an option that none of the strategies has."""
-    name = axis.key.removeprefix(OPTION_PREFIX)
-    if axis.key.startswith(OPTION_PREFIX) and not any(name in format_options(spec.strategy) for spec in base_specs):
+    name = axis.key.removeprefix(STRATEGY_OPTION_PREFIX)
+    if axis.key.startswith(STRATEGY_OPTION_PREFIX) and not any(
+        name in format_options(spec.strategy) for spec in base_specs
+    ):
         known = sorted({key for spec in base_specs for key in format_options(spec.strategy)})
         raise ConfigurationError(
             f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base_specs)} has an option {name!r}\n"

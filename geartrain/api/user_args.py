@@ -12,10 +12,10 @@ from torch import nn
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.resource_limits import MAX_RANKS, check_int_range
 from geartrain.models import WORKLOADS, get_workload
-from geartrain.models.options import WorkloadOptions
 from geartrain.models.tasks import get_task
-from geartrain.models.tracing.model import Model, trace_model
+from geartrain.models.tracing.traceable_model import Model, trace_model
 from geartrain.models.user_model import as_model
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.perf.cluster import Cluster, load_cluster
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import parse, parse_list

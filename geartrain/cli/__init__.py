@@ -21,7 +21,7 @@ def main(args: Sequence[str] | None = None) -> None:
     """Run a command and exit with its exit code. User errors print one message, never a traceback."""
     try:
         with _handle_sigint_during_import():
-            _run(list(sys.argv[1:] if args is None else args))
+            _run_command(list(sys.argv[1:] if args is None else args))
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         sys.exit(130)
@@ -52,7 +52,7 @@ def _handle_sigint_during_import() -> Iterator[None]:
             signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _run(args: list[str]) -> None:
+def _run_command(args: list[str]) -> None:
     from geartrain.cli.output import escape_unencodable_output, flush_stdout, unset_invalid_terminal_sizes
 
     unset_invalid_terminal_sizes()
@@ -60,7 +60,7 @@ def _run(args: list[str]) -> None:
     from geartrain.cli.app import app
     from geartrain.cli.error_reporting import exit_with_error
     from geartrain.cli.output import print_notes
-    from geartrain.common.usercode.trust import allow_command_line_files
+    from geartrain.common.usercode.trust_policy import allow_command_line_files
 
     try:
         try:

@@ -14,7 +14,7 @@ import typer
 from geartrain.cli.commands import calibrate, check, plan, predict, sweep, train
 from geartrain.cli.error_reporting import CommandGroup
 from geartrain.cli.output import OverwriteFlag
-from geartrain.common.usercode.trust import trust_data_files
+from geartrain.common.usercode.trust_policy import trust_data_files
 
 app = typer.Typer(
     cls=CommandGroup,
@@ -43,16 +43,16 @@ app = typer.Typer(
 # Everything after the script name is passed to the script, even if it looks like one of our flags.
 _SCRIPT_CONTEXT_SETTINGS = {"allow_extra_args": True, "allow_interspersed_args": False, "ignore_unknown_options": True}
 
-Json = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
-Trust = Annotated[
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
+TrustFlag = Annotated[
     bool,
     typer.Option("--trust", help="Allow DIR's files to run the Python code that they name. Only for files you trust."),
 ]
-Trace = Annotated[
+TraceFileFlag = Annotated[
     Path | None,
     typer.Option("--trace", metavar="FILE", help="Write a Chrome trace (.json or .json.gz) for ui.perfetto.dev."),
 ]
-Timeout = Annotated[
+TimeoutFlag = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
@@ -61,27 +61,27 @@ Timeout = Annotated[
         show_default=False,
     ),
 ]
-MaxRestarts = Annotated[
+MaxRestartsFlag = Annotated[
     int,
     typer.Option(
         metavar="N",
         help="Restart all processes up to N times when one fails; training resumes from its last checkpoint.",
     ),
 ]
-Script = Annotated[
+ScriptPathArgument = Annotated[
     str, typer.Argument(metavar="SCRIPT", help="A Python file written for torchrun.", show_default=False)
 ]
 Module = Annotated[
     bool, typer.Option("-m", "--module", help="SCRIPT is the name of a module, as after python -m.", show_default=False)
 ]
-Arguments = Annotated[
+ScriptArguments = Annotated[
     list[str] | None,
     typer.Argument(metavar="[ARGS]...", help="Arguments of the script.", show_default=False),
 ]
 
 
 @app.callback(invoke_without_command=True)
-def _root(
+def _handle_version_flag(
     version: Annotated[bool, typer.Option("--version", help="Print the version.", is_eager=True)] = False,
 ) -> None:
     if version:
@@ -210,10 +210,10 @@ def compare(
         ),
     ] = None,
     overwrite: OverwriteFlag = False,
-    trust: Trust = False,
-    timeout: Timeout = None,
-    max_restarts: MaxRestarts = 0,
-    as_json: Json = False,
+    trust: TrustFlag = False,
+    timeout: TimeoutFlag = None,
+    max_restarts: MaxRestartsFlag = 0,
+    as_json: JsonFlag = False,
 ) -> None:
     """Compare training strategies on one or more clusters, with different numbers of workers.
 
@@ -266,13 +266,13 @@ def compare(
     ),
 )
 def simulate(
-    script: Script,
-    args: Arguments = None,
+    script: ScriptPathArgument,
+    args: ScriptArguments = None,
     cluster: Annotated[
         str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
     ] = "local",
     ranks: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
-    trace: Trace = None,
+    trace: TraceFileFlag = None,
     overwrite: OverwriteFlag = False,
     compute: Annotated[
         str,
@@ -297,16 +297,16 @@ def simulate(
             show_default=False,
         ),
     ] = True,
-    as_json: Json = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Run a torchrun script on a simulated cluster, and show where its time goes.
 
     Training is real; only time is simulated. Options go before SCRIPT.
     """
-    from geartrain.cli.commands import scripts
+    from geartrain.cli.commands import run_script
 
     raise typer.Exit(
-        scripts.simulate(
+        run_script.simulate(
             script,
             args or [],
             cluster=cluster,
@@ -335,12 +335,12 @@ def emulate(
     script: Annotated[
         str | None, typer.Argument(metavar="[SCRIPT]", help="A Python file written for torchrun.", show_default=False)
     ] = None,
-    args: Arguments = None,
+    args: ScriptArguments = None,
     cluster: Annotated[
         str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters) or a TOML file.")
     ] = "ethernet-1g",
     ranks: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
-    trace: Trace = None,
+    trace: TraceFileFlag = None,
     overwrite: OverwriteFlag = False,
     compute: Annotated[
         str | None,
@@ -357,8 +357,8 @@ def emulate(
         bool,
         typer.Option("--clean", help="Remove processes and networks left by crashed runs, then run SCRIPT if given."),
     ] = False,
-    timeout: Timeout = None,
-    as_json: Json = False,
+    timeout: TimeoutFlag = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Run a torchrun script as real processes on this machine, with the cluster's bandwidth and latency.
 
@@ -390,8 +390,8 @@ def emulate(
     ),
 )
 def run(
-    script: Script,
-    args: Arguments = None,
+    script: ScriptPathArgument,
+    args: ScriptArguments = None,
     ranks: Annotated[
         int | None,
         typer.Option(
@@ -400,18 +400,18 @@ def run(
             show_default=False,
         ),
     ] = None,
-    trace: Trace = None,
+    trace: TraceFileFlag = None,
     overwrite: OverwriteFlag = False,
     module: Module = False,
-    timeout: Timeout = None,
-    max_restarts: MaxRestarts = 0,
-    as_json: Json = False,
+    timeout: TimeoutFlag = None,
+    max_restarts: MaxRestartsFlag = 0,
+    as_json: JsonFlag = False,
 ) -> None:
     """Run a torchrun script on this machine, and show where its time goes. Options go before SCRIPT."""
-    from geartrain.cli.commands import scripts
+    from geartrain.cli.commands import run_script
 
     raise typer.Exit(
-        scripts.run(
+        run_script.run(
             script,
             args or [],
             ranks=ranks,
@@ -461,8 +461,8 @@ def validate(
         typer.Option(metavar="[DIR]", help="Resume the validation in DIR, or in --out; finished runs are kept."),
     ] = None,
     overwrite: OverwriteFlag = False,
-    trust: Trust = False,
-    as_json: Json = False,
+    trust: TrustFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Measure how accurate predictions are: against emulated runs, real runs and published results.
 
@@ -522,18 +522,18 @@ def export(
     overwrite: OverwriteFlag = False,
 ) -> None:
     """Send finished runs to an experiment tracker, or write them as tables. Prints their names."""
-    from geartrain.api.integrations import trackers
+    from geartrain.api.integrations import experiment_trackers
 
-    for name in trackers.export(folders, to, overwrite=overwrite):
+    for name in experiment_trackers.export(folders, to, overwrite=overwrite):
         typer.echo(name)
 
 
-app.command(epilog=check.EPILOG)(check.check)
-app.command(epilog=train.EPILOG)(train.train)
-app.command(epilog=predict.EPILOG)(predict.predict)
-app.command(epilog=sweep.EPILOG)(sweep.sweep)
-app.command(epilog=plan.EPILOG)(plan.plan)
-app.command(epilog=calibrate.EPILOG)(calibrate.calibrate)
+app.command(epilog=check.HELP_EPILOG)(check.check)
+app.command(epilog=train.HELP_EPILOG)(train.train)
+app.command(epilog=predict.HELP_EPILOG)(predict.predict)
+app.command(epilog=sweep.HELP_EPILOG)(sweep.sweep)
+app.command(epilog=plan.HELP_EPILOG)(plan.plan)
+app.command(epilog=calibrate.HELP_EPILOG)(calibrate.calibrate)
 
 
 @app.command(epilog="Examples:\n\ngeartrain strategies\n\ngeartrain strategies parameter_server:servers=4")
@@ -546,7 +546,7 @@ def strategies(
             show_default=False,
         ),
     ] = None,
-    as_json: Json = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """List all strategies, or show what one does, what it costs and when to use it."""
     if name is None:
@@ -567,7 +567,7 @@ def clusters(
             show_default=False,
         ),
     ] = None,
-    as_json: Json = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """List the built-in clusters and devices, or show the constants of one and their sources."""
     if name is None:
@@ -585,7 +585,7 @@ def clusters(
         "srun --ntasks-per-node 1 geartrain doctor"
     )
 )
-def doctor(as_json: Json = False) -> None:
+def doctor(as_json: JsonFlag = False) -> None:
     """Check the machines of a launch: interfaces, ports, versions, clocks, and the bandwidth between all pairs.
 
     Start it with your launcher, once on each machine. Exit code 1 when something is wrong.
@@ -596,13 +596,13 @@ def doctor(as_json: Json = False) -> None:
 
 
 @app.command()
-def tasks(as_json: Json = False) -> None:
+def tasks(as_json: JsonFlag = False) -> None:
     """List the tasks: models that train on real data."""
     _print_list("tasks", as_json)
 
 
 @app.command()
-def workloads(as_json: Json = False) -> None:
+def workloads(as_json: JsonFlag = False) -> None:
     """List the workloads: models that are simulated for timing only, without training."""
     _print_list("workloads", as_json)
 
@@ -614,6 +614,6 @@ def _explicit_parameters(context: typer.Context) -> frozenset[str]:
 
 
 def _print_list(kind: str, as_json: bool) -> None:
-    from geartrain.cli.commands.lists import show_list
+    from geartrain.cli.commands.list_builtins import show_list
 
     show_list(kind, as_json)

@@ -14,7 +14,7 @@ from typer.core import TyperGroup
 from geartrain.cli.output import print_error
 from geartrain.cli.resume import expand_bare_resume
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
-from geartrain.common.flag_names import keep_flag_names
+from geartrain.common.flag_names import keep_flag_names_in_errors
 from geartrain.common.usercode.exit_guard import intercept_os_exit
 
 _SCRIPT_ARGS_PARAM = "args"
@@ -41,7 +41,7 @@ class CommandGroup(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         """Run a command. Ctrl-C becomes exit code 130, an exit in a user's file a ConfigurationError."""
         try:
-            with intercept_os_exit(), keep_flag_names(), _exit_on_interrupt():
+            with intercept_os_exit(), keep_flag_names_in_errors(), _exit_on_interrupt():
                 return super().invoke(ctx)
         except SystemExit as exit_error:
             if isinstance(exit_error.__context__, BrokenPipeError):  # the reader closed the pipe

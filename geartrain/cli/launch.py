@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from geartrain.common.errors import RunError
-from geartrain.engines.launch.environment import detect_launcher
-from geartrain.engines.launch.multinode.command import is_multiprocess_launch, run_across_launch
+from geartrain.engines.launch.launcher_env import detect_launcher
+from geartrain.engines.launch.multinode.run_command import is_multiprocess_launch, run_multinode_command
 
 
-def run_on_leader(command: Callable[[], int]) -> int:
+def run_on_rank_zero(command: Callable[[], int]) -> int:
     """Run a command on rank 0, with the other launched processes hosting ranks, and return the exit code.
 
     Only rank 0 prints or fails, because launchers report every failed process.
     """
     launch = detect_launcher()
     if launch is None or launch.rank == 0 or not is_multiprocess_launch():
-        return run_across_launch(command)
+        return run_multinode_command(command)
     try:
-        run_across_launch(command)
+        run_multinode_command(command)
     except RunError:
         return 0  # rank 0 reports the error
     return 0

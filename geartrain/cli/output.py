@@ -24,7 +24,7 @@ _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(
 
 
 _TERMINAL_SIZE_VARS = ("COLUMNS", "LINES", "TERMINAL_WIDTH")
-_MIN_SIZE, _MAX_SIZE = 20, 10_000  # the narrowest readable and the widest plausible terminal
+_MIN_TERMINAL_SIZE, _MAX_TERMINAL_SIZE = 20, 10_000  # the narrowest readable and the widest plausible terminal
 
 
 class _EscapingConsole(Console):
@@ -67,7 +67,7 @@ def try_write(write: Callable[[], object]) -> bool:
 
 def print_json(value: Any) -> None:
     """Print `value` as JSON on stdout."""
-    from geartrain.perf.trace.files import to_jsonable  # imports NumPy, which text output does not need
+    from geartrain.perf.trace.run_files import to_jsonable  # imports NumPy, which text output does not need
 
     json.dump(to_jsonable(value), sys.stdout, indent=2, allow_nan=False)
     sys.stdout.write("\n")
@@ -83,7 +83,9 @@ def unset_invalid_terminal_sizes() -> None:
     """Remove terminal size variables with implausible values, such as zero or a billion columns."""
     for name in _TERMINAL_SIZE_VARS:
         value = os.environ.get(name, "")
-        if value and not (value.isascii() and value.isdigit() and _MIN_SIZE <= int(value[:9]) <= _MAX_SIZE):
+        if value and not (
+            value.isascii() and value.isdigit() and _MIN_TERMINAL_SIZE <= int(value[:9]) <= _MAX_TERMINAL_SIZE
+        ):
             del os.environ[name]
 
 

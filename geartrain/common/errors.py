@@ -7,7 +7,7 @@
     │   ├── ClusterError                invalid cluster file or value
     │   ├── PlacementError              too few devices or nodes
     │   ├── StrategyError               invalid strategy string or option (also a ValueError)
-    │   │   └── IncompatibleParts       strategy components that cannot be combined
+    │   │   └── IncompatibleComponents  strategy components that cannot be combined
     │   ├── TaskError                   unusable task, batch size or output folder
     │   │   └── UntraceableTaskError    task that can be trained but not predicted
     │   ├── InsufficientMemoryError     no plan fits in device memory
@@ -73,7 +73,7 @@ class StrategyError(ConfigurationError, ValueError):
     """Raised for an invalid strategy string or option."""
 
 
-class IncompatibleParts(StrategyError):
+class IncompatibleComponents(StrategyError):
     """Raised when components of a strategy cannot be combined. The message lists those that can."""
 
 

@@ -13,14 +13,14 @@ from contextvars import ContextVar
 
 from geartrain.common.errors import GeartrainError
 
-_FLAG = re.compile(r"(?<![\w-])--([a-z]+(?:-[a-z]+)*)")
+_CLI_FLAG_PATTERN = re.compile(r"(?<![\w-])--([a-z]+(?:-[a-z]+)*)")
 _ARGUMENT_BY_FLAG = {"ranks": "workers", "overwrite": "overwrite=True", "resume": "resume=True"}
 
 _in_cli: ContextVar[bool] = ContextVar("flags_known", default=False)
 
 
 @contextmanager
-def keep_flag_names() -> Iterator[None]:
+def keep_flag_names_in_errors() -> Iterator[None]:
     """Keep flag names in error messages while a CLI command runs."""
     token = _in_cli.set(True)
     try:
@@ -30,7 +30,7 @@ def keep_flag_names() -> Iterator[None]:
 
 
 @contextmanager
-def use_argument_names() -> Iterator[None]:
+def use_argument_names_in_errors() -> Iterator[None]:
     """Replace flags with argument names in errors raised inside. Works as a context manager or decorator."""
     try:
         yield
@@ -47,4 +47,4 @@ def flags_to_arguments(text: str) -> str:
         name = flag[1].replace("-", "_")
         return _ARGUMENT_BY_FLAG.get(name, name)
 
-    return _FLAG.sub(argument, text)
+    return _CLI_FLAG_PATTERN.sub(argument, text)

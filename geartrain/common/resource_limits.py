@@ -24,7 +24,7 @@ MAX_SEED = 2**32 - 1
 
 _BYTES_PER_THREAD, _BYTES_PER_PROCESS = 150_000, 20_000_000  # measured on a nearly idle rank
 _THREADS_PER_PROCESS = 6  # measured
-_MAPS_PER_THREAD = 3  # memory mappings; measured: 22,397 threads with a `max_map_count` of 65,530
+_MEMORY_MAPS_PER_THREAD = 3  # memory mappings; measured: 22,397 threads with a `max_map_count` of 65,530
 
 
 def check_int_range(label: str, value: int, minimum: int = 1, maximum: int = MAX_INT_OPTION) -> None:
@@ -41,7 +41,7 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
         label: The consumer of the memory, e.g. "2 copies of the model".
         advice: A remedy to append to the message.
     """
-    free = free_memory()
+    free = available_memory_bytes()
     if free is not None and required_bytes > free:
         raise ConfigurationError(
             f"{label} need at least {_format_binary_size(required_bytes)} of memory, "
@@ -49,7 +49,7 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
         )
 
 
-def check_ranks(count: int, *, simulated: bool) -> None:
+def check_can_start_ranks(count: int, *, simulated: bool) -> None:
     """Raise `ConfigurationError` if this machine cannot start `count` ranks as threads (simulated) or processes."""
     check_int_range("ranks", count, maximum=MAX_RANKS)
     label, advice = f"{count:,} ranks", "take fewer ranks" if simulated else "take fewer ranks, or simulate them"
@@ -77,7 +77,7 @@ def reserve_file_descriptors(count: int) -> None:
 def max_parallel_runs(nbytes: float) -> int:
     """Return how many runs of `nbytes` bytes each can run concurrently: one per core, if memory allows."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    free = free_memory()
+    free = available_memory_bytes()
     return cores if not nbytes or free is None else max(1, min(cores, int(free // nbytes)))
 
 
@@ -95,7 +95,7 @@ def host_memory() -> tuple[int, int] | None:
     return memory.total, memory.available
 
 
-def free_memory() -> int | None:
+def available_memory_bytes() -> int | None:
     """Return the bytes that this process can allocate without swapping, or None if unknown."""
     return min(_memory_limits(), default=None)
 
@@ -113,7 +113,7 @@ def _memory_limits() -> Iterator[int]:
 def _thread_limits() -> Iterator[int]:
     maps = _read_limit(Path("/proc/sys/vm/max_map_count"))
     if maps is not None:
-        yield maps // _MAPS_PER_THREAD
+        yield maps // _MEMORY_MAPS_PER_THREAD
     for path in (Path("/proc/sys/kernel/threads-max"), *(folder / "pids.max" for folder in _cgroup_folders("pids"))):
         limit = _read_limit(path)
         if limit is not None:

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-Decoders = Mapping[str, Callable[[Any], Any]]
+DecodersByTag = Mapping[str, Callable[[Any], Any]]
 
-_DECODERS: Decoders = {
+_BUILTIN_DECODERS: DecodersByTag = {
     "$tuple": tuple,
     "$set": set,
     "$frozenset": frozenset,
@@ -30,13 +30,13 @@ def dump_tagged_json(value: Any, default: Callable[[Any], dict[str, Any]]) -> by
     return json.dumps(_encode(value, default), separators=(",", ":"), allow_nan=False).encode()
 
 
-def load_tagged_json(data: bytes, decoders: Decoders | None = None) -> Any:
+def load_tagged_json(data: bytes, decoders: DecodersByTag | None = None) -> Any:
     """Parse the output of `dump_tagged_json`. Raises `ValueError` if it is invalid.
 
     Args:
         decoders: A function for each tag that the writer's `default` used.
     """
-    known = {**_DECODERS, **(decoders or {})}
+    known = {**_BUILTIN_DECODERS, **(decoders or {})}
 
     def decode(fields: dict[str, Any]) -> Any:
         tag = next(iter(fields), "")

@@ -26,8 +26,8 @@ from geartrain.common.errors import UnitError
 
 QuantityName = Literal["rate", "time", "size", "flops", "flop", "power", "price", "arrivals"]
 
-_DECIMAL = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18}
-_BINARY = {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}
+_DECIMAL_PREFIXES = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18}
+_BINARY_PREFIXES = {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}
 # Limit the digit counts: "1e999999999 B" would otherwise build a billion-digit number.
 _QUANTITY_PATTERN = re.compile(
     r"\s*([+-]?)(\d{1,400}(?:\.\d{0,400})?|\.\d{1,400})(?:[eE]([+-]?\d{1,3}))?\s*([^\d\s.+-].*?)?\s*", re.ASCII
@@ -35,13 +35,15 @@ _QUANTITY_PATTERN = re.compile(
 
 
 def _with_prefixes(unit: str, factor: Fraction, binary: bool = True) -> dict[str, Fraction]:
-    prefixes = _DECIMAL | (_BINARY if binary else {})
+    prefixes = _DECIMAL_PREFIXES | (_BINARY_PREFIXES if binary else {})
     return {prefix + unit: factor * scale for prefix, scale in prefixes.items()}
 
 
-_BIT = Fraction(1, 8)
-_SIZES = _with_prefixes("B", Fraction(1)) | _with_prefixes("bit", _BIT) | _with_prefixes("b", _BIT)
-_TIMES = {
+_BYTES_PER_BIT = Fraction(1, 8)
+_SIZE_UNITS = (
+    _with_prefixes("B", Fraction(1)) | _with_prefixes("bit", _BYTES_PER_BIT) | _with_prefixes("b", _BYTES_PER_BIT)
+)
+_TIME_UNITS = {
     "s": Fraction(1),
     "ms": Fraction(1, 10**3),
     "us": Fraction(1, 10**6),
@@ -60,7 +62,7 @@ class Quantity:
 
     Attributes:
         display_units: Units used by `format`, smallest first.
-        exact_units: Units tried by `format_exact`.
+        round_trip_units: Units tried by `format_exact`.
         min_value, max_value: The accepted range of nonzero values, in SI units.
     """
 
@@ -68,14 +70,14 @@ class Quantity:
     units: Mapping[str, Fraction]
     example: str
     display_units: tuple[str, ...]
-    exact_units: tuple[str, ...]
+    round_trip_units: tuple[str, ...]
     min_value: float
     max_value: float
     is_integer: bool = False
 
     def parse(self, text: str) -> float:
         """Return the SI value of `text`. Raises `UnitError` unless it is a non-negative number with a unit."""
-        number, unit = self._split(text)
+        number, unit = self._split_number_and_unit(text)
         if unit not in self.units:
             raise UnitError(f"{text!r} has the unknown unit {unit!r}. {self._suggest_units(unit)}{self._format_hint()}")
         value = number * self.units[unit]
@@ -95,7 +97,7 @@ class Quantity:
     def format(self, value: float, units: tuple[str, ...] = (), digits: int = 4) -> str:
         """Format `value` with `digits` significant digits in the largest unit that fits."""
         units = units or self.display_units
-        self._check(value)
+        self._check_finite_non_negative(value)
         for unit in reversed(units):
             scaled = float(f"{float(value / self.units[unit]):.{digits}g}")
             if scaled >= 1 or unit == units[0]:
@@ -105,11 +107,11 @@ class Quantity:
 
     def format_exact(self, value: float) -> str:
         """Return the shortest string that parses back to exactly `value`."""
-        self._check(value)
+        self._check_finite_non_negative(value)
         if self.is_integer and (value != int(value) or value > self.max_value):
             raise UnitError(f"{value!r} cannot be written exactly as a {self.name}: it must be whole and below 2**63.")
-        best = f"{value!r} {self.exact_units[0]}"
-        for unit in self.exact_units:
+        best = f"{value!r} {self.round_trip_units[0]}"
+        for unit in self.round_trip_units:
             quotient = Fraction(value) / self.units[unit]
             if quotient >= 2**1023 or (quotient and quotient < Fraction(1, 10**300)):
                 continue
@@ -125,7 +127,7 @@ class Quantity:
         except UnitError:  # rounded up, past the largest number
             return False
 
-    def _split(self, text: object) -> tuple[Fraction, str]:
+    def _split_number_and_unit(self, text: object) -> tuple[Fraction, str]:
         if isinstance(text, bool) or not isinstance(text, (str, int, float)):
             raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
         if not isinstance(text, str):
@@ -151,59 +153,59 @@ class Quantity:
         return f"Nearest: {', '.join(f'{name!r} ({self._describe_unit(name)})' for name in suggestions)}. "
 
     def _describe_unit(self, unit: str) -> str:
-        return f"{float(self.units[unit]):g} {self.exact_units[0]}"
+        return f"{float(self.units[unit]):g} {self.round_trip_units[0]}"
 
     def _format_hint(self) -> str:
         return f'Write a {self.name} as text with a unit, like "{self.example}"; case matters.'
 
-    def _check(self, value: float) -> None:
+    def _check_finite_non_negative(self, value: float) -> None:
         if not (math.isfinite(value) and value >= 0):
             raise UnitError(f"{value!r} cannot be written as a {self.name}: it must be finite and not negative.")
 
 
 BANDWIDTH = Quantity(
     name="rate",
-    units={f"{unit}/s": factor for unit, factor in _SIZES.items()},
+    units={f"{unit}/s": factor for unit, factor in _SIZE_UNITS.items()},
     example="25 Gbit/s",
     display_units=("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"),
-    exact_units=("B/s", "bit/s", "kbit/s", "Mbit/s", "Gbit/s", "kB/s", "MB/s", "GB/s", "TB/s"),
+    round_trip_units=("B/s", "bit/s", "kbit/s", "Mbit/s", "Gbit/s", "kB/s", "MB/s", "GB/s", "TB/s"),
     min_value=0.125,
     max_value=1e30,
 )
 TIME = Quantity(
     name="time",
-    units=_TIMES,
+    units=_TIME_UNITS,
     example="50 us",
     display_units=("ps", "ns", "us", "ms", "s"),
-    exact_units=("s", "ms", "us", "ns"),
+    round_trip_units=("s", "ms", "us", "ns"),
     min_value=1e-15,
     max_value=1e11,
 )
-SIZE = Quantity(
+BYTE_SIZE = Quantity(
     name="size",
-    units=_SIZES,
+    units=_SIZE_UNITS,
     example="80 GiB",
     display_units=("B", "kB", "MB", "GB", "TB", "PB"),
-    exact_units=("B", "kB", "MB", "GB", "KiB", "MiB", "GiB", "TiB"),
+    round_trip_units=("B", "kB", "MB", "GB", "KiB", "MiB", "GiB", "TiB"),
     min_value=1,
     max_value=2**63 - 1,
     is_integer=True,
 )
-FLOPS = Quantity(
+FLOP_RATE = Quantity(
     name="compute rate",
     units=_with_prefixes("FLOP/s", Fraction(1), binary=False),
     example="312 TFLOP/s",
     display_units=("FLOP/s", "kFLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s", "EFLOP/s"),
-    exact_units=("FLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s"),
+    round_trip_units=("FLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s"),
     min_value=1,
     max_value=1e30,
 )
-FLOP = Quantity(
+FLOP_COUNT = Quantity(
     name="count of FLOP",
     units=_with_prefixes("FLOP", Fraction(1), binary=False),
     example="6 GFLOP",
     display_units=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP"),
-    exact_units=("FLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP"),
+    round_trip_units=("FLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP"),
     min_value=1,
     max_value=1e30,
 )
@@ -212,7 +214,7 @@ POWER = Quantity(
     units=_with_prefixes("W", Fraction(1), binary=False),
     example="700 W",
     display_units=("W", "kW", "MW"),
-    exact_units=("W", "kW", "MW"),
+    round_trip_units=("W", "kW", "MW"),
     min_value=1e-6,
     max_value=1e12,
 )
@@ -221,7 +223,7 @@ PRICE = Quantity(
     units={"USD/s": Fraction(1), "USD/h": Fraction(1, 3600)},
     example="32.77 USD/h",
     display_units=("USD/h",),
-    exact_units=("USD/s", "USD/h"),
+    round_trip_units=("USD/s", "USD/h"),
     min_value=1e-12,
     max_value=1e9,
 )
@@ -230,16 +232,16 @@ SAMPLE_RATE = Quantity(
     units=_with_prefixes("samples/s", Fraction(1), binary=False),
     example="50 ksamples/s",
     display_units=("samples/s", "ksamples/s", "Msamples/s"),
-    exact_units=("samples/s", "ksamples/s", "Msamples/s"),
+    round_trip_units=("samples/s", "ksamples/s", "Msamples/s"),
     min_value=1e-6,
     max_value=1e18,
 )
 QUANTITIES: Mapping[str, Quantity] = {
     "rate": BANDWIDTH,
     "time": TIME,
-    "size": SIZE,
-    "flops": FLOPS,
-    "flop": FLOP,
+    "size": BYTE_SIZE,
+    "flops": FLOP_RATE,
+    "flop": FLOP_COUNT,
     "power": POWER,
     "price": PRICE,
     "arrivals": SAMPLE_RATE,
@@ -258,17 +260,17 @@ def parse_time(text: str) -> float:
 
 def parse_size(text: str) -> int:
     """Parse a size into bytes, rounding up: `parse_size("1.5 KiB") == 1536`."""
-    return int(SIZE.parse(text))
+    return int(BYTE_SIZE.parse(text))
 
 
 def parse_flops(text: str) -> float:
     """Parse a compute throughput into FLOP per second: `parse_flops("312 TFLOP/s") == 3.12e14`."""
-    return FLOPS.parse(text)
+    return FLOP_RATE.parse(text)
 
 
 def parse_flop(text: str) -> float:
     """Parse a count of floating-point operations: `parse_flop("6 GFLOP") == 6e9`."""
-    return FLOP.parse(text)
+    return FLOP_COUNT.parse(text)
 
 
 def format_bandwidth(value: float, unit: Literal["bit", "B"] = "bit") -> str:
@@ -287,17 +289,17 @@ def format_time(value: float) -> str:
 
 def format_size(value: float, binary: bool = False) -> str:
     """Format bytes, e.g. 1.2e6 as "1.2 MB". With `binary`, uses units such as GiB."""
-    return SIZE.format(value, ("B", "KiB", "MiB", "GiB", "TiB", "PiB") if binary else ())
+    return BYTE_SIZE.format(value, ("B", "KiB", "MiB", "GiB", "TiB", "PiB") if binary else ())
 
 
 def format_flops(value: float) -> str:
     """Format FLOP per second, e.g. 3.12e14 as "312 TFLOP/s"."""
-    return FLOPS.format(value)
+    return FLOP_RATE.format(value)
 
 
 def format_flop(value: float) -> str:
     """Format a FLOP count, e.g. 6e9 as "6 GFLOP"."""
-    return FLOP.format(value)
+    return FLOP_COUNT.format(value)
 
 
 def format_exact(value: float, quantity: QuantityName) -> str:

@@ -28,7 +28,7 @@ from geartrain.perf.memory import worker_memory as worker_memory
 from geartrain.perf.step_cost import Cost as Cost
 from geartrain.perf.step_cost import Traffic as Traffic
 from geartrain.perf.step_cost import sum_traffic as sum_traffic
-from geartrain.perf.workload.spec import UNUSED
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER
 from geartrain.perf.workload.spec import Workload as Workload
 from geartrain.training.core.buckets import assign_buckets
 
@@ -61,7 +61,7 @@ def set_node_speeds(
 
 
 @dataclass(frozen=True)
-class StepCompute:
+class StepComputeTimes:
     """Compute times of the slowest worker in one step, in seconds.
 
     Attributes:
@@ -69,14 +69,14 @@ class StepCompute:
         forward_by_layer: Forward time of each layer, in forward order.
         backward: Backward time of each layer, in forward order.
         update: Optimizer step time for all parameters.
-        samples: Largest local batch size of any worker.
+        max_local_batch_size: Largest local batch size of any worker.
     """
 
     forward: float
     forward_by_layer: tuple[float, ...]
     backward: tuple[float, ...]
     update: float
-    samples: int
+    max_local_batch_size: int
 
     @property
     def forward_backward(self) -> float:
@@ -85,18 +85,18 @@ class StepCompute:
 
 
 @dataclass(frozen=True)
-class MergeCost:
+class ModelAveragingCost:
     """Memory traffic of model averaging on one worker, excluding the all-reduce.
 
     Attributes:
         memory_passes: Number of times all parameters are read or written.
-        kernels: Number of kernel launches.
-        copies: Number of extra model copies held in memory.
+        num_kernels: Number of kernel launches.
+        extra_model_copies: Number of extra model copies held in memory.
     """
 
     memory_passes: int
-    kernels: int
-    copies: int
+    num_kernels: int
+    extra_model_copies: int
 
 
 def slowest_worker_compute(
@@ -107,7 +107,7 @@ def slowest_worker_compute(
     *,
     buckets: bool = True,
     batch_sizes: Sequence[int] | None = None,
-) -> StepCompute:
+) -> StepComputeTimes:
     """Return the compute times of the worker with the longest step, ignoring jitter and stragglers.
 
     Args:
@@ -126,7 +126,7 @@ def slowest_worker_compute(
     times, speed = max(times_by_config.values(), key=lambda entry: entry[0].total / entry[1])
     backward = tuple(seconds / speed for seconds in times.backward)
     forwards = tuple(seconds / speed for seconds in times.forward)
-    return StepCompute(sum(times.forward) / speed, forwards, backward, times.update / speed, max(batch_sizes))
+    return StepComputeTimes(sum(times.forward) / speed, forwards, backward, times.update / speed, max(batch_sizes))
 
 
 MicrobatchSizes = Sequence[tuple[int, list[int]]]
@@ -198,7 +198,9 @@ def _bucketed_step_times(workload: Workload, device: Device, samples: float, com
 def _add_bucket_copies(times: StepTimes, workload: Workload, device: Device, compute_model: ComputeModel) -> StepTimes:
     backward = []
     for seconds, layer in zip(times.backward, workload.layers, strict=True):
-        nbytes = 0 if layer.name == UNUSED else sum(p.numel for p in layer.parameters) * workload.element_size
+        nbytes = (
+            0 if layer.name == UNUSED_PARAMS_LAYER else sum(p.numel for p in layer.parameters) * workload.element_size
+        )
         copy_cost = OpCost("copy", 0.0, 2 * nbytes, workload.dtype, len(layer.parameters))
         backward.append(seconds + (compute_model.seconds(copy_cost, device) if nbytes else 0.0))
     return StepTimes(times.forward, tuple(backward), times.update)
@@ -228,17 +230,18 @@ def p2p_collective_cost(
     cache_key = ("own collective", *call, workload.dtype, IdentityKey(compute_model))
     if cache_key not in placement.cache:
         seconds = sum(
-            _stage_time(stage, placement, workload, compute_model) for stage in p2p_collectives.p2p_phases(*call)
+            _collective_phase_time(stage, placement, workload, compute_model)
+            for stage in p2p_collectives.p2p_phases(*call)
         )
         placement.cache[cache_key] = (seconds, p2p_collectives.p2p_traffic(*call))
     cost: tuple[float, tuple[Traffic, ...]] = placement.cache[cache_key]
     return cost
 
 
-def _stage_time(
+def _collective_phase_time(
     stage: p2p_collectives.CollectivePhase, placement: Placement, workload: Workload, compute_model: ComputeModel
 ) -> float:
-    """Return the seconds of a stage's rounds, each a set of concurrent transfers and a local reduction."""
+    """Return the seconds of one phase of a collective: rounds of concurrent transfers and a local reduction."""
     seconds = transfer_time(placement, stage.messages)
     if stage.reduces:
         received = [(target, nbytes // workload.element_size) for _, target, nbytes in stage.messages]
@@ -249,12 +252,12 @@ def _stage_time(
 def periodic_averaging_cost(
     workload: Workload,
     placement: Placement,
-    compute: StepCompute,
+    compute: StepComputeTimes,
     compute_model: ComputeModel,
     *,
     period: int,
     hidden_steps: int,
-    merge: MergeCost,
+    merge: ModelAveragingCost,
     notes: Sequence[str] = (),
 ) -> Cost:
     """Return the mean step cost of a strategy that all-reduces its models every `period` steps.
@@ -270,7 +273,7 @@ def periodic_averaging_cost(
     seconds, sent = backend_all_reduce_cost(placement, workload.num_parameters, workload)
     exposed = max(0.0, seconds - hidden_steps * step)
     merging = (
-        memory_passes_time(placement, merge.memory_passes, merge.kernels, workload, compute_model)
+        memory_passes_time(placement, merge.memory_passes, merge.num_kernels, workload, compute_model)
         if placement.num_workers > 1
         else 0.0
     )
@@ -280,7 +283,10 @@ def periodic_averaging_cost(
         hidden_communication=(seconds - exposed) / period,
         sent=tuple(traffic.amortized(period) for traffic in sent),
         memory=worker_memory(
-            workload, compute.samples, gradients="fresh", averaging=merge.copies * workload.gradient_bytes
+            workload,
+            compute.max_local_batch_size,
+            gradients="fresh",
+            averaging=merge.extra_model_copies * workload.gradient_bytes,
         ),
         notes=tuple(notes),
     )
@@ -326,7 +332,7 @@ def op_time(op_cost: OpCost, placement: Placement, rank: int, compute_model: Com
     return compute_model.seconds(op_cost, device) / placement.speed(rank)
 
 
-def grad_ready_times(compute: StepCompute, workload: Workload, groups: Sequence[Sequence[int]]) -> list[float]:
+def grad_ready_times(compute: StepComputeTimes, workload: Workload, groups: Sequence[Sequence[int]]) -> list[float]:
     """Return when each parameter group's gradients are ready, in seconds from the start of forward.
 
         ready of a parameter in layer l = t_f + sum_{j >= l} t_b,j
@@ -355,7 +361,7 @@ def plan_buckets(workload: Workload, size: int | None) -> tuple[list[list[int]],
 
 
 def exposed_comm_time(
-    compute: StepCompute,
+    compute: StepComputeTimes,
     workload: Workload,
     groups: Sequence[Sequence[int]],
     seconds: Sequence[float],

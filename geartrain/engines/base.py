@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.events import FaultKind
+from geartrain.perf.cluster.injected_faults import FaultKind
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import OnLostWorker
 
@@ -52,16 +52,16 @@ class Engine(ABC):
         """
 
 
-_SUPPORTED_EVENTS: dict[str, frozenset[FaultKind]] = {
+_SUPPORTED_FAULTS_BY_ENGINE: dict[str, frozenset[FaultKind]] = {
     "real": frozenset(),
     "emulated": frozenset({"slows", "down", "bandwidth"}),
 }
 """Fault kinds that each real-time engine can inject. The simulated engine supports all."""
 
 
-def check_events(cluster: Cluster, engine: str) -> None:
+def check_faults_supported(cluster: Cluster, engine: str) -> None:
     """Raise `ConfigurationError` if the cluster schedules faults that `engine` cannot inject."""
-    supported = _SUPPORTED_EVENTS.get(engine)
+    supported = _SUPPORTED_FAULTS_BY_ENGINE.get(engine)
     unsupported = [event for event in cluster.events if supported is not None and event.action.kind not in supported]
     if unsupported:
         actions = " and ".join(dict.fromkeys(f'"{event.action}"' for event in unsupported))

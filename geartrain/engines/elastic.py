@@ -23,8 +23,8 @@ from geartrain.common.units import format_time
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange, list_incidents
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.generations import Generation, merge_generations
-from geartrain.perf.trace.log import Restart, RunRecord
+from geartrain.perf.trace.elastic_generations import Generation, merge_generations
+from geartrain.perf.trace.rank_log import Restart, RunRecord
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
     CheckpointMetadata,
@@ -43,10 +43,13 @@ MAX_MEMBERSHIP_CHANGES = 10_000
 
 @dataclass(frozen=True)
 class GenerationResult:
-    """The result of one generation of workers. `lost` is the node failure that aborted it, if any."""
+    """The result of one generation: the part of an elastic run between two restarts.
+
+    `node_failure` is the failure that aborted it, if any.
+    """
 
     record: RunRecord
-    lost: MembershipChange | None = None
+    node_failure: MembershipChange | None = None
 
     @property
     def exit_step(self) -> int | None:
@@ -55,7 +58,7 @@ class GenerationResult:
 
 
 GenerationRunner = Callable[[Trainer, Placement, float], GenerationResult]
-"""Runs one generation, given the training, its placement and its start time on the run's clock."""
+"""Trains until the next elastic restart, given the trainer, its placement and the start time in seconds."""
 
 
 @contextmanager
@@ -80,14 +83,14 @@ class ElasticRun:
         self, main: Trainer, cluster: Cluster, workers: int, seed: int, run_generation: GenerationRunner
     ) -> None:
         self._main, self._cluster, self._workers, self._run_generation = main, cluster, workers, run_generation
-        self._full_placement = self._placement_without(frozenset())
+        self._full_placement = self._placement_without_nodes(frozenset())
         self._nodes = set(self._full_placement.nodes)
         self._fault_schedule = FaultSchedule(cluster, self._full_placement.num_nodes, seed)
         self._generations: list[Generation] = []
         self._restarts: list[Restart] = []
 
     def run(self) -> RunRecord:
-        """Return the record of all generations. Raise `RankFailed` if training cannot continue."""
+        """Train to the end and return the record merged across restarts. Raise `RankFailed` if that is impossible."""
         # A strategy that survives lost workers needs a checkpoint only for joins, and saves one then.
         needed = self._main.on_lost_worker != "survives" or self._main.services(self._workers)
         with with_checkpoints(self._main, DEFAULT_CHECKPOINT_INTERVAL if needed else 0) as main:
@@ -98,24 +101,26 @@ class ElasticRun:
         checkpoint = read_checkpoint_metadata(config.resume) if config.resume else None
         start_time, absent_nodes = self._next_runnable_time(checkpoint.moment if checkpoint else 0.0, checkpoint)
         while True:
-            placement, previous = self._placement_without(absent_nodes), checkpoint
+            placement, previous = self._placement_without_nodes(absent_nodes), checkpoint
             resume_config = replace(config, resume=checkpoint.path if checkpoint else None, resume_time=start_time)
             outcome = self._run_generation(replace(self._main, checkpoints=resume_config), placement, start_time)
-            if outcome.lost is None and outcome.exit_step is None:
+            if outcome.node_failure is None and outcome.exit_step is None:
                 return self._merge_records(outcome.record, placement, start_time, checkpoint)
             latest_path = latest_checkpoint(config.folder)
             checkpoint = read_checkpoint_metadata(latest_path) if latest_path else previous
-            time = outcome.lost.time if outcome.lost else checkpoint.moment if checkpoint else start_time
+            time = (
+                outcome.node_failure.time if outcome.node_failure else checkpoint.moment if checkpoint else start_time
+            )
             self._record_generation(outcome, placement, start_time, previous, checkpoint, time)
             resumed, absent_nodes = self._next_runnable_time(
-                time + self._downtime(outcome, checkpoint, placement), checkpoint
+                time + self._downtime_seconds(outcome, checkpoint, placement), checkpoint
             )
             restart = Restart(
                 time=time,
                 resumed=resumed,
                 step=checkpoint.step if checkpoint else 0,
-                lost_work=time - self._generations[-1].until,
-                workers=self._placement_without(absent_nodes).num_workers,
+                lost_work=time - self._generations[-1].work_lost_after,
+                workers=self._placement_without_nodes(absent_nodes).num_workers,
                 why=self._restart_reason(outcome, start_time, time),
             )
             self._restarts.append(restart)
@@ -139,13 +144,16 @@ class ElasticRun:
 
     # Membership and restart times
 
-    def _placement_without(self, absent_nodes: frozenset[int]) -> Placement:
+    def _placement_without_nodes(self, absent_nodes: frozenset[int]) -> Placement:
         workers = Placement(self._cluster, self._workers, (), absent_nodes).num_workers
         return Placement(self._cluster, self._workers, self._main.services(workers), absent_nodes)
 
     def _next_runnable_time(self, now: float, checkpoint: CheckpointMetadata | None) -> tuple[float, frozenset[int]]:
         """Return the earliest time from `now` with enough nodes to train, and the nodes absent then."""
-        absent_nodes, changes = set(self._fault_schedule.absent_at_start()), self._fault_schedule.membership_changes()
+        absent_nodes, changes = (
+            set(self._fault_schedule.nodes_absent_at_start()),
+            self._fault_schedule.membership_changes(),
+        )
         next_change = next(changes, None)
         for _ in range(MAX_MEMBERSHIP_CHANGES):
             while next_change is not None and next_change.time <= now:
@@ -155,7 +163,9 @@ class ElasticRun:
                 return now, frozenset(absent_nodes)
             if next_change is None:
                 break
-            startup_time = self._scaled(self._cluster.recovery.restart) if next_change.kind == "joins" else 0.0
+            startup_time = (
+                self._apply_event_time_scale(self._cluster.recovery.restart) if next_change.kind == "joins" else 0.0
+            )
             now = max(now, next_change.time + startup_time)
         names = ", ".join(self._cluster.node_name(node) for node in sorted(absent_nodes & self._nodes))
         raise RankFailed(
@@ -172,19 +182,21 @@ class ElasticRun:
             self._full_placement.nodes[self._workers :]
         ):
             return False
-        placement = self._placement_without(absent_nodes)
+        placement = self._placement_without_nodes(absent_nodes)
         if checkpoint is not None and len(placement.services) != checkpoint.num_services:
             return False
         required_workers = checkpoint.num_workers if checkpoint else self._workers
         return self._main.strategy.on_resize != "refused" or placement.num_workers == required_workers
 
-    def _downtime(self, outcome: GenerationResult, checkpoint: CheckpointMetadata | None, previous: Placement) -> float:
+    def _downtime_seconds(
+        self, outcome: GenerationResult, checkpoint: CheckpointMetadata | None, previous: Placement
+    ) -> float:
         """Return the seconds until training resumes, assuming that enough nodes are present."""
         recovery = self._cluster.recovery
-        if outcome.lost is not None:
-            return self._scaled(recovery.detect + recovery.restart)
+        if outcome.node_failure is not None:
+            return self._apply_event_time_scale(recovery.detect + recovery.restart)
         if self._main.on_lost_worker != "survives" or checkpoint is None:
-            return self._scaled(recovery.restart)
+            return self._apply_event_time_scale(recovery.restart)
         return max(
             (self._state_transfer_time(checkpoint, worker) for worker in self._joining_workers(previous, checkpoint)),
             default=0.0,
@@ -194,7 +206,7 @@ class ElasticRun:
         """Return the workers that join when training resumes from `checkpoint`."""
         _, absent_nodes = self._next_runnable_time(checkpoint.moment, checkpoint)
         present = {previous.original_ranks[rank] for rank in checkpoint.ranks if rank < previous.num_workers}
-        return sorted(set(self._placement_without(absent_nodes).original_ranks) - present)
+        return sorted(set(self._placement_without_nodes(absent_nodes).original_ranks) - present)
 
     def _state_transfer_time(self, checkpoint: CheckpointMetadata, worker: int) -> float:
         """Return the seconds a joining worker takes to receive a peer's state."""
@@ -203,7 +215,7 @@ class ElasticRun:
         peer = next(other for other in range(self._workers) if other != worker)
         return self._full_placement.route(peer, worker).latency + size / self._full_placement.bandwidth(peer, worker)
 
-    def _scaled(self, seconds: float) -> float:
+    def _apply_event_time_scale(self, seconds: float) -> float:
         return seconds / self._cluster.event_time_scale
 
     # Run record
@@ -217,15 +229,15 @@ class ElasticRun:
         checkpoint: CheckpointMetadata | None,
         time: float,
     ) -> None:
-        """Record the checkpointed part of an interrupted generation."""
+        """Add the work between two restarts to the run's history, up to its last checkpoint."""
         until = max(start_time, checkpoint.moment if checkpoint else 0.0)
         steps = (previous.step if previous else 0, checkpoint.step if checkpoint else 0)
         generation = Generation(
             record=outcome.record,
             workers=placement.original_ranks,
-            since=start_time,
-            until=until,
-            ended=time,
+            start_time=start_time,
+            work_lost_after=until,
+            interrupted_at=time,
             steps=steps,
         )
         self._generations.append(generation)
@@ -237,7 +249,7 @@ class ElasticRun:
             last = Generation(
                 record=record,
                 workers=placement.original_ranks,
-                since=start_time,
+                start_time=start_time,
                 steps=(checkpoint.step if checkpoint else 0, inf),
             )
             record = merge_generations([*self._generations, last], self._workers)
@@ -247,9 +259,9 @@ class ElasticRun:
         )
 
     def _restart_reason(self, outcome: GenerationResult, since: float, until: float) -> str:
-        """Describe the membership changes that ended a generation."""
-        if outcome.lost is not None:
-            return _describe_change(self._cluster, outcome.lost)
+        """Describe the node failures, departures and joins that caused a restart."""
+        if outcome.node_failure is not None:
+            return _describe_change(self._cluster, outcome.node_failure)
         changes = itertools.takewhile(lambda change: change.time <= until, self._fault_schedule.membership_changes())
         relevant = [change for change in changes if change.time > since and change.node in self._nodes]
         return ", ".join(_describe_change(self._cluster, change) for change in relevant if change.kind != "dies")

@@ -6,12 +6,12 @@ from functools import cache, partial
 from pathlib import Path
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.models.hf import hf_workload
 from geartrain.models.hf_configs import known_config
-from geartrain.models.options import parse_workload_name
+from geartrain.models.hf_workloads import hf_workload
 from geartrain.models.trace_cache import cached_workload
-from geartrain.models.tracing.preset import ModelPreset
+from geartrain.models.tracing.model_preset import ModelPreset
 from geartrain.models.user_model import user_workload
+from geartrain.models.workload_options import parse_workload_name
 from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception, llama, resnet, t5, vgg
 from geartrain.perf.workload.spec import Workload
 
@@ -46,9 +46,9 @@ def get_workload(text: str) -> Workload:
     """Return the workload named by `text`, building it once per process.
 
     Args:
-        text: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.models.hf`); or "path/to/file.py:function"
-            (see `geartrain.models.user_model`). Options may follow, as in ":dtype=bf16,activation_checkpoint=blocks"
-            (see `geartrain.models.options`).
+        text: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.models.hf_workloads`); or
+            "path/to/file.py:function" (see `geartrain.models.user_model`). Options may follow, as in
+            ":dtype=bf16,activation_checkpoint=blocks" (see `geartrain.models.workload_options`).
 
     Raises:
         UnknownNameError: If the name, an option or its value is unknown.

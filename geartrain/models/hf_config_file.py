@@ -18,20 +18,20 @@ from pydantic import ConfigDict, Field, with_config
 from typing_extensions import TypedDict
 
 from geartrain.common.errors import TaskError
-from geartrain.common.read import read_text, validate_data, validate_json
+from geartrain.common.input_files import read_text, validate_data, validate_json
 from geartrain.common.resource_limits import MAX_INT_OPTION
 
-_DESCRIPTION = "Hugging Face configuration"
-_OWN_MODEL_HINT = "write a function that makes the model, and give path/file.py:function"
+_FILE_DESCRIPTION = "Hugging Face configuration"
+_CUSTOM_MODEL_HINT = "write a function that makes the model, and give path/file.py:function"
 
 _MAX_LAYERS = 1000  # several times the deepest models; every layer is traced
-_MAX_COUNTS = {r".*_layers?|depths?": _MAX_LAYERS, r".*_experts": 2**14, r"num_labels": 2**20}
+_MAX_VALUE_BY_KEY_PATTERN = {r".*_layers?|depths?": _MAX_LAYERS, r".*_experts": 2**14, r"num_labels": 2**20}
 """Limits, by key pattern, of the counts for which Transformers creates one Python object each."""
 
-_IMPLEMENTATION_KEY = re.compile(r"_?(attn|experts)_implementation(_internal)?")
+_IMPLEMENTATION_KEY_PATTERN = re.compile(r"_?(attn|experts)_implementation(_internal)?")
 _BuiltinImplementation = Literal["eager", "sdpa", "grouped_mm", "batched_mm"] | None
 
-_Size = Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
+_PositiveInt = Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
 _NumLayers = Annotated[int, Field(ge=1, le=_MAX_LAYERS)]
 
 _SIZE_KEYS = ("hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads", "vocab_size")
@@ -51,21 +51,21 @@ class _FamilyConfig(_AnyConfig, total=False):
     num_layers: _NumLayers
     num_hidden_layers: _NumLayers
     num_decoder_layers: _NumLayers
-    d_ff: _Size
-    d_kv: _Size
-    d_model: _Size
-    hidden_size: _Size
-    intermediate_size: _Size
-    max_position_embeddings: _Size
-    n_embd: _Size
-    n_head: _Size
-    n_inner: _Size | None
-    n_positions: _Size
-    num_attention_heads: _Size
-    num_heads: _Size
-    num_key_value_heads: _Size | None
-    relative_attention_num_buckets: _Size
-    vocab_size: _Size
+    d_ff: _PositiveInt
+    d_kv: _PositiveInt
+    d_model: _PositiveInt
+    hidden_size: _PositiveInt
+    intermediate_size: _PositiveInt
+    max_position_embeddings: _PositiveInt
+    n_embd: _PositiveInt
+    n_head: _PositiveInt
+    n_inner: _PositiveInt | None
+    n_positions: _PositiveInt
+    num_attention_heads: _PositiveInt
+    num_heads: _PositiveInt
+    num_key_value_heads: _PositiveInt | None
+    relative_attention_num_buckets: _PositiveInt
+    vocab_size: _PositiveInt
     attn_pdrop: Annotated[float, Field(ge=0, le=1)]
     tie_word_embeddings: bool
 
@@ -73,7 +73,9 @@ class _FamilyConfig(_AnyConfig, total=False):
 def read_config(path: Path) -> Mapping[str, Any]:
     """Read a configuration file. Raises `TaskError` if it has no `model_type` or an invalid size."""
     source = repr(str(path))
-    config = validate_json(_AnyConfig, read_text(path, "configuration", TaskError), source, _DESCRIPTION, TaskError)
+    config = validate_json(
+        _AnyConfig, read_text(path, "configuration", TaskError), source, _FILE_DESCRIPTION, TaskError
+    )
     _check_common_values(config, source)
     return config
 
@@ -88,14 +90,14 @@ def _check_common_values(value: Any, source: str, key: str = "") -> None:
         for item in value:
             _check_common_values(item, source, key)
     elif name == "rope_theta":
-        _check(_RopeTheta, value, source, key)
+        _validate_against_schema(_RopeTheta, value, source, key)
     elif name in _SIZE_KEYS and value is not None:
-        _check(_Size, value, source, key)
+        _validate_against_schema(_PositiveInt, value, source, key)
 
 
 def check_family_config(config: Mapping[str, Any], source: str) -> None:
     """Raise `TaskError` if a value that a built-in model family reads has the wrong type or is out of range."""
-    validate_data(_FamilyConfig, config, repr(source), _DESCRIPTION, TaskError)
+    validate_data(_FamilyConfig, config, repr(source), _FILE_DESCRIPTION, TaskError)
 
 
 def load_transformers_config(path: Path) -> Any:
@@ -109,51 +111,53 @@ def load_transformers_config(path: Path) -> Any:
     source, values = repr(str(path)), read_config(path)
     if values["model_type"] not in transformers.CONFIG_MAPPING:
         if "auto_map" in values:
-            raise TaskError(f"{source} names Python code of its own, which is not run\n  {_OWN_MODEL_HINT}")
+            raise TaskError(f"{source} names Python code of its own, which is not run\n  {_CUSTOM_MODEL_HINT}")
         raise TaskError(
             f"{source}: model_type: expected a model of transformers {transformers.__version__}, "
             f"got {values['model_type'][:40]!r}"
         )
     with tempfile.TemporaryDirectory() as folder, hub_offline():
-        Path(folder, "config.json").write_text(json.dumps(_sanitize(values, source)), encoding="utf-8")
+        Path(folder, "config.json").write_text(json.dumps(_strip_code_references(values, source)), encoding="utf-8")
         try:
             config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
             complete = config.to_dict()
         except ConnectionError as error:
-            raise TaskError(f"{source} names another model, which is not downloaded\n  {_OWN_MODEL_HINT}") from error
+            raise TaskError(f"{source} names another model, which is not downloaded\n  {_CUSTOM_MODEL_HINT}") from error
         except Exception as error:  # every configuration class has its own checks and exception types
-            raise TaskError(f"{source} is not a valid {_DESCRIPTION}: {' '.join(str(error).split())[:300]}") from error
-    _sanitize(complete, source)  # also check the nested configurations that Transformers derived
+            raise TaskError(
+                f"{source} is not a valid {_FILE_DESCRIPTION}: {' '.join(str(error).split())[:300]}"
+            ) from error
+    _strip_code_references(complete, source)  # also check the nested configurations that Transformers derived
     config.name_or_path = str(path.parent)
     return config
 
 
-def _sanitize(value: Any, source: str, key: str = "") -> Any:
+def _strip_code_references(value: Any, source: str, key: str = "") -> Any:
     """Return a copy of `value` without references to code. Raises `TaskError` for those that cannot be left out."""
     name = key.rpartition(".")[2]
     if isinstance(value, list):
-        return [_sanitize(item, source, key) for item in value]
-    if _IMPLEMENTATION_KEY.fullmatch(name):
+        return [_strip_code_references(item, source, key) for item in value]
+    if _IMPLEMENTATION_KEY_PATTERN.fullmatch(name):
         # These import packages or download kernels. The default, SDPA, is a fused attention kernel too.
         if isinstance(value, str) and re.fullmatch(r"flash_attention_\d|flex_attention", value):
             return None
-        return _check(_BuiltinImplementation, value, source, key)
+        return _validate_against_schema(_BuiltinImplementation, value, source, key)
     if isinstance(value, Mapping):
         return {
-            child: _sanitize(item, source, f"{key}.{child}".lstrip("."))
+            child: _strip_code_references(item, source, f"{key}.{child}".lstrip("."))
             for child, item in value.items()
             if child not in ("auto_map", "configuration_files", "__dict__")
         }
     if name == "model_type" and str(value).startswith("timm_"):
-        raise TaskError(f"{source}: {key}: timm would load the files and URLs that it names\n  {_OWN_MODEL_HINT}")
-    for pattern, limit in _MAX_COUNTS.items():
+        raise TaskError(f"{source}: {key}: timm would load the files and URLs that it names\n  {_CUSTOM_MODEL_HINT}")
+    for pattern, limit in _MAX_VALUE_BY_KEY_PATTERN.items():
         if type(value) is int and value > limit and re.fullmatch(pattern, name):
-            _check(Annotated[int, Field(le=limit)], value, source, key)
+            _validate_against_schema(Annotated[int, Field(le=limit)], value, source, key)
     return value
 
 
-def _check(schema: Any, value: Any, source: str, key: str) -> Any:
-    return validate_data(schema, value, source, _DESCRIPTION, TaskError, key=key)
+def _validate_against_schema(schema: Any, value: Any, source: str, key: str) -> Any:
+    return validate_data(schema, value, source, _FILE_DESCRIPTION, TaskError, key=key)
 
 
 @contextmanager

@@ -19,12 +19,12 @@ class HFConfig:
     num_parameters: int
 
 
-def _gpt2(hidden_size: int, num_layers: int, heads: int, num_parameters: int) -> HFConfig:
+def _gpt2_config(hidden_size: int, num_layers: int, heads: int, num_parameters: int) -> HFConfig:
     config = {"model_type": "gpt2", "n_embd": hidden_size, "n_layer": num_layers, "n_head": heads}
     return HFConfig(config={**config, "vocab_size": 50_257, "n_positions": 1024}, num_parameters=num_parameters)
 
 
-def _bert(hidden_size: int, num_layers: int, heads: int, num_parameters: int) -> HFConfig:
+def _bert_config(hidden_size: int, num_layers: int, heads: int, num_parameters: int) -> HFConfig:
     config = {
         "model_type": "bert",
         "hidden_size": hidden_size,
@@ -35,7 +35,7 @@ def _bert(hidden_size: int, num_layers: int, heads: int, num_parameters: int) ->
     return HFConfig(config=config, num_parameters=num_parameters)
 
 
-def _t5(hidden_size: int, num_layers: int, heads: int, intermediate_size: int, num_parameters: int) -> HFConfig:
+def _t5_config(hidden_size: int, num_layers: int, heads: int, intermediate_size: int, num_parameters: int) -> HFConfig:
     config = {
         "model_type": "t5",
         "d_model": hidden_size,
@@ -47,7 +47,7 @@ def _t5(hidden_size: int, num_layers: int, heads: int, intermediate_size: int, n
     return HFConfig(config={**config, "vocab_size": 32_128, "n_positions": 512}, num_parameters=num_parameters)
 
 
-def _llama(
+def _llama_config(
     hidden_size: int,
     num_layers: int,
     heads: tuple[int, int],
@@ -66,23 +66,25 @@ def _llama(
 
 
 KNOWN_CONFIGS: Mapping[str, HFConfig] = {
-    "gpt2": _gpt2(768, 12, 12, 124_439_808),
-    "gpt2-medium": _gpt2(1024, 24, 16, 354_823_168),
-    "gpt2-large": _gpt2(1280, 36, 20, 774_030_080),
-    "gpt2-xl": _gpt2(1600, 48, 25, 1_557_611_200),
-    "bert-base-uncased": _bert(768, 12, 12, 109_482_240),
-    "bert-large-uncased": _bert(1024, 24, 16, 335_141_888),
-    "t5-small": _t5(512, 6, 8, 2048, 60_506_624),
-    "t5-base": _t5(768, 12, 12, 3072, 222_903_552),
-    "t5-large": _t5(1024, 24, 16, 4096, 737_668_096),
-    "TinyLlama/TinyLlama-1.1B-Chat-v1.0": _llama(2048, 22, (32, 4), 5632, 1_100_048_384, max_position_embeddings=2048),
-    "meta-llama/Llama-2-7b-hf": _llama(4096, 32, (32, 32), 11_008, 6_738_415_616),
-    "meta-llama/Llama-2-13b-hf": _llama(5120, 40, (40, 40), 13_824, 13_015_864_320),
-    "meta-llama/Llama-2-70b-hf": _llama(8192, 80, (64, 8), 28_672, 68_976_648_192),
-    "meta-llama/Meta-Llama-3-8B": _llama(
+    "gpt2": _gpt2_config(768, 12, 12, 124_439_808),
+    "gpt2-medium": _gpt2_config(1024, 24, 16, 354_823_168),
+    "gpt2-large": _gpt2_config(1280, 36, 20, 774_030_080),
+    "gpt2-xl": _gpt2_config(1600, 48, 25, 1_557_611_200),
+    "bert-base-uncased": _bert_config(768, 12, 12, 109_482_240),
+    "bert-large-uncased": _bert_config(1024, 24, 16, 335_141_888),
+    "t5-small": _t5_config(512, 6, 8, 2048, 60_506_624),
+    "t5-base": _t5_config(768, 12, 12, 3072, 222_903_552),
+    "t5-large": _t5_config(1024, 24, 16, 4096, 737_668_096),
+    "TinyLlama/TinyLlama-1.1B-Chat-v1.0": _llama_config(
+        2048, 22, (32, 4), 5632, 1_100_048_384, max_position_embeddings=2048
+    ),
+    "meta-llama/Llama-2-7b-hf": _llama_config(4096, 32, (32, 32), 11_008, 6_738_415_616),
+    "meta-llama/Llama-2-13b-hf": _llama_config(5120, 40, (40, 40), 13_824, 13_015_864_320),
+    "meta-llama/Llama-2-70b-hf": _llama_config(8192, 80, (64, 8), 28_672, 68_976_648_192),
+    "meta-llama/Meta-Llama-3-8B": _llama_config(
         4096, 32, (32, 8), 14_336, 8_030_261_248, vocab_size=128_256, max_position_embeddings=8192
     ),
-    "mistralai/Mistral-7B-v0.1": _llama(
+    "mistralai/Mistral-7B-v0.1": _llama_config(
         4096, 32, (32, 8), 14_336, 7_241_732_096, model_type="mistral", max_position_embeddings=32_768
     ),
 }

@@ -21,8 +21,8 @@ import torch
 from pydantic import TypeAdapter
 
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.read import read_text
-from geartrain.common.write import write_files_atomically
+from geartrain.common.input_files import read_text
+from geartrain.common.output_files import write_files_atomically
 from geartrain.perf.workload.spec import Workload
 
 MIN_TRACE_SECONDS = 0.5
@@ -69,14 +69,14 @@ def _source_digest() -> str:
 
 
 @cache
-def _schema() -> TypeAdapter[Workload]:
+def _workload_schema() -> TypeAdapter[Workload]:
     return TypeAdapter(Workload)
 
 
 def _read(path: Path) -> Workload | None:
     try:
         checksum, _, text = read_text(path, "cached trace", ConfigurationError, max_bytes=2**30).partition("\n")
-        workload = _schema().validate_json(text) if checksum == _digest(text) else None
+        workload = _workload_schema().validate_json(text) if checksum == _digest(text) else None
         path.touch()
     except (OSError, ValueError, ConfigurationError):
         return None
@@ -86,7 +86,7 @@ def _read(path: Path) -> Workload | None:
 def _write(path: Path, workload: Workload) -> None:
     with contextlib.suppress(OSError, ValueError, OutputError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        text = _schema().dump_json(workload, exclude_defaults=True, warnings=False).decode()
+        text = _workload_schema().dump_json(workload, exclude_defaults=True, warnings=False).decode()
         write_files_atomically({path: f"{_digest(text)}\n{text}".encode()})
         for old in path.parent.glob("*.trace"):
             if time.time() - old.stat().st_mtime > _MAX_AGE_SECONDS:

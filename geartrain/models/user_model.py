@@ -11,13 +11,13 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.common.usercode.loader import load_user_function
-from geartrain.models.options import WorkloadOptions
-from geartrain.models.tracing.model import Model as Model
-from geartrain.models.tracing.model import trace_model
+from geartrain.models.tracing.traceable_model import Model as Model
+from geartrain.models.tracing.traceable_model import trace_model
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Workload
 
-_EXPECTED_MODEL = (
+_EXPECTED_MODEL_HINT = (
     "a geartrain.Model(module=..., inputs=[...], loss=...), or a module with its inputs as `example_input_array`"
 )
 
@@ -63,7 +63,7 @@ def as_model(value: Any, name: str) -> Model:
         return value
     inputs = getattr(value, "example_input_array", None)
     if not isinstance(value, nn.Module) or inputs is None:
-        raise TaskError(f"{name} gives {type(value).__name__}; a model is {_EXPECTED_MODEL}")
+        raise TaskError(f"{name} gives {type(value).__name__}; a model is {_EXPECTED_MODEL_HINT}")
     return Model(module=value, inputs=[inputs] if isinstance(inputs, Tensor) else list(inputs), loss=_mean_loss)
 
 

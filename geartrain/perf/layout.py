@@ -13,7 +13,7 @@ import numpy as np
 
 from geartrain.common.errors import StrategyError
 
-Axes = tuple[str, ...]
+MeshAxes = tuple[str, ...]
 """Names of mesh axes."""
 
 ActivationCheckpoint = Literal["none", "selective", "full"]
@@ -40,12 +40,12 @@ class BlockPlan:
         cpu_offload: Whether the parameter, gradient and optimizer shards live in host memory.
     """
 
-    param_shard: Axes = ()
-    grad_shard: Axes = ()
-    optim_shard: Axes = ()
-    tensor: Axes = ()
-    context: Axes = ()
-    expert: Axes = ()
+    param_shard: MeshAxes = ()
+    grad_shard: MeshAxes = ()
+    optim_shard: MeshAxes = ()
+    tensor: MeshAxes = ()
+    context: MeshAxes = ()
+    expert: MeshAxes = ()
     sequence_parallel: bool = False
     vocab_parallel: bool = False
     reshard_after_forward: bool = True
@@ -67,7 +67,7 @@ class MixedPrecision:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Overlap:
+class CommOverlap:
     """How data-parallel communication overlaps with compute.
 
     Attributes:
@@ -111,18 +111,20 @@ class ParallelLayout:
     schedule: PipelineScheduleName = "1f1b"
     num_microbatches: int = 1
     precision: MixedPrecision = MixedPrecision()
-    overlap: Overlap = Overlap()
+    overlap: CommOverlap = CommOverlap()
     rank_order: tuple[int, ...] | None = None
 
     def __post_init__(self) -> None:
         self._check_mesh()
-        object.__setattr__(self, "default", self._normalize(self.default, "the default plan"))
-        overrides = tuple((name, self._normalize(plan, f"the plan of {name!r}")) for name, plan in self.overrides)
+        object.__setattr__(self, "default", self._normalize_block_plan(self.default, "the default plan"))
+        overrides = tuple(
+            (name, self._normalize_block_plan(plan, f"the plan of {name!r}")) for name, plan in self.overrides
+        )
         object.__setattr__(self, "overrides", overrides)
         self._check_schedule()
 
     @property
-    def axes(self) -> Axes:
+    def axes(self) -> MeshAxes:
         """The axes with more than one rank, outermost first."""
         return tuple(name for name, size in self.mesh if size > 1)
 
@@ -143,7 +145,7 @@ class ParallelLayout:
 
     @property
     def plans(self) -> tuple[BlockPlan, ...]:
-        """The default plan, followed by those of the overrides."""
+        """All sharding plans of the layout: the default, followed by the per-module overrides."""
         return (self.default, *(plan for _, plan in self.overrides))
 
     def size(self, axes: Collection[str]) -> int:
@@ -151,7 +153,7 @@ class ParallelLayout:
         return math.prod(size for name, size in self.mesh if name in axes)
 
     def plan_for(self, name: str) -> BlockPlan:
-        """Return the plan of the module or parameter with this qualified name."""
+        """Return the sharding plan of the module or parameter with this qualified name."""
         matches = (plan for glob, plan in self.overrides if fnmatchcase(name, glob) or fnmatchcase(name, f"{glob}.*"))
         return next(matches, self.default)
 
@@ -162,13 +164,13 @@ class ParallelLayout:
             if not any(plan is other for other in applied):
                 raise StrategyError(f"the override {pattern!r} applies to no block.\n  blocks: {', '.join(blocks)}")
 
-    def replica_axes(self, plan: BlockPlan | None = None) -> Axes:
+    def replica_axes(self, plan: BlockPlan | None = None) -> MeshAxes:
         """Return the axes over which gradients are summed under `plan`: the batch axes and `context`."""
-        return without(self.axes, ("pp", *(plan or self.default).tensor))
+        return exclude_axes(self.axes, ("pp", *(plan or self.default).tensor))
 
-    def data_axes(self, plan: BlockPlan | None = None) -> Axes:
+    def data_axes(self, plan: BlockPlan | None = None) -> MeshAxes:
         """Return the axes that split the batch under `plan`, by default the default plan."""
-        return without(self.replica_axes(plan), (plan or self.default).context)
+        return exclude_axes(self.replica_axes(plan), (plan or self.default).context)
 
     def data_shard(self, rank: int) -> tuple[int, int]:
         """Return `(shard_index, num_shards)`, the part of each global batch that `rank` loads."""
@@ -204,7 +206,7 @@ class ParallelLayout:
 
     def group(self, rank: int, axes: Collection[str]) -> tuple[int, ...]:
         """Return the group along `axes` that contains `rank`, in mesh order."""
-        return self.groups(axes)[self.index(rank, without(self.axes, axes))]
+        return self.groups(axes)[self.index(rank, exclude_axes(self.axes, axes))]
 
     def _check_mesh(self) -> None:
         if len(dict(self.mesh)) != len(self.mesh) or any(size < 1 for _, size in self.mesh):
@@ -214,14 +216,14 @@ class ParallelLayout:
                 f"rank_order must list each rank from 0 to {self.world_size - 1} once, got {self.rank_order}"
             )
 
-    def _normalize(self, plan: BlockPlan, label: str) -> BlockPlan:
-        usable = without(dict(self.mesh), ("pp",))
+    def _normalize_block_plan(self, plan: BlockPlan, label: str) -> BlockPlan:
+        usable = exclude_axes(dict(self.mesh), ("pp",))
         for field in _AXIS_FIELDS:
-            if unknown := without(getattr(plan, field), usable):
+            if unknown := exclude_axes(getattr(plan, field), usable):
                 raise StrategyError(f"{label} has {field}={unknown[0]}; choose from the mesh axes {', '.join(usable)}")
             axes = tuple(axis for axis in self.axes if axis in getattr(plan, field))
             plan = replace(plan, **{field: axes})  # type: ignore[arg-type]
-        _check_plan(plan, label)
+        _check_block_plan(plan, label)
         return plan if plan.tensor else replace(plan, sequence_parallel=False, vocab_parallel=False)
 
     def _check_schedule(self) -> None:
@@ -242,13 +244,13 @@ class ParallelLayout:
             )
 
 
-def without(axes: Iterable[str], removed: Collection[str]) -> Axes:
+def exclude_axes(axes: Iterable[str], removed: Collection[str]) -> MeshAxes:
     """Return the axes that are not in `removed`, in order."""
     return tuple(axis for axis in axes if axis not in removed)
 
 
-def _check_plan(plan: BlockPlan, label: str) -> None:
-    if missing := without((*plan.param_shard, *plan.grad_shard), plan.optim_shard):
+def _check_block_plan(plan: BlockPlan, label: str) -> None:
+    if missing := exclude_axes((*plan.param_shard, *plan.grad_shard), plan.optim_shard):
         raise StrategyError(
             f"{label} shards parameters or gradients over {missing[0]}, but not the optimizer state; a rank can only "
             f"update what it holds.\n  add {missing[0]} to optim_shard"
@@ -280,12 +282,12 @@ def check_degrees(
     if product != world_size:
         problems.append(f"{_format_degrees(degrees)} needs {product} worker(s), but there are {world_size}")
     if problems:
-        nearest = _nearest_degrees(degrees, world_size, {axis: count for axis, (count, _) in divides.items()})
+        nearest = _nearest_valid_degrees(degrees, world_size, {axis: count for axis, (count, _) in divides.items()})
         advice = f"nearest valid layouts: {' | '.join(nearest)}" if nearest else "use another number of workers"
         raise StrategyError(f"{problems[0]}.\n  {advice}")
 
 
-def _nearest_degrees(degrees: Mapping[str, int], world_size: int, limits: Mapping[str, int]) -> list[str]:
+def _nearest_valid_degrees(degrees: Mapping[str, int], world_size: int, limits: Mapping[str, int]) -> list[str]:
     """Return up to three valid meshes, preferring few changed axes and then small changes."""
     divisors = [size for size in range(1, world_size + 1) if world_size % size == 0]
 

@@ -57,11 +57,11 @@ def worker_memory(
         return {
             **resident,
             "activations": activations,
-            **_nonzero(temporaries=max(backward_temporaries, post_backward_temporaries), **extra),
+            **_nonzero_categories(temporaries=max(backward_temporaries, post_backward_temporaries), **extra),
         }
     update_bytes = round(step_memory.update * optimizer * update) if optimizer else 0
     peak = _largest_breakdown(
-        _phase_breakdowns(
+        _memory_by_step_phase(
             step_memory,
             samples,
             size,
@@ -70,7 +70,7 @@ def worker_memory(
             max(backward_temporaries, post_backward_temporaries, update_bytes),
         )
     )
-    return {**resident, **peak, **_nonzero(buffers=step_memory.buffers, **extra)}
+    return {**resident, **peak, **_nonzero_categories(buffers=step_memory.buffers, **extra)}
 
 
 def server_memory(workload: Workload, shard: int, *, gradients: int, state: int, **extra: int) -> dict[str, int]:
@@ -90,25 +90,25 @@ def server_memory(workload: Workload, shard: int, *, gradients: int, state: int,
         "parameters": shard,
         "gradients": gradients,
         "optimizer": state,
-        **_nonzero(temporaries=update_bytes, **extra),
+        **_nonzero_categories(temporaries=update_bytes, **extra),
     }
     return _largest_breakdown([serving, {"parameters": 2 * size}])
 
 
-def _phase_breakdowns(
+def _memory_by_step_phase(
     step_memory: StepMemory, samples: float, size: int, gradients: GradientStorage, backward_temporaries: int, end: int
 ) -> list[dict[str, int]]:
     """Return the memory breakdowns of forward, backward and the end of a step."""
     resident_gradients = 0 if gradients == "fresh" else size
     backward = step_memory.backward_kept if gradients == "kept" else step_memory.backward_fresh
     return [
-        {"gradients": resident_gradients, "activations": round(peak_bytes_at(step_memory.forward, samples))},
+        {"gradients": resident_gradients, "activations": round(peak_bytes_at_batch_size(step_memory.forward, samples))},
         {
             "gradients": resident_gradients,
-            "activations": round(peak_bytes_at(backward, samples)),
-            **_nonzero(temporaries=backward_temporaries),
+            "activations": round(peak_bytes_at_batch_size(backward, samples)),
+            **_nonzero_categories(temporaries=backward_temporaries),
         },
-        {"gradients": size, "activations": 0, **_nonzero(temporaries=end)},
+        {"gradients": size, "activations": 0, **_nonzero_categories(temporaries=end)},
     ]
 
 
@@ -116,7 +116,7 @@ def _largest_breakdown(breakdowns: list[dict[str, int]]) -> dict[str, int]:
     return max(breakdowns, key=total_bytes)
 
 
-def _nonzero(**kinds: int) -> dict[str, int]:
+def _nonzero_categories(**kinds: int) -> dict[str, int]:
     """Return the memory categories with a nonzero size."""
     return {kind: nbytes for kind, nbytes in kinds.items() if nbytes}
 
@@ -126,6 +126,6 @@ def total_bytes(kinds: Mapping[str, int]) -> int:
     return sum(kinds.values())
 
 
-def peak_bytes_at(peak: PeakMemory, samples: float) -> float:
+def peak_bytes_at_batch_size(peak: PeakMemory, samples: float) -> float:
     """Return the peak memory in bytes at batch size `samples`."""
     return max((fixed + samples * per_sample for fixed, per_sample in peak), default=0.0)

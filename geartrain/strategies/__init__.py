@@ -19,8 +19,8 @@ from pydantic import PositiveInt
 from typing_extensions import TypedDict
 
 from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.common.input_files import read_toml, record_input_file, validate_data
 from geartrain.common.plugins import PluginRegistry
-from geartrain.common.read import read_toml, record_input_file, validate_data
 from geartrain.common.usercode.loader import load_user_class
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
@@ -59,7 +59,7 @@ def load_entry(module_name: str, summary: str) -> StrategyEntry:
     )
 
 
-_SUMMARIES = {
+_STRATEGY_SUMMARIES = {
     "data_parallel.single": "one process, no communication",
     "data_parallel.synchronous": "data parallel (also: ddp): all-reduce of gradient buckets during backward",
     "model_parallel.fsdp": (
@@ -124,7 +124,7 @@ _SUMMARIES = {
 }
 
 STRATEGY_REGISTRY = PluginRegistry(
-    {member.kind.name: member for member in itertools.starmap(load_entry, _SUMMARIES.items())},
+    {member.kind.name: member for member in itertools.starmap(load_entry, _STRATEGY_SUMMARIES.items())},
     "geartrain.strategies",
     Strategy,
     lambda strategy_class: StrategyEntry(

@@ -19,9 +19,9 @@ from geartrain.training.core.hooks import (
     TrainingLoop,
     bucketed_hooks,
 )
-from geartrain.training.core.options import Count, Momentum, Positive, Proportion, Range, RankCount, Size
 from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
+from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, RankCount, Size
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches

@@ -84,11 +84,11 @@ class EarlyStoppingMonitor:
 
     @property
     def time_to_target(self) -> float | None:
-        if self.stop_step is None or self._start_time is None or not self._all_reached():
+        if self.stop_step is None or self._start_time is None or not self._all_targets_reached():
             return None
         return max(self._reached_at.values()) - self._start_time
 
-    def _all_reached(self) -> bool:
+    def _all_targets_reached(self) -> bool:
         targets = {"loss": self._targets.loss, "metric": self._targets.metric}
         active_targets = {name for name, value in targets.items() if value is not None}
         return bool(active_targets) and active_targets <= set(self._reached_at)
@@ -106,7 +106,7 @@ class EarlyStoppingMonitor:
                     self._finalize_complete_steps()
                 case word if word == MEMBERSHIP_CHANGE and self.stop_step is None:
                     self.membership_changed, self.stop_step = True, self._highest_step + 1
-            if self.stop_step is None and self._all_reached():
+            if self.stop_step is None and self._all_targets_reached():
                 self.stop_step = self._highest_step + 1
 
     def _process_step_entry(self, entry: ControlEntry) -> None:
@@ -157,11 +157,15 @@ class EarlyStoppingMonitor:
         self.stop_step = state["stop"]
 
 
-def step_entry(step: int, rank: int, loss: float | None, weight: float, begin: float, end: float) -> ControlEntry:
+def make_step_log_entry(
+    step: int, rank: int, loss: float | None, weight: float, begin: float, end: float
+) -> ControlEntry:
     """Return the control log entry for a finished step. `begin` and `end` are clock times in seconds."""
     return ["step", step, rank, loss, weight, begin, end]
 
 
-def metric_entry(step: int, target_met: bool, timestamp: float, metrics: Mapping[str, float] = {}) -> ControlEntry:
+def make_metric_log_entry(
+    step: int, target_met: bool, timestamp: float, metrics: Mapping[str, float] = {}
+) -> ControlEntry:
     """Return the control log entry for an evaluation after `step`."""
     return ["metric", step, target_met, timestamp, dict(metrics)]

@@ -11,24 +11,29 @@ from typing import Any, Protocol
 
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, RunError, TaskError
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.perf.capture.accounting import always_charged, uncharged
+from geartrain.perf.capture.compute_accounting import always_charged, uncharged
 from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.checkpoint.final_model import write_final_weights
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager, read_checkpoint_metadata
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import PROGRESS
+from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
 from geartrain.training.core.step_scope import StepScope
 from geartrain.training.core.strategy import OnLostWorker, Strategy, check_batch_size, check_supports_meta
 from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
 from geartrain.training.core.worker import Service, StepResult, Worker
-from geartrain.training.early_stopping import EarlyStoppingMonitor, StoppingTargets, metric_entry, step_entry
+from geartrain.training.early_stopping import (
+    EarlyStoppingMonitor,
+    StoppingTargets,
+    make_metric_log_entry,
+    make_step_log_entry,
+)
 from geartrain.training.task.batch import Batches
-from geartrain.training.task.data import ShardedBatches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics
+from geartrain.training.task.sharded_batches import ShardedBatches
 
 StepCallback = Callable[[int, float | None, dict[str, float]], None]
 """Receives the number of completed steps, the worker's loss, and the metrics if it evaluated after this step."""
@@ -80,7 +85,7 @@ class Trainer:
     evaluate: bool = True
     checkpoints: CheckpointConfig | None = None
     targets: StoppingTargets | None = None
-    speeds: Sequence[float] | None = None
+    worker_speeds: Sequence[float] | None = None
     task_label: str = ""
     weights_folder: Path | None = None
     on_step: StepCallback | None = None
@@ -129,7 +134,7 @@ class Trainer:
                 f"rank {ctx.rank} does not see the files in {str(self.weights_folder.parent)!r}; "
                 "give --out a folder on a file system that all machines share"
             )
-        if ctx.meta:
+        if ctx.uses_meta_tensors:
             check_supports_meta(self.strategy)
         participant = self.strategy.bind(ctx, self.task)
         checkpoint_manager = None
@@ -178,17 +183,17 @@ class DataConfig(Protocol):
     def seed(self) -> int: ...
 
     @property
-    def speeds(self) -> Sequence[float] | None: ...
+    def worker_speeds(self) -> Sequence[float] | None: ...
 
 
 def make_worker_batches(config: DataConfig, ctx: Context) -> Batches:
     """Return this worker's data loader, with local batch sizes proportional to node speeds if given."""
     shard = config.strategy.data_shard
     batches = config.task.batches(*shard(ctx.rank, ctx.num_workers), config.batch, config.seed)
-    if config.speeds is not None:
+    if config.worker_speeds is not None:
         # A user's loader may implement `Batches` without inheriting from it.
         set_sizes = getattr(type(batches), "set_local_batch_sizes", Batches.set_local_batch_sizes)
-        set_sizes(batches, split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.speeds, shard))
+        set_sizes(batches, split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.worker_speeds, shard))
     return batches
 
 
@@ -208,12 +213,12 @@ class _WorkerLoop:
         self._nonfinite_flag = worker.nonfinite_flag
         self._losses: list[float | None] = []
         self._samples, self._paused_seconds = 0, 0.0
-        if trainer.targets and ctx.meta:
+        if trainer.targets and ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no loss and no metric; leave out the targets")
         needs_monitor = trainer.targets is not None or ctx.control_plane.elastic
         self._targets = trainer.targets or StoppingTargets()
         self._monitor = EarlyStoppingMonitor(self._targets, ctx.num_workers) if needs_monitor else None
-        self._control_log = ctx.control_plane.open_control_log(PROGRESS) if needs_monitor else None
+        self._control_log = ctx.control_plane.open_control_log(PROGRESS_LOG_NAME) if needs_monitor else None
 
     def run(self) -> dict[str, Any]:
         # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
@@ -231,7 +236,7 @@ class _WorkerLoop:
                 break
             begin = self._now()
             result = self._step(step)
-            if not ctx.meta and is_nonfinite(self._nonfinite_flag):
+            if not ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag):
                 nonfinite_step = step
                 break
             self._report_step(step, result, begin)
@@ -271,7 +276,7 @@ class _WorkerLoop:
         if not trainer.evaluate:
             return {}
         self._worker.prepare_evaluation()
-        if self._is_lowest_live_rank() and not self._ctx.meta:
+        if self._is_lowest_live_rank() and not self._ctx.uses_meta_tensors:
             return self._compute_metrics()
         return {}
 
@@ -324,7 +329,7 @@ class _WorkerLoop:
         if monitor is None or control_log is None:
             return
         end = self._now()
-        control_log.post(step_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
+        control_log.post(make_step_log_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
         if targets.eval_interval and (step + 1) % targets.eval_interval == 0:
             with always_charged() if targets.charge_evaluation else uncharged():
                 self._evaluate(step, end, targets)
@@ -350,7 +355,9 @@ class _WorkerLoop:
         if self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
             metrics = self._compute_metrics()
             timestamp = self._now() if targets.charge_evaluation else end
-            control_log.post(metric_entry(step, self._meets_target(metrics, targets.metric), timestamp, metrics))
+            control_log.post(
+                make_metric_log_entry(step, self._meets_target(metrics, targets.metric), timestamp, metrics)
+            )
         if not targets.charge_evaluation:
             self._paused_seconds += ctx.clock.now() - pause_start
 

@@ -42,7 +42,9 @@ def test_speed_split_does_not_change_loss():
 
 def test_adascale_gain_is_independent_of_batch_split():
     def gain(speeds):
-        main = Trainer(strategy=parse("adascale"), task=Digits(), steps=20, batch=96, evaluate=False, speeds=speeds)
+        main = Trainer(
+            strategy=parse("adascale"), task=Digits(), steps=20, batch=96, evaluate=False, worker_speeds=speeds
+        )
         record = SimulatedEngine().run(main, SLOW, workers=3)
         return statistics.fmean(mark.values["gain"] for mark in record.logs[0].steps)
 
@@ -58,7 +60,7 @@ def test_loader_without_uneven_split_support_raises():
         def batches(self, *given, **named):
             return Bare()
 
-    main = Trainer(strategy=parse("synchronous"), task=Own(), steps=1, batch=6, speeds=(1.0, 1.0, 1.0))
+    main = Trainer(strategy=parse("synchronous"), task=Own(), steps=1, batch=6, worker_speeds=(1.0, 1.0, 1.0))
     with pytest.raises(TaskError, match="can only be split into equal shares"):
         SimulatedEngine().run(main, SLOW, workers=3)
 

@@ -3,7 +3,7 @@
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.report.result import Paragraph, as_text
+from geartrain.analysis.report.result_base import Paragraph, as_text
 from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.perf.cluster import load_cluster
 

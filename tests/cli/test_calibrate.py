@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from geartrain.analysis.calibration.runners import EngineBenchmarkRunner, Interrupted
-from geartrain.perf.cluster import load_cluster, origin_of
+from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner, Interrupted
+from geartrain.perf.cluster import find_provenance, load_cluster
 from tests.cli.test_commands import run_cli
 
 OFFICE = ["calibrate", "--engine", "simulated", "--cluster", "examples/clusters/slow-office.toml"]
@@ -24,7 +24,7 @@ def test_a_cluster_file_is_written_and_shown(tmp_path, capsys):
     shown = json.loads(text)
     origins = {row["key"]: row["origin"] for row in shown["constants"]}
     assert code == 0 and all(origins.values()) and shown["measured"]["ranks"] == 4
-    assert origins["topology.link.bandwidth"] == origin_of("topology.link.bandwidth", found.origins)
+    assert origins["topology.link.bandwidth"] == find_provenance("topology.link.bandwidth", found.origins)
     _, text, _ = run_cli(capsys, "clusters", str(out))
     assert "topology.link.latency" in text and "measured: under a virtual clock" in text
 

@@ -4,11 +4,11 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.analysis.compare.cell import RESULT_KEYS
+from geartrain.analysis.compare.single_run import RESULT_KEYS
 from geartrain.cli import main
 from geartrain.cli.commands import compare
 from geartrain.common.errors import DeadlockError, RankFailed
-from geartrain.perf.trace.log import BlockedInterval
+from geartrain.perf.trace.rank_log import BlockedInterval
 from tests.analysis.compare.fakes import FakeEngine, grid
 from tests.perf.trace.logs import rank, record, straggler_run
 

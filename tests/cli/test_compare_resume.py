@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from geartrain.analysis.compare.cell import CHECKPOINT_DIR
+from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.cli import main
 from geartrain.training.checkpoint.manager import latest_checkpoint
 
@@ -170,7 +170,7 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
 
 @pytest.mark.parametrize(("reason", "code"), [("rank 0 was killed", 1), ("CUDA out of memory", 0)])
 def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys, monkeypatch, tmp_path):
-    monkeypatch.setattr("geartrain.analysis.compare.runs.single_worker_compute_time", lambda *_: reason)
+    monkeypatch.setattr("geartrain.analysis.compare.grid_results.single_worker_compute_time", lambda *_: reason)
     with pytest.raises(SystemExit) as ended:
         main([*GRID, "--strategies", "ddp", "--steps", "1", "--jobs", "1", "--out", str(tmp_path)])
     assert ended.value.code == code and reason in capsys.readouterr().err

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 import geartrain as gt
 from geartrain.cli.app import app
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
-from geartrain.training.checkpoint.shared_state import SharedStateWriter
+from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter
 
 COMPARE = "compare --task digits --cluster ethernet-1g --ranks 2 --strategies synchronous --jobs 1"
 RUN = "synchronous--ethernet-1g--2"
@@ -149,7 +149,7 @@ def test_training_keeps_other_folders_and_writes_ordinary_files():
 
 def test_folder_deleted_while_saving_is_an_output_error():
     with pytest.raises(OutputError, match="during a run"):
-        SharedStateWriter(Path("deleted"), 1, 2, {}).write([0, 1])
+        DistributedCheckpointWriter(Path("deleted"), 1, 2, {}).write([0, 1])
 
 
 @pytest.mark.parametrize("command", [COMPARE, "train --task digits --engine simulated --cluster ethernet-1g"])

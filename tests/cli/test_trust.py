@@ -2,12 +2,12 @@
 
 import pytest
 
-from geartrain.analysis.compare.folder import read_grid
+from geartrain.analysis.compare.output_folder import read_comparison_config
 from geartrain.cli import main
 from geartrain.common.errors import TaskError
 from geartrain.common.usercode import loader
 from geartrain.models.tasks.causal_lm import CausalLM
-from geartrain.perf.trace.files import checksummed_json
+from geartrain.perf.trace.run_files import checksummed_json
 
 
 def run(*words):
@@ -41,7 +41,7 @@ def test_resume_requires_trust_to_download_a_model(tmp_path, capfd, monkeypatch)
 
     monkeypatch.setattr(CausalLM, "__post_init__", download)
     assert run("--task", "digits", "--strategies", "single", "--ranks", 1, "--steps", 1, "--out", tmp_path) == 0
-    grid = read_grid(tmp_path)
+    grid = read_comparison_config(tmp_path)
     grid["asked"]["task"] = task = "causal-lm:model=somebody/model,text=a.txt"
     (tmp_path / "grid.json").write_bytes(checksummed_json(grid))
     for flags in ((), ("--trust",), ("--task", task)):

@@ -8,7 +8,7 @@ import pytest
 from geartrain.cli import main
 from geartrain.cli.commands.validate import parse_only_flag
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.trace.files import RUN_FILE, STEPS_FILE, TRACE_FILE
+from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE
 
 GRID = """
 [trust]
@@ -84,7 +84,9 @@ def test_invalid_options_are_rejected(args, says, capsys, workdir):
 
 
 def test_checking_nothing_exits_with_code_2(monkeypatch, capsys, tmp_path, files):
-    monkeypatch.setattr("geartrain.analysis.validation.runs.unavailable_reason", lambda engine: "no rights")
+    monkeypatch.setattr(
+        "geartrain.analysis.validation.simulator_accuracy.engine_unavailable_reason", lambda engine: "no rights"
+    )
     assert validate("--quick", "--only", "emulated", "--files", files) == 2
     assert "nothing was checked" in capsys.readouterr().err
     assert validate("--quick", "--only", "emulated,network", "--files", files) == 0

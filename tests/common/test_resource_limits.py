@@ -4,15 +4,21 @@ import pytest
 
 from geartrain.common import resource_limits
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.resource_limits import MAX_RANKS, check_int_range, check_memory, check_ranks, free_memory
+from geartrain.common.resource_limits import (
+    MAX_RANKS,
+    available_memory_bytes,
+    check_can_start_ranks,
+    check_int_range,
+    check_memory,
+)
 
 
 def test_free_memory_is_plausible():
-    assert 10**7 < free_memory() < 2**50
+    assert 10**7 < available_memory_bytes() < 2**50
 
 
 def test_memory_error_reports_required_and_free(monkeypatch):
-    monkeypatch.setattr(resource_limits, "free_memory", lambda: 2**30)
+    monkeypatch.setattr(resource_limits, "available_memory_bytes", lambda: 2**30)
     check_memory(2**30, "a model", "take a smaller one")
     with pytest.raises(ConfigurationError, match=r"need at least 1.5 GiB .* has 1 GiB free.\n  take a smaller one"):
         check_memory(1.5 * 2**30, "2 models", "take a smaller one")
@@ -23,10 +29,10 @@ def test_memory_error_reports_required_and_free(monkeypatch):
 )
 def test_too_many_ranks_raise(count, simulated, words, monkeypatch):
     monkeypatch.setattr(resource_limits, "_thread_limits", lambda: iter([8000]))
-    monkeypatch.setattr(resource_limits, "free_memory", lambda: None)
-    check_ranks(1000, simulated=simulated)
+    monkeypatch.setattr(resource_limits, "available_memory_bytes", lambda: None)
+    check_can_start_ranks(1000, simulated=simulated)
     with pytest.raises(ConfigurationError, match=f"{words}, and this machine starts 8,000"):
-        check_ranks(count, simulated=simulated)
+        check_can_start_ranks(count, simulated=simulated)
 
 
 def test_free_memory_respects_cgroup_limits(monkeypatch):
@@ -40,9 +46,9 @@ def test_free_memory_respects_cgroup_limits(monkeypatch):
     }
     monkeypatch.setattr(resource_limits, "_read_lines", lambda path: told.get(str(path), []))
     monkeypatch.setattr(resource_limits, "host_memory", lambda: (2**36, 2**33))
-    assert free_memory() == 2**30 - 2**29 + 2**28
+    assert available_memory_bytes() == 2**30 - 2**29 + 2**28
     told["/proc/self/cgroup"] = []
-    assert free_memory() == 2**33
+    assert available_memory_bytes() == 2**33
 
 
 def test_out_of_range_integers_raise():
@@ -51,4 +57,4 @@ def test_out_of_range_integers_raise():
         with pytest.raises(ConfigurationError, match=r"--steps -?\d+: give an integer from 1 to 2,147,483,647"):
             check_int_range("--steps", value)
     with pytest.raises(ConfigurationError, match="131,072"):
-        check_ranks(MAX_RANKS + 1, simulated=True)
+        check_can_start_ranks(MAX_RANKS + 1, simulated=True)

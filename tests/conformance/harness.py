@@ -4,14 +4,14 @@ import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
-from geartrain.analysis.predict.meta_cost import traffic_per_step
+from geartrain.analysis.predict.simulated_step_cost import traffic_per_step
 from geartrain.engines.base import Engine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.step_cost import Traffic
-from geartrain.perf.trace.log import CommOp, RunRecord
+from geartrain.perf.trace.rank_log import CommOp, RunRecord
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service
@@ -56,7 +56,7 @@ class StepRunner:
         parameters = list(part.model.parameters())
         return {
             "losses": losses,
-            "weights": [] if ctx.meta else [p.detach().clone() for p in parameters],
+            "weights": [] if ctx.uses_meta_tensors else [p.detach().clone() for p in parameters],
             "state": state,
             "hooks": sum(len(p._post_accumulate_grad_hooks or ()) for p in parameters),
             "gradients": sum(p.grad is not None for p in parameters),

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import nn
 
 import geartrain as gt
-from geartrain.analysis.predict.meta_cost import UNEVEN_CYCLES_NOTE
+from geartrain.analysis.predict.simulated_step_cost import NON_PERIODIC_TRAFFIC_WARNING
 from geartrain.cli import main
 from geartrain.training.authoring import Equivalence, StepHooks, Strategy
 from tests.training.task.parts import INPUTS, LABELS, make_task, network
@@ -120,5 +120,5 @@ class Staggered(Strategy):
 def test_prediction_skips_the_first_cycle_and_warns_if_cycles_differ(simulate):
     run = gt.Run(task=make_task(), cluster="ethernet-1g", strategy=Staggered(), workers=2)
     prediction = run.predict(simulate=simulate)
-    assert prediction.bytes_per_rank == 250 and UNEVEN_CYCLES_NOTE not in prediction.notes
-    assert UNEVEN_CYCLES_NOTE in replace(run, strategy=Staggered(period=3)).predict(simulate=simulate).notes
+    assert prediction.bytes_per_rank == 250 and NON_PERIODIC_TRAFFIC_WARNING not in prediction.notes
+    assert NON_PERIODIC_TRAFFIC_WARNING in replace(run, strategy=Staggered(period=3)).predict(simulate=simulate).notes

@@ -7,7 +7,7 @@ import torch
 
 from geartrain.analysis.conformance.suite import ConformanceSuite
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.engines.simulated import region_cache
+from geartrain.engines.simulated import code_region_cache
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.compute.compute import ROOFLINE
@@ -97,7 +97,7 @@ def test_same_seed_same_history(text):
     engine = SimulatedEngine(ROOFLINE)
     first = run(engine, main, 3)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(region_cache, "MAX_REGIONS", 0)
+        patched.setattr(code_region_cache, "MAX_CACHED_REGIONS", 0)
         second = run(engine, main, 3)
     assert [r.get("losses") for r in first.results] == [r.get("losses") for r in second.results]
     assert first.logs == second.logs

@@ -110,7 +110,7 @@ def test_new_strategy_is_simulated_by_predict_and_plan(run):
     assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)
     assert gathered["step_time"] > plain["step_time"]
     found = plan(builders.plan_request(batch=8))
-    assert "gathered" in search_space.exact_strategies()
+    assert "gathered" in search_space.sync_equivalent_strategies()
     assert "gathered" in [one.strategy.name for one in (found.best, *found.runners_up)]
 
 

@@ -13,7 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,

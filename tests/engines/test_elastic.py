@@ -7,9 +7,9 @@ import pytest
 from geartrain.common.errors import RankFailed
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster import InjectedFault, Recovery, load_cluster
+from geartrain.perf.cluster import InjectedFault, RecoveryTimes, load_cluster
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.trainer import Trainer
@@ -21,7 +21,7 @@ STEPS = 24
 
 
 def run(text, *events, workers=3, steps=STEPS, targets=None, task=None):
-    recovery = Recovery(detect=DETECT, restart=RESTART)
+    recovery = RecoveryTimes(detect=DETECT, restart=RESTART)
     cluster = CLUSTER.model_copy(update={"events": events, "recovery": recovery})
     main = Trainer(strategy=parse(text), task=task or CurveFitTask(), steps=steps, batch=12, targets=targets)
     return SimulatedEngine(Roofline()).run(main, cluster, workers=workers, services=main.services(workers))

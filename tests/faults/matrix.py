@@ -22,7 +22,7 @@ from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.manager import CheckpointConfig, latest_checkpoint, list_checkpoints
 from geartrain.training.trainer import Trainer

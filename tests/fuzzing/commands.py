@@ -19,8 +19,8 @@ from pathlib import Path
 
 from geartrain.cli import main
 from geartrain.common.resource_limits import MAX_RANKS
-from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR
-from geartrain.perf.trace.files import checksummed_json
+from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
+from geartrain.perf.trace.run_files import checksummed_json
 from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing import mutations
 

@@ -13,10 +13,10 @@ from functools import cache
 from pathlib import Path
 
 from geartrain.analysis.report.run_loader import read_runs, read_trace
-from geartrain.analysis.validation.published import load_figures
+from geartrain.analysis.validation.published_results import load_figures
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster, parse_cluster
-from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.strategies import parse, parse_list
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,

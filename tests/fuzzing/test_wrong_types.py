@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.perf.compute.profile import BUILTIN_PROFILES_DIR
+from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
 from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_comparison
 

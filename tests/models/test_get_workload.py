@@ -9,9 +9,9 @@ import torch
 from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.models import get_workload
-from geartrain.models.hf import hf_workload
 from geartrain.models.hf_configs import KNOWN_CONFIGS, known_config
-from geartrain.models.options import WorkloadOptions, parse_workload_name, resolve_model_options
+from geartrain.models.hf_workloads import hf_workload
+from geartrain.models.workload_options import WorkloadOptions, parse_workload_name, resolve_model_options
 
 TINY = {
     "gpt2": {"n_embd": 16, "n_layer": 2, "n_head": 2, "vocab_size": 37, "n_positions": 12},
@@ -190,9 +190,9 @@ def test_known_org_prefix_is_optional():
 @pytest.mark.parametrize("name", KNOWN_CONFIGS)
 def test_builtin_configs_match_released_parameter_counts(name):
     """Build each model on the meta device, without tracing it."""
-    from geartrain.models.hf import _preset
+    from geartrain.models.hf_workloads import _preset_from_config
 
-    preset = _preset(KNOWN_CONFIGS[name].config, name)
+    preset = _preset_from_config(KNOWN_CONFIGS[name].config, name)
     own = resolve_model_options(name, {"seq_len": 8}, preset.options)
     with torch.device("meta"):
         assert sum(p.numel() for p in preset.model(**own).parameters()) == KNOWN_CONFIGS[name].num_parameters

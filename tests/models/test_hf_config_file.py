@@ -7,7 +7,7 @@ import pytest
 
 from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.models import get_workload
-from geartrain.models.hf import hf_workload
+from geartrain.models.hf_workloads import hf_workload
 from geartrain.models.tasks.causal_lm import CausalLM
 from tests.fuzzing.commands import QWEN2
 

@@ -5,8 +5,8 @@ import torch
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.models import PRESETS, WORKLOAD_SOURCES, WORKLOADS, get_workload
-from geartrain.models.options import resolve_model_options
 from geartrain.models.tasks import get_task
+from geartrain.models.workload_options import resolve_model_options
 from geartrain.models.zoo.alexnet import alexnet
 from geartrain.models.zoo.googlenet import googlenet
 from geartrain.models.zoo.inception import inception_v3

@@ -4,16 +4,16 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from geartrain.models.options import WorkloadOptions
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.models.tracing.model import Model
-from geartrain.models.tracing.model import trace_model as traced_model
-from geartrain.models.tracing.preset import classification_loss
+from geartrain.models.tracing.model_preset import classification_loss
+from geartrain.models.tracing.traceable_model import Model
+from geartrain.models.tracing.traceable_model import trace_model as traced_model
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.zoo.attention import SelfAttention
 from geartrain.models.zoo.bert import bert
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, RotaryEmbedding, llama
-from geartrain.models.zoo.t5 import T5, T5Attention, T5Size, _buckets
+from geartrain.models.zoo.t5 import T5, T5Attention, T5Size, _relative_position_buckets
 
 SMALL_LLAMA = {
     "hidden_size": 8,
@@ -187,9 +187,9 @@ def test_t5_relative_position_buckets_match_formula():
 
     Bidirectional: 16 per side, 8 exact, then 8 + 8 ln(d / 8) / ln 16. Causal: 16 exact, then 16 + 16 ln(d / 16) / ln 8.
     """
-    both = _buckets(torch.tensor([0, -3, 3, -7, 20, -20, 127, 500, -500]), 32, bidirectional=True)
+    both = _relative_position_buckets(torch.tensor([0, -3, 3, -7, 20, -20, 127, 500, -500]), 32, bidirectional=True)
     assert both.tolist() == [0, 3, 19, 7, 26, 10, 31, 31, 15]
-    one = _buckets(torch.tensor([5, 0, -1, -15, -20, -100, -500]), 32, bidirectional=False)
+    one = _relative_position_buckets(torch.tensor([5, 0, -1, -15, -20, -100, -500]), 32, bidirectional=False)
     assert one.tolist() == [0, 0, 1, 15, 17, 30, 31]
 
 

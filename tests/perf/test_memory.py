@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from geartrain.perf.memory import peak_bytes_at, server_memory, total_bytes, worker_memory
+from geartrain.perf.memory import peak_bytes_at_batch_size, server_memory, total_bytes, worker_memory
 from geartrain.perf.workload.spec import Layer, ParameterSpec, StepMemory, Workload
 
 # 1,000 bytes of parameters and 2,000 of state. Forward has two candidate peaks.
@@ -26,9 +26,9 @@ RESIDENT_BYTES = 1000 + 2000 + 10
 
 
 def test_peak_is_maximum_over_lines():
-    assert peak_bytes_at(SHAPE.forward, 1) == 510
-    assert peak_bytes_at(SHAPE.forward, 100) == 10_000
-    assert peak_bytes_at((), 5) == 0
+    assert peak_bytes_at_batch_size(SHAPE.forward, 1) == 510
+    assert peak_bytes_at_batch_size(SHAPE.forward, 100) == 10_000
+    assert peak_bytes_at_batch_size((), 5) == 0
 
 
 @pytest.mark.parametrize(

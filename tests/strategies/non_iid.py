@@ -9,8 +9,8 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batches
-from geartrain.training.task.data import ShardedBatches
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.data_source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")

@@ -6,9 +6,9 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 
 
 class Line(nn.Module):

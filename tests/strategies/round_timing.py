@@ -1,12 +1,12 @@
 """Helpers that time local-update rounds on meta tensors, at a chosen all-reduce to compute ratio."""
 
-from geartrain.analysis.validation.quantities import resolve_cluster, synthetic_workload
+from geartrain.analysis.validation.predicted_metrics import resolve_cluster, synthetic_workload
 from geartrain.distributed import cost_terms
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 

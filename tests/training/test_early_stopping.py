@@ -12,8 +12,8 @@ from geartrain.training.early_stopping import (
     LOSS_SMOOTHING_STEPS,
     EarlyStoppingMonitor,
     StoppingTargets,
-    metric_entry,
-    step_entry,
+    make_metric_log_entry,
+    make_step_log_entry,
 )
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
@@ -24,7 +24,7 @@ ENGINE, CLUSTER = SimulatedEngine(Roofline()), load_cluster("ethernet-1g")
 def two_worker_entries(*losses, samples=(1, 3)):
     """Entries of two workers: step k lasts from k to k + 1 on worker 0, and half a second longer on worker 1."""
     return [
-        step_entry(step, rank, loss, count, float(step), step + 1 + rank / 2)
+        make_step_log_entry(step, rank, loss, count, float(step), step + 1 + rank / 2)
         for step, pair in enumerate(losses)
         for rank, (loss, count) in enumerate(zip(pair, samples, strict=True))
     ]
@@ -34,20 +34,24 @@ def test_loss_target_uses_global_loss_and_slowest_worker_time():
     watch = EarlyStoppingMonitor(StoppingTargets(loss=2.5), 2)
     watch.process_entries(two_worker_entries((6.0, 2.0), (3.0, 2.0)))  # global losses 3 and 2.25: means 3 and 2.625
     assert watch.stop_step is None and watch.time_to_target is None
-    watch.process_entries([step_entry(2, 0, 1.5, 1, 2.0, 3.0), step_entry(2, 1, 2.5, 3, 2.0, 3.5)])  # 2.25; mean 2.5
+    watch.process_entries(
+        [make_step_log_entry(2, 0, 1.5, 1, 2.0, 3.0), make_step_log_entry(2, 1, 2.5, 3, 2.0, 3.5)]
+    )  # 2.25; mean 2.5
     assert watch.stop_step == 3 and watch.time_to_target == 3.5
 
 
 def test_loss_is_smoothed_over_recent_steps():
     watch = EarlyStoppingMonitor(StoppingTargets(loss=1.0), 1)
     for step in range(LOSS_SMOOTHING_STEPS + 1):
-        watch.process_entries([step_entry(step, 0, 100.0 if step == 0 else 1.0, 1, float(step), step + 1.0)])
+        watch.process_entries([make_step_log_entry(step, 0, 100.0 if step == 0 else 1.0, 1, float(step), step + 1.0)])
         assert (watch.stop_step is None) == (step < LOSS_SMOOTHING_STEPS)
     assert watch.time_to_target == LOSS_SMOOTHING_STEPS + 1
 
 
 def test_drifting_workers_stop_one_step_after_the_fastest():
-    entries = [step_entry(step, 0, 1.0, 1, 0.0, step + 1.0) for step in range(4)] + [step_entry(0, 1, 1.0, 1, 0.0, 9.0)]
+    entries = [make_step_log_entry(step, 0, 1.0, 1, 0.0, step + 1.0) for step in range(4)] + [
+        make_step_log_entry(0, 1, 1.0, 1, 0.0, 9.0)
+    ]
     fast, slow = EarlyStoppingMonitor(StoppingTargets(loss=1.0), 2), EarlyStoppingMonitor(StoppingTargets(loss=1.0), 2)
     fast.process_entries(entries)
     for entry in entries:  # read one by one or at once: the same
@@ -58,10 +62,14 @@ def test_drifting_workers_stop_one_step_after_the_fastest():
 def test_time_to_target_uses_later_of_two_targets():
     watch = EarlyStoppingMonitor(StoppingTargets(loss=2.0, metric=0.9), 2)
     watch.process_entries(
-        [*two_worker_entries((1.0, 1.0)), metric_entry(0, False, 1.0), *two_worker_entries((1.0, 1.0), (1.0, 1.0))[2:]]
+        [
+            *two_worker_entries((1.0, 1.0)),
+            make_metric_log_entry(0, False, 1.0),
+            *two_worker_entries((1.0, 1.0), (1.0, 1.0))[2:],
+        ]
     )
     assert watch.stop_step is None
-    watch.process_entries([metric_entry(1, True, 2.25)])
+    watch.process_entries([make_metric_log_entry(1, True, 2.25)])
     assert watch.stop_step == 2 and watch.time_to_target == 2.25
 
 

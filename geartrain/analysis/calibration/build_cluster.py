@@ -6,30 +6,39 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from geartrain.analysis.calibration.collectives import TINY_ALL_REDUCE_BYTES
-from geartrain.analysis.calibration.devices import DeviceRates
+from geartrain.analysis.calibration.benchmark_runners import BenchmarkRunner
+from geartrain.analysis.calibration.collective_benchmark import TINY_ALL_REDUCE_BYTES
+from geartrain.analysis.calibration.device_benchmark import DeviceRates
 from geartrain.analysis.calibration.host_info import RankHostInfo
 from geartrain.analysis.calibration.point_to_point import MeasuredLink, RankPair
-from geartrain.analysis.calibration.runners import BenchmarkRunner
-from geartrain.analysis.calibration.topology_fit import Tolerance, TopologyFit
+from geartrain.analysis.calibration.topology_fit import LinkTolerance, TopologyFit
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.load import local_cluster
-from geartrain.perf.cluster.measured import CollectiveCurve, CollectiveTime, HostContention, Measurements, PairTime
+from geartrain.perf.cluster.measurements import (
+    CollectiveCurve,
+    CollectiveTime,
+    HostContention,
+    Measurements,
+    RankPairMeasurement,
+)
 from geartrain.perf.cluster.overrides import Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster, CollectivesConfig, Host, Matrix, NodeGroup, Star
 
-_DEVICE_TOLERANCE = 0.2
+_SAME_DEVICE_REL_TOL = 0.2
 """Maximum relative difference in throughput between devices treated as identical; chosen."""
 
-_EXACT_DEVICE_TOLERANCE = 1e-6
-_BUSY_LOAD = 0.5  # load per core above which a warning is added; chosen
-_DIGITS, _EXACT_DIGITS = 4, 9  # significant digits; under a virtual clock the rest is rounding error
+_SIMULATED_SAME_DEVICE_REL_TOL = 1e-6
+_BUSY_LOAD_PER_CORE = 0.5  # load per core above which a warning is added; chosen
+_SIGNIFICANT_DIGITS, _SIMULATED_SIGNIFICANT_DIGITS = (
+    4,
+    9,
+)  # significant digits; under a virtual clock the rest is rounding error
 
 
-def round_constant(value: float, exact: bool) -> float:
+def round_to_stored_digits(value: float, exact: bool) -> float:
     """Round `value` to the significant digits stored in a cluster file."""
-    return float(f"{value:.{_EXACT_DIGITS if exact else _DIGITS}g}")
+    return float(f"{value:.{_SIMULATED_SIGNIFICANT_DIGITS if exact else _SIGNIFICANT_DIGITS}g}")
 
 
 @dataclass
@@ -37,52 +46,58 @@ class CalibrationData:
     """All measurements collected during one calibration.
 
     Attributes:
-        site: Runs the benchmarks on all ranks.
+        benchmark_runner: Runs the benchmarks on all ranks.
         host_infos, devices: Host information and device throughput of each rank.
         nominal_cluster: Cluster that the engine emulates or simulates, if any.
-        links, fit, tolerance, collectives: Network results; set only with more than one rank.
-        curves, contention: Set only if the ranks share one host.
+        links, topology_fit, link_tolerance, collectives: Network results; set only with more than one rank.
+        collective_time_curves, contention: Set only if the ranks share one host.
     """
 
-    site: BenchmarkRunner
+    benchmark_runner: BenchmarkRunner
     host_infos: Sequence[RankHostInfo]
     devices: Sequence[DeviceRates]
     nominal_cluster: Cluster | None
     links: dict[RankPair, MeasuredLink] = field(default_factory=dict)
-    fit: TopologyFit | None = None
-    tolerance: Tolerance | None = None
+    topology_fit: TopologyFit | None = None
+    link_tolerance: LinkTolerance | None = None
     collectives: tuple[CollectiveTime, ...] = ()
-    curves: tuple[CollectiveCurve, ...] = ()
+    collective_time_curves: tuple[CollectiveCurve, ...] = ()
     contention: tuple[HostContention, ...] = ()
 
     @property
     def num_ranks(self) -> int:
-        return self.site.num_ranks
+        return self.benchmark_runner.num_ranks
 
     @property
     def ranks_per_node(self) -> int:
         """Number of ranks per node in the fitted cluster."""
-        return self.fit.devices_per_node if self.fit else 1
+        return self.topology_fit.devices_per_node if self.topology_fit else 1
 
     @property
     def is_single_host(self) -> bool:
         """Whether all ranks share one host's cores and memory."""
-        return not self.site.exact and (self.site.is_local or len({entry.host for entry in self.host_infos}) == 1)
+        return not self.benchmark_runner.has_virtual_clock and (
+            self.benchmark_runner.is_local or len({entry.host for entry in self.host_infos}) == 1
+        )
 
     @property
     def is_loopback(self) -> bool:
         """Whether all ranks communicate through the unshaped loopback interface of one host."""
         return (
             self.is_single_host
-            and not self.site.has_shaped_links
+            and not self.benchmark_runner.has_shaped_links
             and all(entry.name == "cpu" for entry in self.devices)
         )
 
     def describe_conditions(self) -> str:
         """Describe the date and engine of the measurement."""
-        return "under a virtual clock" if self.site.exact else f"{self.host_infos[0].date}, engine {self.site.engine}"
+        return (
+            "under a virtual clock"
+            if self.benchmark_runner.has_virtual_clock
+            else f"{self.host_infos[0].date}, engine {self.benchmark_runner.engine}"
+        )
 
-    def source(self) -> str:
+    def describe_provenance(self) -> str:
         """Describe the measurement's date, engine, cluster, rank count, backend and versions."""
         first = self.host_infos[0]
         cluster_text = f", cluster {self.nominal_cluster.name}" if self.nominal_cluster else ""
@@ -93,19 +108,22 @@ class CalibrationData:
 
     def notes(self) -> tuple[str, ...]:
         """Return caveats about the measurements."""
-        return tuple(_notes(self))
+        return tuple(_measurement_caveats(self))
 
 
 def build_cluster(data: CalibrationData, name: str) -> Cluster:
     """Build the cluster description from the measurements in `data`."""
-    fit = data.fit
+    fit = data.topology_fit
     topology = fit.topology if fit else local_cluster().topology
     collectives, algorithms_origin = _collective_algorithms(data)
     groups, origins = _build_node_groups(data)
-    origins.update(_topology_origins(data, topology))
+    origins.update(_topology_provenance(data, topology))
     if fit:
         origins.update(
-            {f"overrides.links[{i}]": f"measured: {_describe_pairs(data)}" for i in range(len(fit.link_overrides))}
+            {
+                f"overrides.links[{i}]": f"measured: {_describe_measured_rank_pairs(data)}"
+                for i in range(len(fit.link_overrides))
+            }
         )
     algorithms = collectives.model_dump(exclude_none=True)
     origins.update({f"collectives.{kind}": algorithms_origin for kind in algorithms})
@@ -121,7 +139,7 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
         "reduction_bandwidth": (
             f"measured: {data.describe_conditions()}; the slowest rank's; one fp32 tensor added to another"
         ),
-        "pairs": f"measured: {_describe_pairs(data)}",
+        "pairs": f"measured: {_describe_measured_rank_pairs(data)}",
         "collectives": f"{timing_origin}; `min_time` is the minimum",
         "curves": f"{timing_origin}; all-reduces of sizes that double, three pieces fitted to them",
         "contention": f"measured: {data.describe_conditions()}; "
@@ -132,8 +150,8 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
     origins.update({f"measured.{key}": text for key, text in texts.items() if measured_fields.get(key)})
     return Cluster(
         name=name,
-        summary=_summary(data),
-        source=f"{data.source()}; [origins] says where each constant comes from",
+        summary=_cluster_summary_text(data),
+        source=f"{data.describe_provenance()}; [origins] says where each constant comes from",
         nodes=groups,
         topology=topology,
         collectives=collectives,
@@ -143,9 +161,9 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
     )
 
 
-def _summary(data: CalibrationData) -> str:
+def _cluster_summary_text(data: CalibrationData) -> str:
     cluster_text = (
-        f" of {data.nominal_cluster.name}, {data.site.engine}"
+        f" of {data.nominal_cluster.name}, {data.benchmark_runner.engine}"
         if data.nominal_cluster
         else f", joined by {data.host_infos[0].backend}"
     )
@@ -156,18 +174,18 @@ def _summary(data: CalibrationData) -> str:
 
 
 def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], dict[str, str]]:
-    """Group consecutive nodes with the same device; return the groups and their constants' origins."""
+    """Group consecutive nodes with the same device. Return the groups and notes on where their specs came from."""
     runs: list[list[int]] = []  # the first rank of each machine
     for rank in range(0, data.num_ranks, data.ranks_per_node):
         if runs and _have_same_device(data, runs[-1][0], rank):
             runs[-1].append(rank)
         else:
             runs.append([rank])
-    any_number = len(runs) == 1 and (data.fit is None or data.fit.homogeneous)
+    any_number = len(runs) == 1 and (data.topology_fit is None or data.topology_fit.homogeneous)
     groups, origins = [], {}
     for index, ranks in enumerate(runs):
         device, device_origins = _build_device(data, ranks)
-        prefix, host = f"nodes[{index}]", _host(data, ranks[0])
+        prefix, host = f"nodes[{index}]", _host_spec_for_rank(data, ranks[0])
         groups.append(
             NodeGroup(
                 name="node" if len(runs) == 1 else f"group{index}",
@@ -183,21 +201,21 @@ def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], di
             if any_number
             else f"given: as many as were measured, {len(ranks)}"
         )
-        origins[f"{prefix}.devices_per_node"] = _per_node_origin(data)
+        origins[f"{prefix}.devices_per_node"] = _devices_per_node_provenance(data)
         origins.update({f"{prefix}.device.{key}": text for key, text in device_origins.items()})
         constants = host.model_dump(exclude_none=True, exclude={"source"}) if host else {}
-        origins.update({f"{prefix}.host.{key}": _nominal_origin(data) for key in constants})
+        origins.update({f"{prefix}.host.{key}": _nominal_value_provenance(data) for key in constants})
     return tuple(groups), origins
 
 
-def _host(data: CalibrationData, rank: int) -> Host | None:
+def _host_spec_for_rank(data: CalibrationData, rank: int) -> Host | None:
     """Return a rank's host spec: the nominal one if simulated, the local preset's for CPUs, or None."""
-    if data.site.exact and data.nominal_cluster:
+    if data.benchmark_runner.has_virtual_clock and data.nominal_cluster:
         return Placement(data.nominal_cluster, data.num_ranks).host(rank)
     return local_cluster().nodes[0].host if data.devices[rank].name == "cpu" else None
 
 
-def _per_node_origin(data: CalibrationData) -> str:
+def _devices_per_node_provenance(data: CalibrationData) -> str:
     hosts = len(set(data.host_infos[0].nodes))
     if data.ranks_per_node > 1:
         return f"measured: {data.ranks_per_node} ranks on each of {hosts} machines"
@@ -210,10 +228,10 @@ def _have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
     first, second = data.devices[rank], data.devices[other]
     if data.is_single_host and first.name == second.name == "cpu":
         return True
-    tolerance = _EXACT_DEVICE_TOLERANCE if data.site.exact else _DEVICE_TOLERANCE
+    tolerance = _SIMULATED_SAME_DEVICE_REL_TOL if data.benchmark_runner.has_virtual_clock else _SAME_DEVICE_REL_TOL
     rates = [(first.flops[name], second.flops[name]) for name in first.flops if name in second.flops]
-    rates.append((first.memory_rate, second.memory_rate))
-    return (first.name, first.memory) == (second.name, second.memory) and all(
+    rates.append((first.memory_bandwidth, second.memory_bandwidth))
+    return (first.name, first.memory_bytes) == (second.name, second.memory_bytes) and all(
         abs(a / b - 1) <= tolerance for a, b in rates
     )
 
@@ -223,18 +241,19 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
     first = data.devices[ranks[0]]
     nominal = (
         Placement(data.nominal_cluster, data.num_ranks).device(ranks[0])
-        if data.site.exact and data.nominal_cluster
+        if data.benchmark_runner.has_virtual_clock and data.nominal_cluster
         else None
     )
 
     def rounded_median(values: Sequence[float]) -> float:
-        return round_constant(statistics.median(values), data.site.exact)
+        return round_to_stored_digits(statistics.median(values), data.benchmark_runner.has_virtual_clock)
 
     rates = [data.devices[rank] for rank in ranks]
     threads = f"{first.threads} thread(s)" if first.threads else "accelerator"
     conditions = f"{data.describe_conditions()}; {threads}, {len(ranks)} rank(s) in turn"
     origins = {
-        "memory_bandwidth": f"measured: {conditions}; copy of 64 MiB, read and written; spread {first.spread:.1%}",
+        "memory_bandwidth": f"measured: {conditions}; copy of 64 MiB, read and written; spread "
+        f"{first.relative_timing_noise:.1%}",
         "launch_overhead": f"measured: {conditions}; an operation on one element",
     }
     flops = {name: rounded_median([entry.flops[name] for entry in rates]) for name in first.flops}
@@ -243,30 +262,30 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
     for name in flops:
         was_measured = name in first.flops
         origins[f"flops.{name}"] = (
-            f"measured: {conditions}; product of square matrices" if was_measured else _nominal_origin(data)
+            f"measured: {conditions}; product of square matrices" if was_measured else _nominal_value_provenance(data)
         )
     memory, origins["memory"] = _device_memory(data, first, ranks[0], nominal)
     device = Device(
         name=nominal.name if nominal else first.name,
         flops=flops,
         memory=memory,
-        memory_bandwidth=rounded_median([entry.memory_rate for entry in rates]),
+        memory_bandwidth=rounded_median([entry.memory_bandwidth for entry in rates]),
         launch_overhead=rounded_median([entry.launch_overhead for entry in rates]),
         source=f"geartrain calibrate, {conditions}",
     )
     return device, origins
 
 
-def _nominal_origin(data: CalibrationData) -> str:
+def _nominal_value_provenance(data: CalibrationData) -> str:
     return f"given: by cluster {data.nominal_cluster.name}" if data.nominal_cluster else "given"
 
 
 def _device_memory(data: CalibrationData, rates: DeviceRates, rank: int, nominal: Device | None) -> tuple[int, str]:
     host_info = data.host_infos[rank]
     if nominal is not None:
-        return nominal.memory, _nominal_origin(data)
-    if rates.memory:
-        return rates.memory, "given: by the device's driver"
+        return nominal.memory, _nominal_value_provenance(data)
+    if rates.memory_bytes:
+        return rates.memory_bytes, "given: by the device's driver"
     if host_info.memory:
         return (
             host_info.memory // host_info.cores,
@@ -278,7 +297,7 @@ def _device_memory(data: CalibrationData, rates: DeviceRates, rank: int, nominal
 # --- links ---
 
 
-def _describe_pairs(data: CalibrationData) -> str:
+def _describe_measured_rank_pairs(data: CalibrationData) -> str:
     """Describe which rank pairs were measured, how, and the spread of the repeats."""
     if not data.links:
         return "no pairs"
@@ -295,16 +314,16 @@ def _describe_pairs(data: CalibrationData) -> str:
     )
 
 
-def _topology_origins(data: CalibrationData, topology: Star | Matrix | object) -> Iterator[tuple[str, str]]:
-    """Yield (key, origin) for every constant of the topology."""
-    pairs = _describe_pairs(data)
+def _topology_provenance(data: CalibrationData, topology: Star | Matrix | object) -> Iterator[tuple[str, str]]:
+    """Yield (cluster file key, note on how its value was obtained) for every network parameter."""
+    pairs = _describe_measured_rank_pairs(data)
     rate = f"measured: {pairs}; payload of large messages, so the link has no mtu"
     latency = f"measured: {pairs}; half of the least ping-pong, both ways alike"
     if isinstance(topology, Matrix):
         yield from (("topology.bandwidth", rate), ("topology.latency", latency))
         return
     assert isinstance(topology, Star)
-    if data.fit is None:
+    if data.topology_fit is None:
         default_origin = "default: as in preset local; one rank has nothing to measure between"
         yield from (("topology.link.bandwidth", default_origin), ("topology.link.latency", default_origin))
     else:
@@ -321,8 +340,8 @@ def _topology_origins(data: CalibrationData, topology: Star | Matrix | object) -
 
 def _collective_algorithms(data: CalibrationData) -> tuple[CollectivesConfig, str]:
     """Return the backend's collective algorithms and the origin of that information."""
-    if data.site.exact and data.nominal_cluster:
-        return data.nominal_cluster.collectives, _nominal_origin(data)
+    if data.benchmark_runner.has_virtual_clock and data.nominal_cluster:
+        return data.nominal_cluster.collectives, _nominal_value_provenance(data)
     if data.host_infos[0].backend == "gloo":
         return local_cluster().collectives, "default: what gloo does, as in preset local; not measured"
     return CollectivesConfig(), ""
@@ -330,7 +349,7 @@ def _collective_algorithms(data: CalibrationData) -> tuple[CollectivesConfig, st
 
 def _build_measurements(data: CalibrationData) -> Measurements:
     def rounded(value: float) -> float:
-        return round_constant(value, data.site.exact)
+        return round_to_stored_digits(value, data.benchmark_runner.has_virtual_clock)
 
     collectives = tuple(
         entry.model_copy(update={"time": rounded(entry.time), "min_time": rounded(entry.min_time)})
@@ -345,11 +364,11 @@ def _build_measurements(data: CalibrationData) -> Measurements:
         ),
         reduction_bandwidth=rounded(min(entry.reduction_rate for entry in data.devices)),
         pairs=tuple(
-            PairTime(source=a, target=b, latency=rounded(link.latency), bandwidth=rounded(link.bandwidth))
+            RankPairMeasurement(source=a, target=b, latency=rounded(link.latency), bandwidth=rounded(link.bandwidth))
             for (a, b), link in data.links.items()
         ),
         collectives=collectives,
-        curves=tuple(_round_curve(entry, rounded) for entry in data.curves),
+        curves=tuple(_round_collective_curve(entry, rounded) for entry in data.collective_time_curves),
         contention=tuple(
             entry.model_copy(
                 update={
@@ -361,13 +380,13 @@ def _build_measurements(data: CalibrationData) -> Measurements:
     )
 
 
-def _round_curve(curve: CollectiveCurve, rounded: Callable[[float], float]) -> CollectiveCurve:
+def _round_collective_curve(curve: CollectiveCurve, rounded: Callable[[float], float]) -> CollectiveCurve:
     height, middle, steepness, low = (rounded(value) for value in curve.sigmoid)
     update = {"overhead": rounded(curve.overhead), "bandwidth": rounded(curve.bandwidth)}
     return curve.model_copy(update={**update, "sigmoid": (height, middle, steepness, low)})
 
 
-def _notes(data: CalibrationData) -> Iterator[str]:
+def _measurement_caveats(data: CalibrationData) -> Iterator[str]:
     cores = data.host_infos[0].cores
     if data.num_ranks == 1:
         yield "one rank: only its device was measured; the network is the default of preset local"
@@ -381,18 +400,28 @@ def _notes(data: CalibrationData) -> Iterator[str]:
     if data.is_single_host and data.num_ranks > cores:
         yield "more ranks than cores: collectives also wait for a free core, which simulations do not include"
     load, host_cores = max((entry.load, entry.cores) for entry in data.host_infos)
-    if not data.site.exact and load > _BUSY_LOAD * host_cores:
+    if not data.benchmark_runner.has_virtual_clock and load > _BUSY_LOAD_PER_CORE * host_cores:
         yield (
             f"a host was busy before the measurement (load {load:.1f} on {host_cores} cores); repeat it when it is idle"
         )
-    if data.fit and data.tolerance:
-        kind = "matrix" if isinstance(data.fit.topology, Matrix) else "star"
-        kind += f" with {len(data.fit.link_overrides)} different link(s)" if data.fit.link_overrides else ""
-        deviation = "pairs differ from it by up to {:.1%} in bandwidth and {:.1%} in latency".format(*data.fit.residual)
-        why = "all use the same interface" if data.is_loopback else f"links count as equal {data.tolerance.describe()}"
+    if data.topology_fit and data.link_tolerance:
+        kind = "matrix" if isinstance(data.topology_fit.topology, Matrix) else "star"
+        kind += (
+            f" with {len(data.topology_fit.link_overrides)} different link(s)"
+            if data.topology_fit.link_overrides
+            else ""
+        )
+        deviation = "pairs differ from it by up to {:.1%} in bandwidth and {:.1%} in latency".format(
+            *data.topology_fit.residual
+        )
+        why = (
+            "all use the same interface"
+            if data.is_loopback
+            else f"links count as equal {data.link_tolerance.describe()}"
+        )
         yield f"topology: {kind}; {deviation}; {why}"
         yield "pairs were measured one at a time, so bottlenecks that several pairs share are not in the file"
-        if isinstance(data.fit.topology, Matrix):
+        if isinstance(data.topology_fit.topology, Matrix):
             yield "a matrix has a link for each pair, so simulations are too fast if a rank sends to several at once"
-    if data.num_ranks > 1 and not data.site.exact and data.host_infos[0].backend != "gloo":
+    if data.num_ranks > 1 and not data.benchmark_runner.has_virtual_clock and data.host_infos[0].backend != "gloo":
         yield "algorithms of collectives are assumed, by message size; they were not measured"

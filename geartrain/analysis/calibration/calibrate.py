@@ -14,31 +14,35 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from geartrain.analysis.calibration.budget import EXACT_BUDGET, MeasurementBudget
-from geartrain.analysis.calibration.build_cluster import CalibrationData, build_cluster, round_constant
-from geartrain.analysis.calibration.collectives import CollectiveBenchmark, collectives_to_time, merge_rank_timings
-from geartrain.analysis.calibration.contention import ContentionBenchmark, fit_contention
-from geartrain.analysis.calibration.devices import MEASURED_DTYPES, DeviceBenchmark, DeviceRates
+from geartrain.analysis.calibration.benchmark_runners import BenchmarkRunner, SequentialPrograms
+from geartrain.analysis.calibration.build_cluster import CalibrationData, build_cluster, round_to_stored_digits
+from geartrain.analysis.calibration.collective_benchmark import (
+    CollectiveBenchmark,
+    collectives_to_time,
+    merge_rank_timings,
+)
+from geartrain.analysis.calibration.device_benchmark import MEASURED_DTYPES, DeviceBenchmark, DeviceRates
+from geartrain.analysis.calibration.host_contention import ContentionBenchmark, fit_contention
 from geartrain.analysis.calibration.host_info import RankHostInfo, collect_host_info
+from geartrain.analysis.calibration.measurement_budget import VIRTUAL_CLOCK_BUDGET, MeasurementBudget
 from geartrain.analysis.calibration.point_to_point import (
-    PairTimes,
     PingPongBenchmark,
     RankPair,
+    RoundTripTimes,
     SharedLinkBenchmark,
-    all_pairs,
+    all_rank_pairs,
     estimate_links,
-    initial_pairs,
+    rank_pairs_to_time_first,
 )
-from geartrain.analysis.calibration.runners import BenchmarkRunner, SequentialPrograms
 from geartrain.analysis.calibration.topology_fit import (
     INFINITE_TOLERANCE,
     fit_multi_device_nodes,
-    fit_pairs,
-    tolerance_for,
+    fit_single_device_nodes,
+    tolerance_from_noise,
 )
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.fields import DataType
-from geartrain.perf.cluster.measured import CollectiveTime
+from geartrain.perf.cluster.field_types import DataType
+from geartrain.perf.cluster.measurements import CollectiveTime
 from geartrain.perf.cluster.spec import Cluster
 
 StageReporter = Callable[[str], AbstractContextManager[object]]
@@ -50,17 +54,17 @@ class CollectivePrediction:
     """The measured time of a collective and its simulated time on the fitted cluster, in seconds."""
 
     measured: CollectiveTime
-    simulated: float
+    simulated_seconds: float
 
     @property
-    def error(self) -> float:
+    def relative_error(self) -> float:
         """Relative error of the simulated time against the measured median."""
-        return self.simulated / self.measured.time - 1 if self.measured.time else 0.0
+        return self.simulated_seconds / self.measured.time - 1 if self.measured.time else 0.0
 
     @property
-    def error_vs_min(self) -> float:
+    def error_vs_fastest_repeat(self) -> float:
         """Relative error against the fastest repeat, which is the least affected by host load."""
-        return self.simulated / self.measured.min_time - 1 if self.measured.min_time else 0.0
+        return self.simulated_seconds / self.measured.min_time - 1 if self.measured.min_time else 0.0
 
 
 @dataclass(frozen=True)
@@ -94,7 +98,7 @@ def calibrate(
     Args:
         site: Runs the benchmarks on all ranks.
         sizes: Collective sizes in bytes.
-        effort: Measurement budget; use `EXACT_BUDGET` with a virtual clock.
+        effort: Measurement budget; use `VIRTUAL_CLOCK_BUDGET` with a virtual clock.
         name: Name of the fitted cluster.
         nominal_cluster: Cluster that the engine emulates or simulates, if any.
         stage: Progress callback.
@@ -108,7 +112,7 @@ def calibrate(
     data = CalibrationData(site, host_infos, devices, nominal_cluster)
     if site.num_ranks > 1:
         with stage("pairs of ranks, one at a time"):
-            _measure_pairs(data, effort)
+            _measure_links(data, effort)
         with stage(f"collectives of {len(sizes)} size(s)"):
             specs = collectives_to_time(sizes, site.num_ranks)
             data.collectives = merge_rank_timings(site.run(CollectiveBenchmark(specs, effort)))
@@ -132,7 +136,9 @@ def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
     if measured is None or not measured.collectives:
         return ()
     links = cluster.model_copy(update={"measured": None})
-    program = CollectiveBenchmark(tuple((timing.kind, timing.size) for timing in measured.collectives), EXACT_BUDGET)
+    program = CollectiveBenchmark(
+        tuple((timing.kind, timing.size) for timing in measured.collectives), VIRTUAL_CLOCK_BUDGET
+    )
     record = SimulatedEngine().run(program, links, workers=measured.ranks, meta=True)
     simulated = merge_rank_timings(record.results)
     return tuple(
@@ -142,50 +148,56 @@ def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
 
 def _measure_contention(data: CalibrationData, effort: MeasurementBudget) -> None:
     """Measure contention between the ranks of one host and fit their all-reduce curve."""
-    sharing, data.curves = fit_contention(data.site.run(ContentionBenchmark(effort)))
+    sharing, data.collective_time_curves = fit_contention(data.benchmark_runner.run(ContentionBenchmark(effort)))
     data.contention = (sharing,)
 
 
 def _dtypes_to_measure(site: BenchmarkRunner, nominal_cluster: Cluster | None) -> tuple[DataType, ...]:
     """Return the dtypes to benchmark: all, or under a virtual clock those with a known FLOP rate."""
-    if not site.exact or nominal_cluster is None:
+    if not site.has_virtual_clock or nominal_cluster is None:
         return MEASURED_DTYPES
     known = {name for group in nominal_cluster.nodes for name in group.device.flops}
     return tuple(name for name in MEASURED_DTYPES if name in known)
 
 
-def _measure_pairs(data: CalibrationData, effort: MeasurementBudget) -> None:
+def _measure_links(data: CalibrationData, effort: MeasurementBudget) -> None:
     """Time a sample of rank pairs, then the remaining pairs if no star topology fits the sample."""
-    site = data.site
-    times = _time_pairs(site, initial_pairs(site.num_ranks), effort)
+    site = data.benchmark_runner
+    times = _time_rank_pairs(site, rank_pairs_to_time_first(site.num_ranks), effort)
     _fit_topology(data, times, effort)
-    if data.fit is None:
-        rest = tuple(pair for pair in all_pairs(site.num_ranks) if pair not in times)
-        times.update(_time_pairs(site, rest, effort))
+    if data.topology_fit is None:
+        rest = tuple(pair for pair in all_rank_pairs(site.num_ranks) if pair not in times)
+        times.update(_time_rank_pairs(site, rest, effort))
         _fit_topology(data, times, effort)
 
 
-def _time_pairs(
+def _time_rank_pairs(
     site: BenchmarkRunner, pairs: Sequence[RankPair], effort: MeasurementBudget
-) -> dict[RankPair, PairTimes]:
+) -> dict[RankPair, RoundTripTimes]:
     return {pair: timing for times in site.run(PingPongBenchmark(pairs, effort)) for pair, timing in times.items()}
 
 
-def _fit_topology(data: CalibrationData, times: dict[RankPair, PairTimes], effort: MeasurementBudget) -> None:
-    site, nodes = data.site, data.host_infos[0].nodes
+def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], effort: MeasurementBudget) -> None:
+    site, nodes = data.benchmark_runner, data.host_infos[0].nodes
     data.links = estimate_links(times)
-    data.tolerance = INFINITE_TOLERANCE if data.is_loopback else tolerance_for(data.links, site.exact)
+    data.link_tolerance = (
+        INFINITE_TOLERANCE if data.is_loopback else tolerance_from_noise(data.links, site.has_virtual_clock)
+    )
 
     def rounded(value: float) -> float:
-        return round_constant(value, site.exact)
+        return round_to_stored_digits(value, site.has_virtual_clock)
 
     def share_wire() -> bool:
         per_node = nodes.count(nodes[0])
         pair = (0, per_node)
-        size = times[pair].size if pair in times else max(timing.size for timing in times.values())
+        size = (
+            times[pair].large_message_bytes
+            if pair in times
+            else max(timing.large_message_bytes for timing in times.values())
+        )
         results = site.run(SharedLinkBenchmark(pair, (1, per_node + 1), size, effort))
         alone, together = next(timing for timing in results if timing is not None)
         return bool(together > 1.5 * alone)
 
-    machines = fit_multi_device_nodes(data.links, nodes, data.tolerance, rounded, share_wire)
-    data.fit = machines or fit_pairs(data.links, site.num_ranks, data.tolerance, rounded)
+    machines = fit_multi_device_nodes(data.links, nodes, data.link_tolerance, rounded, share_wire)
+    data.topology_fit = machines or fit_single_device_nodes(data.links, site.num_ranks, data.link_tolerance, rounded)

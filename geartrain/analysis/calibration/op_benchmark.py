@@ -1,7 +1,7 @@
 """Benchmark single operations in isolation, with the cache state they would see in a training step.
 
 An operation's time is the median over several calls. Its inputs rotate through enough copies to reproduce the reuse
-distance recorded in the step (`calibration.recording`).
+distance recorded in the step (`calibration.step_recording`).
 
 The step itself is never timed here, so its time can be predicted from these results and compared with a measurement.
 Distances are capped at twice the last-level cache. Row indices are drawn uniformly.
@@ -22,10 +22,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.analysis.calibration.idle_host_wait import IdleHostWaiter
 from geartrain.analysis.calibration.op_recorder import host_timing_table
 from geartrain.analysis.calibration.op_timing import use_num_threads
-from geartrain.analysis.calibration.quiet_host import QuietHost
-from geartrain.analysis.calibration.recording import (
+from geartrain.analysis.calibration.step_recording import (
     RecordedOp,
     RecordedStep,
     RecordedTensor,
@@ -45,15 +45,15 @@ DEFAULT_CACHE_BYTES = 32 << 20
 ClockFn = Callable[[], float]
 CPU = torch.device("cpu")
 
-_MAX_COPIES = 64  # of one tensor; chosen
+_MAX_TENSOR_COPIES = 64  # of one tensor; chosen
 _MAX_POOL_BYTES = 256 << 20  # bytes of all copies of one tensor; chosen
 _SPARSITY_THRESHOLD = 0.2  # chosen
-_WARM_UP = 2
-_TIMEOUT_FACTOR = 25  # multiple of the time budget per operation; chosen
-_STEPS = 10  # of a task; chosen
-_SLOW_OP_FACTOR = 5  # beyond this multiple of the time budget, one call is enough; chosen
-_MMAP_BYTES = 64 << 20  # size of the mapping used to time page faults; chosen
-_INDEX_BOUND_ARGS: Mapping[str, str] = {  # the argument that gives the number of rows to index
+_WARMUP_CALLS = 2
+_TIMEOUT_BUDGET_MULTIPLE = 25  # multiple of the time budget per operation; chosen
+_TRAINING_STEPS_TO_RUN = 10  # of a task; chosen
+_SLOW_OP_BUDGET_MULTIPLE = 5  # beyond this multiple of the time budget, one call is enough; chosen
+_PAGE_FAULT_TEST_BYTES = 64 << 20  # size of the mapping used to time page faults; chosen
+_NUM_ROWS_ARG_BY_OP: Mapping[str, str] = {  # the argument that gives the number of rows to index
     "embedding": "weight",
     "_embedding_bag": "weight",
     "embedding_dense_backward": "num_weights",
@@ -99,9 +99,9 @@ def measure_operations(
     op_costs: dict[OpSignature, OpCost] = {}
     failed: set[str] = set()
     with use_num_threads(num_threads), torch.no_grad():
-        quiet_host = QuietHost(timeout=_TIMEOUT_FACTOR * seconds)
+        quiet_host = IdleHostWaiter(timeout=_TIMEOUT_BUDGET_MULTIPLE * seconds)
         fault = measure_page_fault_time(clock) if device == CPU else 0.0
-        for count, (call, times, faults) in enumerate(_call_variants(recorded, device)):
+        for count, (call, times, faults) in enumerate(_distinct_op_calls(recorded, device)):
             if count % 20 == 0:
                 progress(f"{count} operations measured")
             quiet_host.wait()
@@ -133,11 +133,11 @@ def measure_task_ops(task: Task, batch: int, device: torch.device = CPU, num_tri
     """
     runs = (("single", 1), ("synchronous", 2))
     trainings = [(Trainer(strategy=parse(text), task=task, steps=1, batch=n * batch), n) for text, n in runs]
-    recorded = [record_step(training, n, real_tensors=True, steps=_STEPS) for training, n in trainings]
-    return merge_fastest([measure_operations(recorded, seconds=0.07, device=device) for _ in range(num_trials)])
+    recorded = [record_step(training, n, real_tensors=True, steps=_TRAINING_STEPS_TO_RUN) for training, n in trainings]
+    return merge_min_timings([measure_operations(recorded, seconds=0.07, device=device) for _ in range(num_trials)])
 
 
-def merge_fastest(tables: Sequence[TimingTable]) -> TimingTable:
+def merge_min_timings(tables: Sequence[TimingTable]) -> TimingTable:
     """Merge tables, keeping each operation's minimum time, since host noise only adds time."""
     entries: dict[OpSignature, TimingEntry] = {}
     for table in tables:
@@ -147,12 +147,14 @@ def merge_fastest(tables: Sequence[TimingTable]) -> TimingTable:
     return replace(tables[0], entries=entries)
 
 
-def _call_variants(recorded: Sequence[RecordedStep], device: torch.device) -> Iterator[tuple[RecordedOp, int, float]]:
+def _distinct_op_calls(
+    recorded: Sequence[RecordedStep], device: torch.device
+) -> Iterator[tuple[RecordedOp, int, float]]:
     """Yield (typical call, call count, mean page faults) for each operation and stride pattern."""
     groups: dict[tuple[Any, ...], list[tuple[RecordedOp, int]]] = {}
     for recording in recorded:
-        counts = count_page_faults(recording) if device == CPU else [0] * len(recording.step)
-        for call, faults in zip(recording.step, counts, strict=True):
+        counts = count_page_faults(recording) if device == CPU else [0] * len(recording.ops)
+        for call, faults in zip(recording.ops, counts, strict=True):
             strides = [shape.stride for shape in input_specs(call)]
             groups.setdefault((call.cost.key, tuple(strides)), []).append((call, faults))
     for group in groups.values():
@@ -181,17 +183,19 @@ def time_call(
     pools = map_instances(
         _with_index_factories(call),
         RecordedTensor,
-        lambda shape: _TensorPool([_random_tensor(shape, device) for _ in _pool_indices(shape, bytes_per_call)]),
+        lambda shape: _TensorPool([_random_tensor(shape, device) for _ in _tensor_copy_indices(shape, bytes_per_call)]),
     )
     pools = map_instances(
         pools,
         _IndexTensorFactory,
-        lambda factory: _TensorPool([factory.make(device) for _ in _pool_indices(factory.shape, bytes_per_call)]),
+        lambda factory: _TensorPool(
+            [factory.make(device) for _ in _tensor_copy_indices(factory.shape, bytes_per_call)]
+        ),
     )
-    outputs: deque[Any] = deque(maxlen=_pool_size(call.output_reuse_distance, bytes_per_call))
+    outputs: deque[Any] = deque(maxlen=_num_tensor_copies(call.output_reuse_distance, bytes_per_call))
     durations: list[float] = []
     begin = clock()
-    while len(durations) < _WARM_UP + repeats:
+    while len(durations) < _WARMUP_CALLS + repeats:
         args, kwargs = map_instances(pools, _TensorPool, _TensorPool.take)
         synchronize_device(device)
         before = page_fault_count()
@@ -201,11 +205,11 @@ def time_call(
         elapsed = clock() - start
         durations.append(max(elapsed - (page_fault_count() - before) * fault, 0.1 * elapsed))
         spent = clock() - begin
-        if (len(durations) >= _WARM_UP + 3 and spent > seconds) or (
-            len(durations) > _WARM_UP and spent > _SLOW_OP_FACTOR * seconds
+        if (len(durations) >= _WARMUP_CALLS + 3 and spent > seconds) or (
+            len(durations) > _WARMUP_CALLS and spent > _SLOW_OP_BUDGET_MULTIPLE * seconds
         ):
             break
-    return durations[_WARM_UP:]
+    return durations[_WARMUP_CALLS:]
 
 
 # --- page faults ---
@@ -224,7 +228,7 @@ def measure_page_fault_time(clock: ClockFn = time.perf_counter) -> float:
     """Return the seconds per page fault, from the first and second write to newly mapped memory."""
     durations: list[float] = []
     for _ in range(5):
-        with mmap.mmap(-1, _MMAP_BYTES) as pages:
+        with mmap.mmap(-1, _PAGE_FAULT_TEST_BYTES) as pages:
             block = torch.frombuffer(pages, dtype=torch.uint8)
             before, begin = page_fault_count(), clock()
             block.fill_(1)
@@ -243,7 +247,7 @@ def count_page_faults(recorded: RecordedStep) -> list[int]:
     """
     blocks: dict[int, Tensor] = {}
     counts: list[int] = []
-    for call in (*recorded.before, *recorded.step):
+    for call in (*recorded.earlier_ops, *recorded.ops):
         before = page_fault_count()
         for block_id, nbytes in call.memory_events:
             if nbytes:
@@ -251,7 +255,7 @@ def count_page_faults(recorded: RecordedStep) -> list[int]:
             else:
                 blocks.pop(block_id, None)
         counts.append(page_fault_count() - before)
-    return counts[len(recorded.before) :]
+    return counts[len(recorded.earlier_ops) :]
 
 
 def synchronize_device(device: torch.device) -> None:
@@ -271,15 +275,15 @@ class _TensorPool:
         return self._copies[self._next]
 
 
-def _pool_size(distance: float, bytes_per_call: float) -> int:
+def _num_tensor_copies(distance: float, bytes_per_call: float) -> int:
     """Return the number of tensor copies needed to reproduce a reuse distance of `distance` bytes."""
     capped_distance = min(distance, 2.0 * last_level_cache_bytes())
-    return max(1, min(_MAX_COPIES, 1 + int(capped_distance / bytes_per_call)))
+    return max(1, min(_MAX_TENSOR_COPIES, 1 + int(capped_distance / bytes_per_call)))
 
 
-def _pool_indices(shape: RecordedTensor, bytes_per_call: float) -> range:
+def _tensor_copy_indices(shape: RecordedTensor, bytes_per_call: float) -> range:
     max_copies = max(1, _MAX_POOL_BYTES // max(shape.nbytes, 1))
-    return range(min(_pool_size(shape.reuse_distance, bytes_per_call), max_copies))
+    return range(min(_num_tensor_copies(shape.reuse_distance, bytes_per_call), max_copies))
 
 
 # --- valid input values ---
@@ -328,8 +332,8 @@ def _with_index_factories(call: RecordedOp) -> Any:
 
 def _index_bound(base: str, named: Mapping[str, Any]) -> int:
     """Return the exclusive upper bound of an operation's index arguments."""
-    if base in _INDEX_BOUND_ARGS:
-        rows = named[_INDEX_BOUND_ARGS[base]]
+    if base in _NUM_ROWS_ARG_BY_OP:
+        rows = named[_NUM_ROWS_ARG_BY_OP[base]]
         return int(rows.shape[0] if isinstance(rows, RecordedTensor) else rows)
     shape: tuple[int, ...] = named["self"].shape if isinstance(named.get("self"), RecordedTensor) else ()
     if base.startswith("nll_loss"):

@@ -12,7 +12,7 @@ from torch import nn
 
 from geartrain.analysis.calibration.op_recorder import ExecutedOp, OpRecorder, host_timing_table
 from geartrain.common.errors import TaskError
-from geartrain.models.tracing.meta_device import check_models_fit
+from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.capture.op_cost import ZERO_COST
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
@@ -33,7 +33,7 @@ def use_num_threads(count: int) -> Iterator[None]:
         torch.set_num_threads(previous)
 
 
-def measure_table(
+def measure_op_timing_table(
     task: Task,
     batch_sizes: Sequence[int],
     repeats: int = 20,
@@ -60,13 +60,13 @@ def measure_table(
     """
     if repeats < 1 or not batch_sizes:
         raise TaskError(f"give at least one batch size and one repeat, not {list(batch_sizes)} and {repeats}")
-    check_models_fit(task, 1, "take a smaller model, or another compute model than 'measured'")
+    check_models_fit_in_ram(task, 1, "take a smaller model, or another compute model than 'measured'")
     entries: dict[OpSignature, TimingEntry] = {}
     with use_num_threads(1):
         for batch in batch_sizes:
             progress(f"measuring {task.name} at {batch} samples, {repeats} steps")
             # Earlier entries win, so an operation that does not depend on the batch size keeps its time.
-            entries = {**_measure(task, batch, repeats), **entries}
+            entries = {**_time_ops_at_batch_size(task, batch, repeats), **entries}
     sizes = ", ".join(str(batch) for batch in batch_sizes)
     return host_timing_table(
         num_threads=1,
@@ -75,7 +75,7 @@ def measure_table(
     )
 
 
-def _measure(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEntry]:
+def _time_ops_at_batch_size(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEntry]:
     model = task.build_model(seed=0)
     optimizer = task.build_optimizer(model)
     data = [task.example_batch(batch)]
@@ -97,7 +97,7 @@ def _measure(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEn
         times.clear()
         for _ in range(repeats):
             step()
-    return _build_entries(times, step_time, repeats)
+    return _build_timing_entries(times, step_time, repeats)
 
 
 def _train_step(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> None:
@@ -112,7 +112,7 @@ def _time_step(step: Callable[[], None]) -> float:
     return time.perf_counter() - begin
 
 
-def _build_entries(
+def _build_timing_entries(
     times: Sequence[tuple[OpCost, float]], step_time: float, repeats: int
 ) -> dict[OpSignature, TimingEntry]:
     op_costs: dict[OpSignature, OpCost] = {}

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.calibration.budget import KiB, MeasurementBudget, synchronize_rank_device
+from geartrain.analysis.calibration.measurement_budget import KiB, MeasurementBudget, synchronize_rank_device
 from geartrain.training.core.context import Context
 
 RankPair = tuple[int, int]
@@ -29,41 +29,41 @@ PING_BYTES = 4
 """Bytes of a ping."""
 
 _PROBE_BYTES = 256 * KiB  # this message's time determines the size of the large ones; chosen
-_WARM_UP = 5  # pings whose times are thrown away; chosen
-_ALL_PAIRS_UP_TO = 8  # ranks; with more, pairs are sampled at first; chosen
+_WARMUP_PINGS = 5  # pings whose times are thrown away; chosen
+_MAX_RANKS_FOR_ALL_PAIRS = 8  # ranks; with more, pairs are sampled at first; chosen
 
 
-def all_pairs(num_ranks: int) -> tuple[RankPair, ...]:
+def all_rank_pairs(num_ranks: int) -> tuple[RankPair, ...]:
     """Return every ordered pair of distinct ranks."""
     return tuple((a, b) for a in range(num_ranks) for b in range(num_ranks) if a != b)
 
 
-def initial_pairs(num_ranks: int) -> tuple[RankPair, ...]:
+def rank_pairs_to_time_first(num_ranks: int) -> tuple[RankPair, ...]:
     """Return the pairs to time first: all, or for many ranks the adjacent and opposite ones on a ring."""
-    if num_ranks <= _ALL_PAIRS_UP_TO:
-        return all_pairs(num_ranks)
+    if num_ranks <= _MAX_RANKS_FOR_ALL_PAIRS:
+        return all_rank_pairs(num_ranks)
     pairs = [(rank, (rank + step) % num_ranks) for step in (1, num_ranks // 2) for rank in range(num_ranks)]
     return tuple(dict.fromkeys(pair for a, b in pairs for pair in ((a, b), (b, a))))
 
 
 @dataclass(frozen=True)
-class PairTimes:
+class RoundTripTimes:
     """Round-trip times of one ordered rank pair, in seconds.
 
     Attributes:
-        ping, ping_median: Minimum and median round trip of a ping.
-        size: Bytes of the large message.
-        large, large_median: Minimum and median time of the large message and its short reply.
-        num_pings, num_large: Numbers of timed round trips.
+        ping_min, ping_median: Minimum and median round trip of a ping.
+        large_message_bytes: Bytes of the large message.
+        large_message_min, large_message_median: Minimum and median time of the large message and its short reply.
+        num_pings, num_large_messages: Numbers of timed round trips.
     """
 
-    ping: float
+    ping_min: float
     ping_median: float
-    size: int
-    large: float
-    large_median: float
+    large_message_bytes: int
+    large_message_min: float
+    large_message_median: float
     num_pings: int
-    num_large: int
+    num_large_messages: int
 
 
 @dataclass(frozen=True)
@@ -81,16 +81,17 @@ class MeasuredLink:
     bandwidth_spread: float = 0.0
 
 
-def estimate_links(times: Mapping[RankPair, PairTimes]) -> dict[RankPair, MeasuredLink]:
+def estimate_links(times: Mapping[RankPair, RoundTripTimes]) -> dict[RankPair, MeasuredLink]:
     """Estimate the latency and bandwidth of each ordered pair. Both directions must be in `times`."""
     bandwidths = {
-        pair: (timing.size - PING_BYTES) / max(timing.large - timing.ping, 1e-12) for pair, timing in times.items()
+        pair: (timing.large_message_bytes - PING_BYTES) / max(timing.large_message_min - timing.ping_min, 1e-12)
+        for pair, timing in times.items()
     }
     links = {}
     for (a, b), timing in times.items():
-        min_ping = min(timing.ping, times[b, a].ping)
+        min_ping = min(timing.ping_min, times[b, a].ping_min)
         latency = (min_ping - PING_BYTES / bandwidths[a, b] - PING_BYTES / bandwidths[b, a]) / 2
-        spreads = (timing.ping_median / min_ping - 1, timing.large_median / timing.large - 1)
+        spreads = (timing.ping_median / min_ping - 1, timing.large_message_median / timing.large_message_min - 1)
         links[a, b] = MeasuredLink(max(latency, 0.0), bandwidths[a, b], *spreads)
     return links
 
@@ -100,16 +101,16 @@ class PingPongBenchmark:
     """Per-rank program that times `pairs` in sequence and returns those in which this rank sent."""
 
     pairs: Sequence[RankPair]
-    effort: MeasurementBudget
+    measurement_budget: MeasurementBudget
 
-    def __call__(self, ctx: Context) -> dict[RankPair, PairTimes]:
+    def __call__(self, ctx: Context) -> dict[RankPair, RoundTripTimes]:
         times_by_pair = {}
         for source, target in self.pairs:
             dist.barrier(group=ctx.workers)
             if ctx.rank == source:
-                times_by_pair[source, target] = _PingSender(ctx, target, self.effort).measure()
+                times_by_pair[source, target] = _PingSender(ctx, target, self.measurement_budget).measure()
             elif ctx.rank == target:
-                _reply_to_pings(ctx, source, self.effort)
+                _reply_to_pings(ctx, source, self.measurement_budget)
         return times_by_pair
 
 
@@ -120,23 +121,25 @@ class _PingSender:
         self._ctx, self._target, self._effort = ctx, target, effort
         self._reply = _byte_buffer(ctx, PING_BYTES)
 
-    def measure(self) -> PairTimes:
+    def measure(self) -> RoundTripTimes:
         effort = self._effort
-        if effort.exact:
+        if effort.is_deterministic:
             ping, large = self._time_round_trips(1, PING_BYTES), self._time_round_trips(1, effort.max_message_bytes)
-            return PairTimes(ping[0], ping[0], effort.max_message_bytes, large[0], large[0], 1, 1)
-        warm = min(self._time_round_trips(_WARM_UP, PING_BYTES))
-        pings = self._time_round_trips(effort.repeats_for(warm, effort.pings), PING_BYTES)
+            return RoundTripTimes(ping[0], ping[0], effort.max_message_bytes, large[0], large[0], 1, 1)
+        warm = min(self._time_round_trips(_WARMUP_PINGS, PING_BYTES))
+        pings = self._time_round_trips(effort.repeats_for_duration(warm, effort.max_pings), PING_BYTES)
         extra = min(self._time_round_trips(3, _PROBE_BYTES)) - min(pings)
-        size = max(_PROBE_BYTES, min(effort.max_message_bytes, int(_PROBE_BYTES * effort.seconds / max(extra, 1e-9))))
-        large = self._time_round_trips(effort.messages, size)
+        size = max(
+            _PROBE_BYTES, min(effort.max_message_bytes, int(_PROBE_BYTES * effort.target_seconds / max(extra, 1e-9)))
+        )
+        large = self._time_round_trips(effort.num_large_messages, size)
         self._send_header(0, 0)
-        return PairTimes(
+        return RoundTripTimes(
             *(min(pings), statistics.median(pings), size, min(large), statistics.median(large)), len(pings), len(large)
         )
 
     def _send_header(self, count: int, size: int) -> None:
-        if not self._effort.exact:
+        if not self._effort.is_deterministic:
             header = torch.tensor([count, size], device=self._ctx.device)
             dist.send(header, group=self._ctx.workers, group_dst=self._target)
 
@@ -145,9 +148,9 @@ class _PingSender:
         self._send_header(count, size)
         # Wait until the receiver has its buffer: filling it on a slow device would count as link time.
         dist.recv(self._reply, group=ctx.workers, group_src=self._target)
-        return [_time_call(ctx, lambda: self._exchange(message)) for _ in range(count)]
+        return [_time_call(ctx, lambda: self._round_trip(message)) for _ in range(count)]
 
-    def _exchange(self, message: torch.Tensor) -> None:
+    def _round_trip(self, message: torch.Tensor) -> None:
         dist.send(message, group=self._ctx.workers, group_dst=self._target)
         dist.recv(self._reply, group=self._ctx.workers, group_src=self._target)
 
@@ -156,7 +159,7 @@ def _reply_to_pings(ctx: Context, source: int, effort: MeasurementBudget) -> Non
     """Acknowledge each message from `source` with a short reply until it signals the end."""
     reply = _byte_buffer(ctx, PING_BYTES)
     for count, size in (
-        ((1, PING_BYTES), (1, effort.max_message_bytes)) if effort.exact else _receive_headers(ctx, source)
+        ((1, PING_BYTES), (1, effort.max_message_bytes)) if effort.is_deterministic else _receive_headers(ctx, source)
     ):
         message = _byte_buffer(ctx, size)
         dist.send(reply, group=ctx.workers, group_dst=source)
@@ -183,18 +186,18 @@ class SharedLinkBenchmark:
     it returns None.
     """
 
-    first: RankPair
-    second: RankPair
-    size: int
-    effort: MeasurementBudget
+    timed_rank_pair: RankPair
+    competing_rank_pair: RankPair
+    message_bytes: int
+    measurement_budget: MeasurementBudget
 
     def __call__(self, ctx: Context) -> tuple[float, float] | None:
-        alone = [self._time_once(ctx, (self.first,)) for _ in range(3)]
-        together = [self._time_once(ctx, (self.first, self.second)) for _ in range(3)]
-        return (min(alone), min(together)) if ctx.rank == self.first[0] else None
+        alone = [self._time_once(ctx, (self.timed_rank_pair,)) for _ in range(3)]
+        together = [self._time_once(ctx, (self.timed_rank_pair, self.competing_rank_pair)) for _ in range(3)]
+        return (min(alone), min(together)) if ctx.rank == self.timed_rank_pair[0] else None
 
     def _time_once(self, ctx: Context, pairs: Sequence[RankPair]) -> float:
-        message, reply = _byte_buffer(ctx, self.size), _byte_buffer(ctx, PING_BYTES)
+        message, reply = _byte_buffer(ctx, self.message_bytes), _byte_buffer(ctx, PING_BYTES)
         dist.barrier(group=ctx.workers)
         for source, target in pairs:
             if ctx.rank == source:

@@ -25,43 +25,44 @@ from geartrain.analysis.calibration.point_to_point import MeasuredLink, RankPair
 from geartrain.perf.cluster.overrides import LinkOverride
 from geartrain.perf.cluster.spec import LinkSpec, Matrix, Star
 
-RoundFn = Callable[[float], float]
+FloatRoundingFn = Callable[[float], float]
 
 
 @dataclass(frozen=True)
-class Tolerance:
+class LinkTolerance:
     """Maximum relative deviation from the median at which links count as identical."""
 
-    rate: float
+    bandwidth: float
     latency: float
 
     def describe(self) -> str:
         """Format the bandwidth and latency tolerances for a report."""
-        if self.rate < 0.001:
-            return f"within {self.rate:.0e} and {self.latency:.0e} of the median"
-        return f"within {self.rate:.0%} and {self.latency:.0%} of the median"
+        if self.bandwidth < 0.001:
+            return f"within {self.bandwidth:.0e} and {self.latency:.0e} of the median"
+        return f"within {self.bandwidth:.0%} and {self.latency:.0%} of the median"
 
 
-EXACT_TOLERANCE = Tolerance(1e-6, 1e-6)
-MIN_TOLERANCE = Tolerance(0.05, 0.25)
+VIRTUAL_CLOCK_TOLERANCE = LinkTolerance(1e-6, 1e-6)
+MIN_TOLERANCE = LinkTolerance(0.05, 0.25)
 """Lower bound on the tolerance for wall-clock measurements; chosen."""
-MAX_TOLERANCE = Tolerance(0.25, 1.0)
+MAX_TOLERANCE = LinkTolerance(0.25, 1.0)
 """Upper bound on the tolerance, reached on a busy host; chosen."""
-INFINITE_TOLERANCE = Tolerance(math.inf, math.inf)
+INFINITE_TOLERANCE = LinkTolerance(math.inf, math.inf)
 """Tolerance for loopback, where differences between rank pairs are only noise."""
 
 
-def tolerance_for(links: Mapping[RankPair, MeasuredLink], exact: bool) -> Tolerance:
-    """Return the median spread of the repeats, clamped between `MIN_TOLERANCE` and `MAX_TOLERANCE`.
+def tolerance_from_noise(links: Mapping[RankPair, MeasuredLink], exact: bool) -> LinkTolerance:
+    """Return how much measured links may differ and still count as identical.
 
-    With `exact`, return `EXACT_TOLERANCE`.
+    This is the median relative noise of repeated timings, clamped between `MIN_TOLERANCE` and `MAX_TOLERANCE`. If times
+    are deterministic (`exact`), it is `VIRTUAL_CLOCK_TOLERANCE`.
     """
     if exact:
-        return EXACT_TOLERANCE
+        return VIRTUAL_CLOCK_TOLERANCE
     rate = statistics.median(link.bandwidth_spread for link in links.values())
     latency = statistics.median(link.latency_spread for link in links.values())
-    return Tolerance(
-        min(max(MIN_TOLERANCE.rate, rate), MAX_TOLERANCE.rate),
+    return LinkTolerance(
+        min(max(MIN_TOLERANCE.bandwidth, rate), MAX_TOLERANCE.bandwidth),
         min(max(MIN_TOLERANCE.latency, latency), MAX_TOLERANCE.latency),
     )
 
@@ -85,16 +86,19 @@ class TopologyFit:
 
 
 @dataclass(frozen=True)
-class _StarFit:
+class _StarTopologyFit:
     link: LinkSpec
     overrides: tuple[LinkOverride, ...]
     residual: tuple[float, float]
 
 
-def fit_pairs(
-    links: Mapping[RankPair, MeasuredLink], num_ranks: int, tolerance: Tolerance, round_fn: RoundFn
+def fit_single_device_nodes(
+    links: Mapping[RankPair, MeasuredLink], num_ranks: int, tolerance: LinkTolerance, round_fn: FloatRoundingFn
 ) -> TopologyFit | None:
-    """Fit a star or matrix with one rank per node. Return None if no star fits and pairs are missing."""
+    """Fit a star topology, or else a link per pair, to the measured links of a cluster with one rank per node.
+
+    Returns None if no star fits and some rank pairs were not measured.
+    """
     star = _fit_star(links, num_ranks, tolerance, round_fn)
     if star is not None:
         return TopologyFit(Star(link=star.link), star.overrides, not star.overrides, residual=star.residual)
@@ -109,8 +113,8 @@ def fit_pairs(
 def fit_multi_device_nodes(
     links: Mapping[RankPair, MeasuredLink],
     nodes: tuple[int, ...],
-    tolerance: Tolerance,
-    round_fn: RoundFn,
+    tolerance: LinkTolerance,
+    round_fn: FloatRoundingFn,
     shares_link: Callable[[], bool],
 ) -> TopologyFit | None:
     """Fit a star with intra-node links to nodes of several ranks. Return None if it does not fit.
@@ -153,12 +157,14 @@ def _is_close(value: float, median: float, tolerance: float) -> bool:
     return abs(value - median) <= tolerance * median
 
 
-def _fit_uniform_link(links: Iterable[MeasuredLink], tolerance: Tolerance, round_fn: RoundFn) -> LinkSpec | None:
+def _fit_uniform_link(
+    links: Iterable[MeasuredLink], tolerance: LinkTolerance, round_fn: FloatRoundingFn
+) -> LinkSpec | None:
     """Return the median link if all links are within `tolerance` of it, else None."""
     measured = list(links)
     median = _median_link(measured)
     if all(
-        _is_close(link.bandwidth, median.bandwidth, tolerance.rate)
+        _is_close(link.bandwidth, median.bandwidth, tolerance.bandwidth)
         and _is_close(link.latency, median.latency, tolerance.latency)
         for link in measured
     ):
@@ -167,12 +173,12 @@ def _fit_uniform_link(links: Iterable[MeasuredLink], tolerance: Tolerance, round
 
 
 def _fit_star(
-    links: Mapping[RankPair, MeasuredLink], num_nodes: int, tolerance: Tolerance, round_fn: RoundFn
-) -> _StarFit | None:
+    links: Mapping[RankPair, MeasuredLink], num_nodes: int, tolerance: LinkTolerance, round_fn: FloatRoundingFn
+) -> _StarTopologyFit | None:
     default_link = _fit_uniform_link(links.values(), tolerance, round_fn)
     if default_link is not None:
         median = {"up": default_link.bandwidth, "down": default_link.bandwidth, "latency": default_link.latency}
-        return _StarFit(default_link, (), _residual(links, [median] * num_nodes))
+        return _StarTopologyFit(default_link, (), _max_relative_errors(links, [median] * num_nodes))
     latencies = _fit_latencies(links, num_nodes)
     ups = [
         max((link.bandwidth for (a, _), link in links.items() if a == node), default=0.0) for node in range(num_nodes)
@@ -188,26 +194,28 @@ def _fit_star(
     node_links = [
         _fit_node_link(*values, default_link, tolerance, round_fn) for values in zip(ups, downs, latencies, strict=True)
     ]
-    residual = _residual(links, node_links)
-    if residual[0] > tolerance.rate or residual[1] > tolerance.latency:
+    residual = _max_relative_errors(links, node_links)
+    if residual[0] > tolerance.bandwidth or residual[1] > tolerance.latency:
         return None
     overrides = tuple(
         override
         for node, node_link in enumerate(node_links)
         for override in _link_overrides(node, node_link, default_link)
     )
-    return _StarFit(default_link, overrides, residual)
+    return _StarTopologyFit(default_link, overrides, residual)
 
 
 def _fit_node_link(
-    up: float, down: float, latency: float, default_link: LinkSpec, tolerance: Tolerance, round_fn: RoundFn
+    up: float, down: float, latency: float, default_link: LinkSpec, tolerance: LinkTolerance, round_fn: FloatRoundingFn
 ) -> dict[str, float]:
     """Return a node's link, snapped to the default and made symmetric where within `tolerance`."""
-    if _is_close(up, down, tolerance.rate):
+    if _is_close(up, down, tolerance.bandwidth):
         up = down = (up + down) / 2
     return {
-        "up": default_link.bandwidth if _is_close(up, default_link.bandwidth, tolerance.rate) else round_fn(up),
-        "down": default_link.bandwidth if _is_close(down, default_link.bandwidth, tolerance.rate) else round_fn(down),
+        "up": default_link.bandwidth if _is_close(up, default_link.bandwidth, tolerance.bandwidth) else round_fn(up),
+        "down": default_link.bandwidth
+        if _is_close(down, default_link.bandwidth, tolerance.bandwidth)
+        else round_fn(down),
         "latency": default_link.latency
         if _is_close(latency, default_link.latency, tolerance.latency)
         else round_fn(latency),
@@ -225,7 +233,9 @@ def _fit_latencies(links: Mapping[RankPair, MeasuredLink], num_nodes: int) -> li
     return [max(0.0, float(value)) for value in np.linalg.lstsq(coefficients, measured, rcond=None)[0]]
 
 
-def _residual(links: Mapping[RankPair, MeasuredLink], node_links: list[dict[str, float]]) -> tuple[float, float]:
+def _max_relative_errors(
+    links: Mapping[RankPair, MeasuredLink], node_links: list[dict[str, float]]
+) -> tuple[float, float]:
     """Return the largest relative bandwidth and latency errors of the fitted links."""
     rates, latencies = [0.0], [0.0]
     for (a, b), link in links.items():

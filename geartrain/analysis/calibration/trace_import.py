@@ -29,27 +29,33 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 
-from geartrain.analysis.calibration.kernel_fits import HoldoutError, MatmulTiming, fit_curve, fit_matmul, holdout_error
+from geartrain.analysis.calibration.kernel_time_fitting import (
+    HoldoutError,
+    MatmulTiming,
+    fit_matmul,
+    fit_time_vs_bytes,
+    holdout_error,
+)
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, validate_data
+from geartrain.common.input_files import read_json, validate_data
 from geartrain.common.resource_limits import check_memory
 from geartrain.common.torch_compat import is_composite_op
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.curves import MatmulFit, TimeCurve
+from geartrain.perf.compute.device_profile import DeviceProfile, HostOverheads
 from geartrain.perf.compute.kernel_class import KernelClass, kernel_class
-from geartrain.perf.compute.profile import DeviceProfile, HostOverheads
+from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
 
-_CPU_EVENT_US, _GPU_EVENT_US = 2.0, 4.0  # profiler overhead per event, given by the source
-_MAX_GAP_US = 200.0
-_DEVICE_EVENTS = {"kernel", "gpu_memcpy", "gpu_memset"}
-_LAUNCHES = {"cuda_runtime", "cuda_driver"}
+_CPU_EVENT_OVERHEAD_US, _GPU_EVENT_OVERHEAD_US = 2.0, 4.0  # profiler overhead per event, given by the source
+_MAX_GAP_BETWEEN_OPS_US = 200.0
+_GPU_EVENT_CATEGORIES = {"kernel", "gpu_memcpy", "gpu_memset"}
+_LAUNCH_EVENT_CATEGORIES = {"cuda_runtime", "cuda_driver"}
 Microseconds = Annotated[float, Field(ge=0, le=1e18)]
 """A trace timestamp or duration in microseconds."""
 
 MAX_TRACE_BYTES = 2**33
 """Maximum size of a trace file. Available memory is checked separately."""
 
-_MIN_MATMULS = 5  # needed for a fit
+_MIN_MATMULS_TO_FIT = 5  # needed for a fit
 _ITEMSIZES = {"float": 4, "double": 8, "c10::Half": 2, "c10::BFloat16": 2, "long int": 8, "int": 4, "bool": 1}
 _COMPUTE_DTYPES = {"double": "fp64", "c10::Half": "fp16", "c10::BFloat16": "bf16"}
 
@@ -58,35 +64,35 @@ _COMPUTE_DTYPES = {"double": "fp64", "c10::Half": "fp16", "c10::BFloat16": "bf16
 class _TracedOp:
     """One operation of the trace; microseconds."""
 
-    base: str
+    op_name: str
     begin: float
     end: float
-    dims: Sequence[Sequence[int]]
-    types: Sequence[str]
-    launches: list[tuple[float, float]] = field(default_factory=list)
-    kernels: list[float] = field(default_factory=list)
+    input_shapes: Sequence[Sequence[int]]
+    input_dtypes: Sequence[str]
+    kernel_launches: list[tuple[float, float]] = field(default_factory=list)
+    kernel_durations: list[float] = field(default_factory=list)
 
     @property
     def nbytes(self) -> float:
         """Total bytes of the inputs, plus the largest input again as an estimate of the output."""
         sizes = [
             math.prod(dims) * _ITEMSIZES.get(kind, 4)
-            for dims, kind in zip(self.dims, self.types, strict=False)
+            for dims, kind in zip(self.input_shapes, self.input_dtypes, strict=False)
             if kind in _ITEMSIZES and dims
         ]
         return float(sum(sizes) + max(sizes, default=0))
 
     def matmul_dims(self) -> tuple[float, float, float, float] | None:
         """Return (m, n, k, batch count) of a matmul, or None for other operations."""
-        factors = [dims for dims in self.dims if len(dims) >= 2][-2:]
-        if self.base not in ("mm", "addmm", "bmm", "baddbmm") or len(factors) < 2 or not all(map(all, factors)):
+        factors = [dims for dims in self.input_shapes if len(dims) >= 2][-2:]
+        if self.op_name not in ("mm", "addmm", "bmm", "baddbmm") or len(factors) < 2 or not all(map(all, factors)):
             return None
         left, right = factors
         return left[-2], right[-1], left[-1], math.prod(left[:-2])
 
     @property
     def dtype(self) -> str:
-        return next((_COMPUTE_DTYPES[kind] for kind in self.types if kind in _COMPUTE_DTYPES), "fp32")
+        return next((_COMPUTE_DTYPES[kind] for kind in self.input_dtypes if kind in _COMPUTE_DTYPES), "fp32")
 
 
 def profile_from_trace(path: Path, *, device: Device, name: str) -> DeviceProfile:
@@ -102,14 +108,14 @@ def profile_from_trace(path: Path, *, device: Device, name: str) -> DeviceProfil
     """
     events = _read_events(path)
     operations, starts = _extract_operations(events)
-    _attach_launches(events, operations)
-    queued = any(operation.kernels for operation in operations)
-    timed = [op for op in operations if op.nbytes and (op.kernels or not queued)]
+    _attach_kernel_launches(events, operations)
+    queued = any(operation.kernel_durations for operation in operations)
+    timed = [op for op in operations if op.nbytes and (op.kernel_durations or not queued)]
     if not timed:
         raise ConfigurationError(
             f"{str(path)!r} has no operations with shapes; take the trace with profile(..., record_shapes=True)"
         )
-    fits, curves, errors = _fit_kernels(timed, queued)
+    fits, curves, errors = _fit_kernel_time_models(timed, queued)
     origin = f"measured: trace {path.name}, {len(timed)} operations"
     return DeviceProfile(
         name=name,
@@ -204,51 +210,53 @@ def _tensor_shape(dims: Sequence[Any]) -> Sequence[int]:
     return dims if all(isinstance(size, int) and size >= 0 for size in dims) and math.prod(dims) < 2**63 else []
 
 
-def _attach_launches(events: Iterable[_ProfilerEvent], operations: Sequence[_TracedOp]) -> None:
+def _attach_kernel_launches(events: Iterable[_ProfilerEvent], operations: Sequence[_TracedOp]) -> None:
     """Attach to each operation its launch calls and their kernel durations."""
     ordered = sorted(operations, key=lambda op: op.begin)
     begins = [op.begin for op in ordered]
     owners: dict[Any, _TracedOp] = {}
     for event in events:
         starts_kernel = "Launch" in event.name or event.name.startswith("cudaMemcpy")
-        if event.cat in _LAUNCHES and starts_kernel:
+        if event.cat in _LAUNCH_EVENT_CATEGORIES and starts_kernel:
             index = bisect.bisect_right(begins, event.ts) - 1
             if index >= 0 and event.ts <= ordered[index].end:
-                ordered[index].launches.append((event.ts, event.ts + event.dur))
+                ordered[index].kernel_launches.append((event.ts, event.ts + event.dur))
                 owners[event.args.correlation] = ordered[index]
     for event in events:
-        owner = owners.get(event.args.correlation) if event.cat in _DEVICE_EVENTS else None
+        owner = owners.get(event.args.correlation) if event.cat in _GPU_EVENT_CATEGORIES else None
         if owner is not None:
-            owner.kernels.append(event.dur)
+            owner.kernel_durations.append(event.dur)
 
 
 # --- kernel times ---
 
 
-def _fit_kernels(
+def _fit_kernel_time_models(
     timed: Sequence[_TracedOp], queued: bool
-) -> tuple[dict[str, MatmulFit], dict[KernelClass, TimeCurve], dict[KernelClass, HoldoutError]]:
+) -> tuple[dict[str, MatmulTimeFit], dict[KernelClass, KernelTimeCurve], dict[KernelClass, HoldoutError]]:
     points: dict[KernelClass, list[tuple[float, float]]] = defaultdict(list)
     matmuls: dict[str, list[MatmulTiming]] = defaultdict(list)
     for op in timed:
-        seconds = 1e-6 * (sum(op.kernels) if queued else max(0.1, op.end - op.begin - _CPU_EVENT_US))
+        seconds = 1e-6 * (sum(op.kernel_durations) if queued else max(0.1, op.end - op.begin - _CPU_EVENT_OVERHEAD_US))
         if seconds <= 0:  # below the trace's clock resolution
             continue
         extents = op.matmul_dims()
         if extents is None:
-            points[kernel_class(f"aten.{op.base}.default")].append((op.nbytes, seconds))
+            points[kernel_class(f"aten.{op.op_name}.default")].append((op.nbytes, seconds))
         else:
             matmuls[f"product/{op.dtype}"].append(MatmulTiming(*extents, seconds))
             points["product"].append((op.nbytes, seconds))
-    fits = {key: fit_matmul(_drop_holdout(rows)) for key, rows in matmuls.items() if len(rows) >= _MIN_MATMULS}
-    curves = {kind: fit_curve(_drop_holdout(rows)) for kind, rows in points.items()}
+    fits = {key: fit_matmul(_drop_holdout(rows)) for key, rows in matmuls.items() if len(rows) >= _MIN_MATMULS_TO_FIT}
+    curves = {kind: fit_time_vs_bytes(_drop_holdout(rows)) for kind, rows in points.items()}
     errors = {
         kind: holdout_error((curves[kind].seconds(nbytes), seconds) for nbytes, seconds in rows[4::5])
         for kind, rows in points.items()
         if len(curves[kind].points) > 1
     }
     for key, fit in fits.items():
-        errors["product"] = holdout_error((fit.seconds(p.m, p.n, p.k, p.count), p.seconds) for p in matmuls[key][4::5])
+        errors["product"] = holdout_error(
+            (fit.seconds(p.m, p.n, p.k, p.batch_count), p.seconds) for p in matmuls[key][4::5]
+        )
     return fits, curves, errors
 
 
@@ -259,7 +267,7 @@ def _drop_holdout(rows: Sequence[Any]) -> list[Any]:
 # --- host overheads ---
 
 
-def filtered_mean(values: Iterable[float]) -> float:
+def mean_without_outliers(values: Iterable[float]) -> float:
     """Return the mean without outliers (1.5 IQR beyond the quartiles), clamping negatives to zero."""
     clamped = sorted(max(0.0, value) for value in values)
     if len(clamped) < 4:
@@ -277,41 +285,43 @@ def _estimate_overheads(
     def corrected_duration(begin: float, end: float) -> float:
         """Return an interval's length minus the profiler overhead of the events that start in it."""
         inside = bisect.bisect_left(all_starts, end) - bisect.bisect_right(all_starts, begin)
-        return end - begin - _CPU_EVENT_US * inside
+        return end - begin - _CPU_EVENT_OVERHEAD_US * inside
 
     gaps = [corrected_duration(op.end, other.begin) for op, other in itertools.pairwise(operations)]
-    between = filtered_mean(gap for gap in gaps if 0 <= gap < _MAX_GAP_US)
+    between = mean_without_outliers(gap for gap in gaps if 0 <= gap < _MAX_GAP_BETWEEN_OPS_US)
     before: dict[str, list[float]] = defaultdict(list)
     after: dict[str, list[float]] = defaultdict(list)
     inside: dict[str, list[float]] = defaultdict(list)
     launches: list[float] = []
     for op in operations if queued else ():
-        if not op.launches:
-            inside[op.base].append(corrected_duration(op.begin, op.end))
+        if not op.kernel_launches:
+            inside[op.op_name].append(corrected_duration(op.begin, op.end))
             continue
-        before[op.base].append(corrected_duration(op.begin, op.launches[0][0]))
-        after[op.base].append(corrected_duration(op.launches[-1][1], op.end))
-        pairs = itertools.pairwise(op.launches)
-        inside[op.base] += [corrected_duration(last[1], following[0]) for last, following in pairs]
-        launches += [end - begin - _CPU_EVENT_US - _GPU_EVENT_US for begin, end in op.launches]
+        before[op.op_name].append(corrected_duration(op.begin, op.kernel_launches[0][0]))
+        after[op.op_name].append(corrected_duration(op.kernel_launches[-1][1], op.end))
+        pairs = itertools.pairwise(op.kernel_launches)
+        inside[op.op_name] += [corrected_duration(last[1], following[0]) for last, following in pairs]
+        launches += [end - begin - _CPU_EVENT_OVERHEAD_US - _GPU_EVENT_OVERHEAD_US for begin, end in op.kernel_launches]
     return HostOverheads(
         between=between * 1e-6,
         before=_means_by_op(before),
         after=_means_by_op(after),
         inside=_means_by_op(inside),
-        launch=filtered_mean(launches) * 1e-6,
+        launch=mean_without_outliers(launches) * 1e-6,
     )
 
 
 def _means_by_op(values: Mapping[str, Sequence[float]]) -> dict[str, float]:
     """Return mean seconds by qualified operator name, with the overall mean under "default"."""
-    means = {base: filtered_mean(times) * 1e-6 for base, times in values.items() if times}
+    means = {base: mean_without_outliers(times) * 1e-6 for base, times in values.items() if times}
     everything = [value for times in values.values() for value in times]
-    named = {f"aten.{base}.{overload}": seconds for base, seconds in means.items() for overload in _overloads(base)}
-    return {"default": filtered_mean(everything) * 1e-6, **named} if everything else {}
+    named = {
+        f"aten.{base}.{overload}": seconds for base, seconds in means.items() for overload in _aten_overload_names(base)
+    }
+    return {"default": mean_without_outliers(everything) * 1e-6, **named} if everything else {}
 
 
-def _overloads(base: str) -> list[str]:
+def _aten_overload_names(base: str) -> list[str]:
     packet = getattr(torch.ops.aten, base, None)
     return (
         [name for name in packet.overloads() if "out" not in name]

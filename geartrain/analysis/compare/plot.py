@@ -8,15 +8,15 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING
 
-from geartrain.analysis.compare.cell import CellResult
-from geartrain.analysis.compare.trials import Trial
+from geartrain.analysis.compare.seed_aggregation import Trial
+from geartrain.analysis.compare.single_run import ComparisonRunResult
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
-from geartrain.analysis.report.figures import downsample_curve
+from geartrain.analysis.report.comparison_figures import downsample_curve
 from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.report.run_loader import LossPoint
 from geartrain.analysis.report.summary import format_workers
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.write import make_folder, write_files_atomically
+from geartrain.common.output_files import make_folder, write_files_atomically
 
 if TYPE_CHECKING:
     import altair as alt
@@ -25,10 +25,10 @@ _PNG_PIXELS_PER_INCH = 300
 
 
 def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str) -> alt.LayerChart:
-    """Return a chart with one line for each trial. See `Comparison.plot`."""
+    """Return a chart of learning curves, each averaged over the seeds of one configuration. See `Comparison.plot`."""
     if x not in ("time", "step") or y not in ("loss", "metric"):
         raise ConfigurationError(f'plot(x={x!r}, y={y!r}): x must be "time" or "step", and y "loss" or "metric"')
-    series = [line for trial in trials if (line := _series(trial, trials, x, y)).points]
+    series = [line for trial in trials if (line := _learning_curve_series(trial, trials, x, y)).points]
     if not series:
         remedy = "compare a task, not a workload" if y == "loss" else "give the task eval_data and set evaluate_every"
         raise ConfigurationError(f"there is nothing to plot: no run recorded a {y} during training\n  {remedy}")
@@ -37,13 +37,13 @@ def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str) -> al
     return line_chart(
         series,
         ChartAxis(title="training time", quantity="time") if x == "time" else ChartAxis(title="step"),
-        ChartAxis(title="training loss" if y == "loss" else f"evaluation {metric}", zero=False),
+        ChartAxis(title="training loss" if y == "loss" else f"evaluation {metric}", include_zero=False),
         subject + (f": mean and standard deviation of {num_seeds} seeds" if num_seeds > 1 else ""),
     )
 
 
-def _series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> LineSeries:
-    curves = [_curve(run, y) for run in trial.runs]
+def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> LineSeries:
+    curves = [_loss_or_metric_curve(run, y) for run in trial.runs]
     length = min(map(len, curves))  # seeds reach a target at different steps
     points, band = [], []
     for seeds in zip(*(downsample_curve(curve[:length]) for curve in curves), strict=True):
@@ -52,26 +52,26 @@ def _series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> LineSeries
         if len(values) > 1:
             band.append((position, fmean(values) - stdev(values), fmean(values) + stdev(values)))
     names = list(dict.fromkeys(str(other.cell.strategy) for other in trials))
-    setups = list(dict.fromkeys(map(_setup, trials)))
+    setups = list(dict.fromkeys(map(_workers_and_cluster_label, trials)))
     return LineSeries(
         name=str(trial.cell.strategy),
         points=points,
         band=band,
         color=names.index(str(trial.cell.strategy)),
-        dash=setups.index(_setup(trial)),
-        variant=_setup(trial) if len(setups) > 1 else "",
+        dash=setups.index(_workers_and_cluster_label(trial)),
+        dash_legend_label=_workers_and_cluster_label(trial) if len(setups) > 1 else "",
     )
 
 
-def _setup(trial: Trial) -> str:
+def _workers_and_cluster_label(trial: Trial) -> str:
     return f"{format_workers(trial.cell.ranks)}, {trial.cell.cluster.name}"
 
 
-def _curve(run: CellResult, y: str) -> Sequence[LossPoint]:
+def _loss_or_metric_curve(run: ComparisonRunResult, y: str) -> Sequence[LossPoint]:
     if y == "loss":
-        return run.curve
+        return run.loss_curve
     values = {step: next(iter(metrics.values())) for step, metrics in run.evaluations if metrics}
-    return [LossPoint(point.step, point.time, values[point.step]) for point in run.curve if point.step in values]
+    return [LossPoint(point.step, point.time, values[point.step]) for point in run.loss_curve if point.step in values]
 
 
 def check_plot_path(path: Path) -> None:

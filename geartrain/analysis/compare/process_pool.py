@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import cloudpickle
 import torch
 
-from geartrain.analysis.compare.cell import CellResult
-from geartrain.analysis.compare.grid import Grid
-from geartrain.analysis.compare.runs import GridRun, GridRunOutcome, execute_run
-from geartrain.engines.launch.children import GRACE_PERIOD, ChildProcess, stop_processes
-from geartrain.engines.simulated.isolation import can_fork, spawn_without_gpus
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid
+from geartrain.analysis.compare.grid_results import GridRun, GridRunOutcome, execute_run
+from geartrain.analysis.compare.single_run import ComparisonRunResult
+from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, ChildProcess, stop_processes
+from geartrain.engines.simulated.gpu_isolation import can_fork, spawn_without_gpus
 
 if TYPE_CHECKING:
     from geartrain.perf.trace.progress import ProgressReporter
@@ -36,7 +36,7 @@ _STOP_TIMEOUT = 30.0  # seconds for a stopped run to write its partial results; 
 
 
 def run_in_processes(
-    grid: Grid, runs: Sequence[GridRun], progress: ProgressReporter
+    grid: ComparisonGrid, runs: Sequence[GridRun], progress: ProgressReporter
 ) -> Iterator[tuple[GridRun, GridRunOutcome]]:
     """Yield (run, outcome) in completion order. On Ctrl-C, yield the partial results and re-raise."""
     for cluster in grid.clusters:
@@ -56,7 +56,7 @@ def run_in_processes(
                 _submit_next(worker, pending, workers, progress)
                 yield run, outcome
     except KeyboardInterrupt:
-        yield from _stop(workers)
+        yield from _stop_busy_workers(workers)
         raise
     finally:
         for worker in workers:
@@ -76,7 +76,7 @@ def _wait_ready(workers: Sequence[_PoolWorker], timeout: float | None = None) ->
     return [worker for worker in workers if worker.connection in ready]
 
 
-def _stop(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun, GridRunOutcome]]:
+def _stop_busy_workers(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun, GridRunOutcome]]:
     """Stop all busy workers and yield their partial results."""
     busy = [worker for worker in workers if worker.run]
     for worker in busy:
@@ -84,7 +84,7 @@ def _stop(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun, GridRunOutc
     while busy and (ready := _wait_ready(busy, _STOP_TIMEOUT)):
         for worker in ready:
             run, outcome = worker.receive_outcome()
-            if isinstance(outcome, CellResult):
+            if isinstance(outcome, ComparisonRunResult):
                 yield run, outcome
         busy = [worker for worker in busy if worker.run]
 
@@ -97,7 +97,7 @@ class _PoolWorker:
         crashed: Whether the process exited during a run.
     """
 
-    def __init__(self, grid: Grid) -> None:
+    def __init__(self, grid: ComparisonGrid) -> None:
         self.connection, child_end = multiprocessing.Pipe()
         forked = can_fork()
         self._dumps = (
@@ -132,18 +132,18 @@ class _PoolWorker:
         if self.run is None:
             with suppress(OSError):
                 self.connection.send(None)
-            self.process.wait(GRACE_PERIOD)
+            self.process.wait(KILL_GRACE_SECONDS)
         stop_processes([self.process], grace=0)
         self.connection.close()
 
 
-def _failed_result(grid: Grid, run: GridRun, error: str) -> CellResult:
-    return CellResult(cell=run.cell, engine=grid.engine_name, metrics={}, error=error)
+def _failed_result(grid: ComparisonGrid, run: GridRun, error: str) -> ComparisonRunResult:
+    return ComparisonRunResult(cell=run.cell, engine=grid.engine_name, metrics={}, error=error)
 
 
-def _worker_main(grid: Grid, dumps: Callable[[Any], bytes], connection: Connection) -> None:
+def _worker_main(grid: ComparisonGrid, dumps: Callable[[Any], bytes], connection: Connection) -> None:
     """Execute the runs received on `connection` until None arrives."""
-    signal.signal(signal.SIGTERM, _interrupt)
+    signal.signal(signal.SIGTERM, _raise_keyboard_interrupt)
     _reset_after_fork()
     try:
         while (run := connection.recv()) is not None:
@@ -164,5 +164,5 @@ def _reset_after_fork() -> None:
             setattr(sys, name, os.fdopen(fd, "w", errors="backslashreplace", closefd=False))
 
 
-def _interrupt(signum: int, frame: Any) -> NoReturn:
+def _raise_keyboard_interrupt(signum: int, frame: Any) -> NoReturn:
     raise KeyboardInterrupt

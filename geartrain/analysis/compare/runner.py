@@ -6,11 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from geartrain.analysis.compare.cell import CellResult
-from geartrain.analysis.compare.folder import GridFolder, open_grid_folder
-from geartrain.analysis.compare.grid import Grid
-from geartrain.analysis.compare.plot import learning_curves
-from geartrain.analysis.compare.runs import (
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid
+from geartrain.analysis.compare.grid_results import (
     GridResults,
     GridRun,
     GridRunOutcome,
@@ -19,14 +16,17 @@ from geartrain.analysis.compare.runs import (
     list_runs,
     num_runs,
 )
-from geartrain.analysis.compare.table import collect_notes, comparison_parts
-from geartrain.analysis.compare.verdict import verdict
-from geartrain.analysis.report.page import report_html
-from geartrain.analysis.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.analysis.compare.output_folder import ComparisonFolder, open_comparison_folder
+from geartrain.analysis.compare.plot import learning_curves
+from geartrain.analysis.compare.results_table import collect_warnings, comparison_display_items
+from geartrain.analysis.compare.single_run import ComparisonRunResult
+from geartrain.analysis.compare.winner_summary import describe_winner
+from geartrain.analysis.report.html_report import report_html
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.analysis.report.run_loader import read_runs
 from geartrain.common.units import format_time
-from geartrain.perf.trace.files import pretty_json
 from geartrain.perf.trace.progress import ProgressReporter
+from geartrain.perf.trace.run_files import pretty_json
 from geartrain.training.early_stopping import StoppingTargets
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Comparison(GridResults, Result):
     @property
     def verdict(self) -> str:
         """Names the best strategy and the reason, or explains why no winner is declared."""
-        return verdict([run for trial in self.trials for run in trial.runs])
+        return describe_winner([run for trial in self.trials for run in trial.runs])
 
     def plot(self, x: Literal["time", "step"] = "time", y: Literal["loss", "metric"] = "loss") -> alt.LayerChart:
         """Return the learning curves as an Altair chart, which `.save(path)` writes as PDF, PNG or SVG.
@@ -58,16 +58,16 @@ class Comparison(GridResults, Result):
 
     def display_items(self) -> Iterator[DisplayItem]:
         """Yield the table, failures, column legend and verdict."""
-        yield from comparison_parts(self)
+        yield from comparison_display_items(self)
         if len(self.grid.cells) > 1:
             yield Paragraph(self.verdict)
-        yield from (Paragraph(note, "dim") for note in (*collect_notes(self), *self.notes))
+        yield from (Paragraph(note, "dim") for note in (*collect_warnings(self), *self.notes))
 
     def records(self) -> list[dict[str, Any]]:
         """Return one dict per run: a superset of `geartrain compare --json`, with `workers` for `ranks`."""
-        return [self._record(result) for result in self.results]
+        return [self._result_as_dict(result) for result in self.results]
 
-    def _record(self, result: CellResult) -> dict[str, Any]:
+    def _result_as_dict(self, result: ComparisonRunResult) -> dict[str, Any]:
         values = result.as_json()
         return {
             "strategy": values.pop("strategy"),
@@ -75,8 +75,8 @@ class Comparison(GridResults, Result):
             "workers": values.pop("ranks"),
             "batch": self.grid.global_batch_size(result.cell.ranks),
             **values,
-            **self.trial_values(result),
-            "lost": len(result.lost),
+            **self.seed_statistics(result),
+            "lost": len(result.lost_workers),
             "efficiency": self.efficiency(result),
             "error": result.error,
         }
@@ -93,14 +93,14 @@ class Comparison(GridResults, Result):
         return render_result_page(f"Comparison: {self.grid.subject}", self.display_items())
 
 
-def run_grid(grid: Grid, progress: ProgressReporter) -> Comparison:
+def run_grid(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
     """Validate the grid and execute all runs. On Ctrl-C, return the partial results."""
     grid.check()
-    with open_grid_folder(grid) as folder:
+    with open_comparison_folder(grid) as folder:
         return _run_all(grid, folder, progress)
 
 
-def _run_all(grid: Grid, folder: GridFolder | None, progress: ProgressReporter) -> Comparison:
+def _run_all(grid: ComparisonGrid, folder: ComparisonFolder | None, progress: ProgressReporter) -> Comparison:
     comparison = Comparison(grid)
     if folder:
         comparison.baselines.update(folder.baselines)
@@ -109,10 +109,10 @@ def _run_all(grid: Grid, folder: GridFolder | None, progress: ProgressReporter) 
     ]
     for _ in range(num_runs(grid) - len(runs)):
         progress.done("")
-    results: dict[int, CellResult] = {}
+    results: dict[int, ComparisonRunResult] = {}
     try:
-        for run, outcome in _outcomes(grid, runs, progress):
-            if isinstance(outcome, CellResult):
+        for run, outcome in _iter_run_outcomes(grid, runs, progress):
+            if isinstance(outcome, ComparisonRunResult):
                 results[run.number] = outcome
                 comparison.interrupted |= outcome.interrupted
             elif isinstance(outcome, str):
@@ -137,8 +137,8 @@ def _run_all(grid: Grid, folder: GridFolder | None, progress: ProgressReporter) 
     return comparison
 
 
-def _outcomes(
-    grid: Grid, runs: Sequence[GridRun], progress: ProgressReporter
+def _iter_run_outcomes(
+    grid: ComparisonGrid, runs: Sequence[GridRun], progress: ProgressReporter
 ) -> Iterator[tuple[GridRun, GridRunOutcome]]:
     """Yield (run, outcome) as runs finish, stopping after an interrupted one."""
     if grid.jobs > 1:
@@ -150,7 +150,7 @@ def _outcomes(
         progress.start(str(run))
         outcome = execute_run(grid, run)
         yield run, outcome
-        if isinstance(outcome, CellResult) and outcome.interrupted:
+        if isinstance(outcome, ComparisonRunResult) and outcome.interrupted:
             return
 
 
@@ -158,14 +158,14 @@ def describe_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTar
     """Summarize a run and its outcome in one line."""
     if isinstance(outcome, str):
         return f"{run}: failed: {outcome.splitlines()[0]}"
-    if not isinstance(outcome, CellResult):
+    if not isinstance(outcome, ComparisonRunResult):
         return f"{run}: {format_time(outcome)} of computing a step"
     if outcome.interrupted:
         return f"{run}: stopped after {outcome.steps} steps"
     if outcome.error:
         return f"{run}: failed: {outcome.error.splitlines()[0]}"
     parts = [] if outcome.mean is None else [f"{format_time(outcome.mean.step_time)} a step"]
-    parts += [f"worker {worker} lost" for worker in outcome.lost]
+    parts += [f"worker {worker} lost" for worker in outcome.lost_workers]
     parts += [] if outcome.final_loss is None else [f"loss {outcome.final_loss:.4g} after {outcome.steps} steps"]
     if outcome.time_to_target is not None:
         parts.append(f"target reached in {format_time(outcome.time_to_target)}")

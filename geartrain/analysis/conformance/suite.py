@@ -12,10 +12,10 @@ from pathlib import Path
 
 import torch
 
-from geartrain.analysis.conformance.probe import ProbeTask, Weights, is_batch_norm
-from geartrain.analysis.conformance.reference import ReferenceRun, distance, train_in_one_process
-from geartrain.analysis.conformance.result import CheckOutcome
-from geartrain.analysis.predict.meta_cost import traffic_per_step
+from geartrain.analysis.conformance.check_report import CheckOutcome
+from geartrain.analysis.conformance.reference_run import ReferenceRun, l2_distance, train_in_one_process
+from geartrain.analysis.conformance.weight_capture_task import WeightCaptureTask, Weights, is_batch_norm
+from geartrain.analysis.predict.simulated_step_cost import traffic_per_step
 from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -23,7 +23,7 @@ from geartrain.models.tasks.workload_cache import try_task_workload
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.step_cost import Traffic
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.manager import CheckpointConfig
@@ -31,7 +31,7 @@ from geartrain.training.core.strategy import Equivalence, Strategy
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
-MAX_CYCLE_STEPS = 32
+MAX_CHECKED_PERIOD_STEPS = 32
 """Runs are extended to two cycles of a periodic strategy unless its cycle is longer than this and than `steps`."""
 
 _SCALAR_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
@@ -59,7 +59,7 @@ class ConformanceSuite:
     steps: int
     seed: int = 0
     tolerance: float | None = None
-    _references: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
+    _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
         """Yield the outcome of every check. Errors become outcomes, and a rejection ends the checks."""
@@ -84,44 +84,50 @@ class ConformanceSuite:
         return (f"single_process and equivalence ran with {' and '.join(changes)}.",) if changes else ()
 
     def check_single_process(self, strategy: Strategy) -> CheckOutcome:
-        """Compare with a plain loop on the global batch. Strategies that are not exact run on one worker."""
+        """Compare a strategy's trained weights with those of single-process training on the global batch.
+
+        Strategies that do not claim to match single-process training run on one worker.
+        """
         is_exact = strategy.effect == "exact"
         if not (is_exact or (strategy.matches_single_process and _supports_one_worker(strategy))):
             return CheckOutcome("skipped", "it does not claim to match a plain loop")
         workers = self.workers if is_exact else 1
-        outcome = self._compare(
+        outcome = self._compare_weights(
             f"{workers} worker(s) against a plain loop",
-            partial(self._weights, strategy, workers),
+            partial(self._trained_weights, strategy, workers),
             lambda steps: train_in_one_process(self._noiseless_task, steps, self.batch, self.seed),
         )
         if outcome.status == "differs" and workers > 1:
-            return replace(outcome, message=f"{outcome.message}\n  {self._likely_cause()}")
+            return replace(outcome, message=f"{outcome.message}\n  {self._likely_mismatch_cause()}")
         return outcome
 
     def check_equivalence(self, claim: Equivalence) -> CheckOutcome:
         """Compare a special case of a strategy with the strategy that it claims to equal."""
         subject = f"{claim.special_case} against {claim.reference}"
-        if reason := self._unmet_condition(claim):
+        if reason := self._unmet_equivalence_condition(claim):
             return CheckOutcome("skipped", f"{subject}: {reason}")
         workers = claim.num_workers or self.workers
-        outcome = self._compare(
+        outcome = self._compare_weights(
             subject,
-            partial(self._weights, claim.special_case, workers),
-            partial(self._weights, claim.reference, workers),
+            partial(self._trained_weights, claim.special_case, workers),
+            partial(self._trained_weights, claim.reference, workers),
         )
         if outcome.status == "differs" and self._has_batch_norm:
             return CheckOutcome("skipped", f"{subject}: they differ, but batch norm depends on how a batch is split")
         return outcome
 
     def check_bytes(self, strategy: Strategy) -> CheckOutcome:
-        """Compare each rank's bytes and messages in the second cycle with `Strategy.cost`."""
+        """Compare the bytes and messages that each rank sends with the prediction of `Strategy.cost`.
+
+        Traffic is counted over the strategy's second communication period.
+        """
         if reason := self._why_traffic_is_unknown(strategy):
             return CheckOutcome("skipped", reason)
         assert self._workload is not None
         placement, cycle = self._placement(strategy, self.workers), strategy.cycle_steps
         cost_args = (self._workload, placement, self.batch)
         predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
-        record = self._train(ProbeTask(self.task), strategy, self.workers, 2 * cycle)
+        record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * cycle)
         for rank, (sent, expected) in enumerate(zip(traffic_per_step(record, cycle, cycle), predicted, strict=True)):
             if not self._is_same_traffic(sent, expected, placement.num_ranks):
                 return CheckOutcome(
@@ -136,50 +142,55 @@ class ConformanceSuite:
         if strategy.on_lost_worker == "ends":
             return CheckOutcome("skipped", "its state cannot be saved")
         # Save inside the second cycle, when a periodic strategy has state of its own.
-        cycle = strategy.cycle_steps if self._covers_cycle(strategy) else 0
+        cycle = strategy.cycle_steps if self._covers_strategy_period(strategy) else 0
         saved_steps = max(self.steps // 2, cycle + 1)
 
         def difference(steps: int) -> tuple[str, float] | None:
-            uninterrupted, resumed = ProbeTask(self.task), ProbeTask(self.task)
+            uninterrupted, resumed = WeightCaptureTask(self.task), WeightCaptureTask(self.task)
             with tempfile.TemporaryDirectory() as directory:
                 first = CheckpointConfig(folder=Path(directory, "first"), every=saved_steps)
                 self._train(uninterrupted, strategy, self.workers, steps, first)
                 second = replace(first, folder=Path(directory, "second"), resume=list_checkpoints(first.folder)[0])
                 self._train(resumed, strategy, self.workers, steps, second)
-            return _first_difference(resumed.weights, uninterrupted.weights, {})
+            return _first_differing_parameter(resumed.weights, uninterrupted.weights, {})
 
         subject = f"resumed at step {saved_steps} against uninterrupted"
-        outcome = _locate_difference(subject, difference, range(saved_steps, 2 * saved_steps))
+        outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
         if outcome.status == "passed" and not cycle:
-            return CheckOutcome("skipped", f"equal in the first steps, but {_long_cycle_advice(strategy)}")
+            return CheckOutcome("skipped", f"equal in the first steps, but {_long_period_hint(strategy)}")
         return outcome
 
-    def _compare(
+    def _compare_weights(
         self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
     ) -> CheckOutcome:
         """Compare two functions from a number of steps to the weights after them."""
-        if self._is_always_random:
+        if self._has_unavoidable_randomness:
             return CheckOutcome("skipped", f"{subject}: the loss draws random numbers even in eval mode")
 
         def difference(steps: int) -> tuple[str, float] | None:
             left, right = actual(steps), expected(steps)
             if self.tolerance is None:
-                return _first_difference(left, right, self._reference(steps).tolerances)
+                return _first_differing_parameter(left, right, self._reference_run(steps).tolerances)
             close = (name for name in right if torch.allclose(left[name], right[name], self.tolerance, self.tolerance))
-            return _first_difference(left, right, dict.fromkeys(close, math.inf))
+            return _first_differing_parameter(left, right, dict.fromkeys(close, math.inf))
 
         steps = self.steps
-        while self.tolerance is None and not self._reference(steps).is_conclusive:  # rounding errors grow with time
+        while self.tolerance is None and not self._reference_run(steps).is_conclusive:  # rounding errors grow with time
             if (steps := steps // 2) == 0:
                 return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more --steps")
-        return _locate_difference(f"{subject}, {steps} step(s)", difference, range(steps))
+        return _find_first_differing_step(f"{subject}, {steps} step(s)", difference, range(steps))
 
-    def _weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
+    def _trained_weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
         self._train(self._noiseless_task, strategy, workers, steps)
         return self._noiseless_task.weights
 
     def _train(
-        self, task: ProbeTask, strategy: Strategy, workers: int, steps: int, checkpoints: CheckpointConfig | None = None
+        self,
+        task: WeightCaptureTask,
+        strategy: Strategy,
+        workers: int,
+        steps: int,
+        checkpoints: CheckpointConfig | None = None,
     ) -> RunRecord:
         placement = self._placement(strategy, workers)
         if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise there is no need to trace
@@ -201,17 +212,17 @@ class ConformanceSuite:
     def _placement(self, strategy: Strategy, workers: int) -> Placement:
         return Placement(self.cluster, workers, strategy.roles(workers).services)
 
-    def _reference(self, steps: int) -> ReferenceRun:
-        if steps not in self._references:
-            self._references[steps] = ReferenceRun(self._noiseless_task, steps, self.batch, self.seed)
-        return self._references[steps]
+    def _reference_run(self, steps: int) -> ReferenceRun:
+        if steps not in self._reference_runs:
+            self._reference_runs[steps] = ReferenceRun(self._noiseless_task, steps, self.batch, self.seed)
+        return self._reference_runs[steps]
 
     @cached_property
-    def _noiseless_task(self) -> ProbeTask:
-        return ProbeTask(self.task).without_noise(self.batch)
+    def _noiseless_task(self) -> WeightCaptureTask:
+        return WeightCaptureTask(self.task).without_noise(self.batch)
 
     @cached_property
-    def _is_always_random(self) -> bool:
+    def _has_unavoidable_randomness(self) -> bool:
         return bool(self._noiseless_task.changes) and self._noiseless_task.has_random_loss(self.batch)
 
     @cached_property
@@ -219,28 +230,28 @@ class ConformanceSuite:
         return try_task_workload(self.task, self.seed)
 
     @cached_property
-    def _counts_items(self) -> bool:
+    def _loss_has_item_count(self) -> bool:
         task = self.task
         return task.compute_loss(task.build_model(self.seed), task.example_batch(self.batch)).items is not None
 
-    def _covers_cycle(self, strategy: Strategy) -> bool:
-        return strategy.cycle_steps <= max(MAX_CYCLE_STEPS, self.steps)
+    def _covers_strategy_period(self, strategy: Strategy) -> bool:
+        return strategy.cycle_steps <= max(MAX_CHECKED_PERIOD_STEPS, self.steps)
 
     @cached_property
     def _has_batch_norm(self) -> bool:
         return any(is_batch_norm(module) and module.training for module in self.task.build_model(self.seed).modules())
 
-    def _likely_cause(self) -> str:
+    def _likely_mismatch_cause(self) -> str:
         if self._has_batch_norm:
             return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
         return "If ddp differs too, the loss is not a mean over independent samples, or needs the right item count."
 
-    def _unmet_condition(self, claim: Equivalence) -> str | None:
+    def _unmet_equivalence_condition(self, claim: Equivalence) -> str | None:
         optimizer = self.task.build_optimizer(self.task.build_model(self.seed))
         if claim.needs_linear_optimizer and type(optimizer) is not torch.optim.SGD:
             return "it holds only for SGD"
         both_exact = claim.special_case.effect == claim.reference.effect == "exact"
-        if not both_exact and (self.task.max_grad_norm or self._counts_items):
+        if not both_exact and (self.task.max_grad_norm or self._loss_has_item_count):
             return "it is not claimed with clipping or an item count"
         return None
 
@@ -249,8 +260,8 @@ class ConformanceSuite:
             return "it has no cost() to compare with"
         if strategy.requirements.timing_dependent:
             return "its messages depend on timing"
-        if not self._covers_cycle(strategy):
-            return _long_cycle_advice(strategy)
+        if not self._covers_strategy_period(strategy):
+            return _long_period_hint(strategy)
         if self.task.sync_batch_norm:
             return "cost() omits the messages of sync_batch_norm"
         if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
@@ -262,12 +273,12 @@ class ConformanceSuite:
         return len({batches.take().shapes for _ in range(2 * self.batch)}) > 1
 
     def _is_same_traffic(self, sent: Traffic, expected: Traffic, num_ranks: int) -> bool:
-        if self._counts_items or self.task.max_grad_norm or self.task.autocast == torch.float16:
+        if self._loss_has_item_count or self.task.max_grad_norm or self.task.autocast == torch.float16:
             return 0 <= sent.nbytes - expected.nbytes <= _SCALAR_BYTES_PER_RANK * num_ranks
         return sent == expected
 
 
-def _long_cycle_advice(strategy: Strategy) -> str:
+def _long_period_hint(strategy: Strategy) -> str:
     return f"its cycle is long; shorten its period, or give --steps {strategy.cycle_steps}"
 
 
@@ -288,16 +299,18 @@ def _outcome_or_error(check: Callable[[], CheckOutcome]) -> CheckOutcome:
         return CheckOutcome("rejected" if is_unsupported or isinstance(error, StrategyError) else "failed", str(error))
 
 
-def _first_difference(actual: Weights, expected: Weights, tolerances: dict[str, float]) -> tuple[str, float] | None:
+def _first_differing_parameter(
+    actual: Weights, expected: Weights, tolerances: dict[str, float]
+) -> tuple[str, float] | None:
     """Return the first parameter whose distance exceeds its tolerance (by default 0), and that distance."""
     for name, weight in expected.items():
-        error = distance(actual[name], weight) if name in actual else math.inf
+        error = l2_distance(actual[name], weight) if name in actual else math.inf
         if error > tolerances.get(name, 0.0):
             return name, error
     return None
 
 
-def _locate_difference(
+def _find_first_differing_step(
     subject: str, difference: Callable[[int], tuple[str, float] | None], steps: range
 ) -> CheckOutcome:
     """Compare after the last of `steps`, and on a difference search for the step in which it begins.

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.analysis.planner.recompute import select_recomputed_blocks
-from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING
-from geartrain.analysis.predict.memory import RankMemory, fullest_rank
+from geartrain.analysis.predict.memory import RankMemory, most_memory_constrained_rank
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.distributed.cost_terms import local_batch_sizes
 from geartrain.strategies import parse
@@ -25,7 +25,7 @@ from geartrain.training.core.strategy import Strategy
 MAX_LOCAL_BATCH = 1024
 """Largest per-device batch size that is tried."""
 
-NEAR_BEST_FRACTION = 0.98
+NEAR_BEST_THROUGHPUT_FRACTION = 0.98
 """A smaller batch is preferred if it reaches this fraction of the best throughput."""
 
 MIN_THROUGHPUT_FRACTION = 0.7
@@ -37,21 +37,21 @@ class BatchPlan:
     """A batch size that fits in memory.
 
     Attributes:
-        samples: Largest local batch size.
-        batch: Global batch size.
-        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with`.
-        prediction: Prediction for the simplest strategy that fits; see `batch_plans`.
+        local_batch_size: Largest local batch size.
+        global_batch_size: Global batch size.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.checkpointed_workload`.
+        prediction: Prediction for the simplest strategy that fits; see `feasible_batch_plans`.
     """
 
-    samples: int
-    batch: int
+    local_batch_size: int
+    global_batch_size: int
     checkpointing: str
     prediction: Prediction
 
 
 def tightest_rank_memory(prediction: Prediction) -> RankMemory:
     """Return the memory use of the rank that is closest to its capacity."""
-    return fullest_rank(prediction.memory)
+    return most_memory_constrained_rank(prediction.memory)
 
 
 def reference_strategy(ranks: int) -> Strategy:
@@ -59,33 +59,37 @@ def reference_strategy(ranks: int) -> Strategy:
     return parse("single" if ranks == 1 else "synchronous")
 
 
-def batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...]:
+def feasible_batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...]:
     """Return the batch sizes that fit, in increasing order, for the first strategy with which any does.
 
     Tries synchronous training, then `fsdp`, then `fsdp` with CPU offload. All activations are stored if they fit;
     otherwise the integer program selects blocks to recompute.
     """
     strategies = [reference_strategy(ranks), *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ())]
-    return next((plans for strategy in strategies if (plans := _batch_plans(predict, strategy, ranks))), ())
+    return next(
+        (plans for strategy in strategies if (plans := _batch_plans_for_strategy(predict, strategy, ranks))), ()
+    )
 
 
-def _batch_plans(predict: Predictor, strategy: Strategy, ranks: int) -> tuple[BatchPlan, ...]:
+def _batch_plans_for_strategy(predict: Predictor, strategy: Strategy, ranks: int) -> tuple[BatchPlan, ...]:
     plans = []
     for batch in _global_batch_sizes(predict.request.batch, ranks):
-        plan = _batch_plan(predict, strategy, ranks, batch)
+        plan = _plan_batch_if_fits(predict, strategy, ranks, batch)
         if plan is None:
             break
         plans.append(plan)
     return tuple(plans)
 
 
-def _batch_plan(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> BatchPlan | None:
+def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> BatchPlan | None:
     request, baseline = predict.request, predict(strategy, ranks, batch)
     if baseline is None:
         return None
     samples = max(local_batch_sizes(baseline.spec.placement(), batch))
     if baseline.fits:
-        return BatchPlan(samples=samples, batch=batch, checkpointing=DEFAULT_CHECKPOINTING, prediction=baseline)
+        return BatchPlan(
+            local_batch_size=samples, global_batch_size=batch, checkpointing=DEFAULT_CHECKPOINTING, prediction=baseline
+        )
     memory = tightest_rank_memory(baseline)
     device = baseline.spec.placement().device(memory.rank)
     selected_blocks = (
@@ -97,7 +101,9 @@ def _batch_plan(predict: Predictor, strategy: Strategy, ranks: int, batch: int) 
     for checkpointing in (selected_blocks, "blocks") if request.allow_recompute else ():
         prediction = predict(strategy, ranks, batch, checkpointing) if checkpointing else None
         if prediction is not None and checkpointing and prediction.fits:
-            return BatchPlan(samples=samples, batch=batch, checkpointing=checkpointing, prediction=prediction)
+            return BatchPlan(
+                local_batch_size=samples, global_batch_size=batch, checkpointing=checkpointing, prediction=prediction
+            )
     return None
 
 
@@ -110,7 +116,9 @@ def shortlist_batches(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
     for recomputes in (False, True):
         group = [plan for plan in plans if bool(plan.checkpointing) == recomputes]
         group_best = max((plan.prediction.throughput for plan in group), default=0.0)
-        chosen = next((plan for plan in group if plan.prediction.throughput >= NEAR_BEST_FRACTION * group_best), None)
+        chosen = next(
+            (plan for plan in group if plan.prediction.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * group_best), None
+        )
         if chosen is not None and group_best >= MIN_THROUGHPUT_FRACTION * best:
             shortlist.append(chosen)
     return shortlist

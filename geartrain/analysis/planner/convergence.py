@@ -14,11 +14,11 @@ from typing import Any
 
 from pydantic import BaseModel, NonNegativeInt, PositiveInt
 
-from geartrain.analysis.compare.folder import COMPARE_FILE, read_grid
+from geartrain.analysis.compare.output_folder import COMPARISON_RESULTS_FILE, read_comparison_config
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, validate_data
+from geartrain.common.input_files import read_json, validate_data
 
-_REFERENCE = "synchronous"
+_REFERENCE_STRATEGY = "synchronous"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,8 +29,8 @@ class ConvergenceStats:
         task, target: The task trained and its stopping target.
         ranks, batch: Number of workers and global batch size.
         date: Date on which the comparison finished.
-        factors: Step count relative to synchronous training, by strategy spec.
-        unreached: Steps run by each strategy that did not reach the target.
+        relative_step_counts: Step count relative to synchronous training, by strategy spec.
+        steps_without_reaching_target: Steps run by each strategy that did not reach the target.
     """
 
     task: str
@@ -38,13 +38,13 @@ class ConvergenceStats:
     ranks: int
     batch: int
     date: str
-    factors: Mapping[str, float]
-    unreached: Mapping[str, int]
+    relative_step_counts: Mapping[str, float]
+    steps_without_reaching_target: Mapping[str, int]
 
     @staticmethod
     def read(folder: Path) -> ConvergenceStats:
         """Read step counts from a comparison folder. Raises `ConfigurationError` if none are comparable."""
-        grid, rows = read_grid(folder), _read_rows(folder)
+        grid, rows = read_comparison_config(folder), _read_comparison_results(folder)
         options = grid["asked"]
         if options.get("target_loss") is None and options.get("target_metric") is None:
             raise ConfigurationError(
@@ -58,13 +58,13 @@ class ConvergenceStats:
             target=_describe_target(options),
             ranks=ranks,
             batch=next(iter(grid["cells"].values()))["batch"],
-            date=datetime.fromtimestamp((folder / COMPARE_FILE).stat().st_mtime, UTC).date().isoformat(),
-            factors={strategy: count / steps[_REFERENCE] for strategy, count in steps.items()},
-            unreached={row.strategy: row.steps for row in rows if row.time_to_target is None},
+            date=datetime.fromtimestamp((folder / COMPARISON_RESULTS_FILE).stat().st_mtime, UTC).date().isoformat(),
+            relative_step_counts={strategy: count / steps[_REFERENCE_STRATEGY] for strategy, count in steps.items()},
+            steps_without_reaching_target={row.strategy: row.steps for row in rows if row.time_to_target is None},
         )
 
     @property
-    def origin(self) -> str:
+    def provenance(self) -> str:
         """One sentence describing how the step counts were measured."""
         return (
             f"steps to a {self.target} measured on {self.task} with {self.ranks} workers and a batch of {self.batch} "
@@ -83,14 +83,14 @@ class _ResultRow(BaseModel):
     error: str | None
 
 
-def _read_rows(folder: Path) -> list[_ResultRow]:
-    if not (folder / COMPARE_FILE).is_file():
+def _read_comparison_results(folder: Path) -> list[_ResultRow]:
+    if not (folder / COMPARISON_RESULTS_FILE).is_file():
         raise ConfigurationError(
             f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
         )
-    content = read_json(folder / COMPARE_FILE, "list of results", ConfigurationError)
+    content = read_json(folder / COMPARISON_RESULTS_FILE, "list of results", ConfigurationError)
     rows = validate_data(
-        list[_ResultRow], content, repr(str(folder / COMPARE_FILE)), "list of results", ConfigurationError
+        list[_ResultRow], content, repr(str(folder / COMPARISON_RESULTS_FILE)), "list of results", ConfigurationError
     )
     return [row for row in rows if row.error is None and row.steps]
 
@@ -100,11 +100,12 @@ def _comparable_rows(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, lis
 
     All returned rows are from one cluster.
     """
-    reached = [row for row in rows if row.strategy == _REFERENCE and row.time_to_target is not None]
+    reached = [row for row in rows if row.strategy == _REFERENCE_STRATEGY and row.time_to_target is not None]
     if not reached:
         raise ConfigurationError(
-            f"in {str(folder)!r} no run of {_REFERENCE} reached the target, and the others are compared with it\n"
-            f"  add {_REFERENCE} to --strategies, or give more --steps"
+            f"in {str(folder)!r} no run of {_REFERENCE_STRATEGY} reached the target, and the others are "
+            f"compared with it\n"
+            f"  add {_REFERENCE_STRATEGY} to --strategies, or give more --steps"
         )
     reference = max(reached, key=lambda row: row.ranks)
     return reference.ranks, [row for row in rows if (row.cluster, row.ranks) == (reference.cluster, reference.ranks)]

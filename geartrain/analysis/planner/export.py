@@ -11,11 +11,11 @@ from typing import Any
 
 import tomlkit
 
-from geartrain.analysis.planner.request import Plan, append_option
+from geartrain.analysis.planner.plan_types import Plan, append_workload_option
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 
-STEPS = 50
+EXPORTED_SCRIPT_STEPS = 50
 """Number of steps that the exported script trains; the same as `geartrain compare`."""
 
 
@@ -25,19 +25,23 @@ class PlanInputNames:
 
     Attributes:
         kind: "workload" or "task".
-        subject: Name of the workload or task.
+        model_name: Name of the workload or task.
         cluster: Preset name or file path.
         batch_split: Batch split policy, if it differs from the cluster's.
     """
 
     kind: str
-    subject: str
+    model_name: str
     cluster: str
     batch_split: str | None = None
 
     def with_checkpointing(self, checkpointing: str) -> str:
-        """Return the subject's spec string with the activation checkpointing option appended."""
-        return append_option(self.subject, f"activation_checkpoint={checkpointing}") if checkpointing else self.subject
+        """Return the model's spec string with the activation checkpointing option appended."""
+        return (
+            append_workload_option(self.model_name, f"activation_checkpoint={checkpointing}")
+            if checkpointing
+            else self.model_name
+        )
 
 
 def as_command(plan: Plan, names: PlanInputNames) -> str:
@@ -87,7 +91,7 @@ def as_python(plan: Plan, names: PlanInputNames) -> str:
         ranks=spec.ranks,
         batch=spec.batch,
         shares=f"\n    batch_split={names.batch_split!r}," if names.batch_split else "",
-        steps=STEPS,
+        steps=EXPORTED_SCRIPT_STEPS,
         model=str(spec.compute_model),
     )
 
@@ -100,14 +104,14 @@ def as_json(plan: Plan, names: PlanInputNames) -> dict[str, Any]:
         names.kind: names.with_checkpointing(best.checkpointing),
         "cluster": names.cluster,
         "ranks": best.ranks,
-        "services": best.num_services,
+        "services": best.num_service_ranks,
         "batch": best.batch,
         "batch_split": plan.request.cluster.batch_split,
         "activation_checkpoint": best.checkpointing or None,
         "strategy": str(best.strategy),
         "options": format_options(best.strategy),
         "step_time": best.step_time,
-        "steps_factor": best.steps_factor,
+        "steps_factor": best.relative_step_count,
         "analytical": best.analytical.as_json(),
         "simulated": best.simulated.as_json() if best.simulated else None,
         "command": as_command(plan, names),
@@ -121,7 +125,7 @@ def as_json(plan: Plan, names: PlanInputNames) -> dict[str, Any]:
                 "batch": candidate.batch,
                 "activation_checkpoint": candidate.checkpointing or None,
                 "step_time": candidate.step_time,
-                "steps_factor": candidate.steps_factor,
+                "steps_factor": candidate.relative_step_count,
                 "simulated": candidate.simulated is not None,
             }
             for candidate in plan.runners_up
@@ -133,7 +137,7 @@ def as_json(plan: Plan, names: PlanInputNames) -> dict[str, Any]:
                 "batch": candidate.batch,
                 "step_time": candidate.step_time,
             }
-            for candidate in plan.faster
+            for candidate in plan.faster_inexact_candidates
         ],
         "rejected": [{"candidate": candidate, "reason": reason} for candidate, reason in plan.rejected],
         "notes": list(plan.notes),

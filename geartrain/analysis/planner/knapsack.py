@@ -79,11 +79,11 @@ def solve_knapsack(
         shared: Whether layers reuse one buffer, so that the maximum counts instead of the sum.
     """
     if shared:
-        return _solve_shared(layers, budget)
+        return _solve_with_shared_buffer(layers, budget)
     if sum(min(choice.memory for choice in layer) for layer in layers) > budget:
         return None
     multiplier = _lagrange_multiplier(layers, budget)
-    incumbent = _cheapest(layers, multiplier)
+    incumbent = _cheapest_choice_per_layer(layers, multiplier)
     best = sum(choice.seconds for choice in incumbent)
     limit = best + _REL_TOL * (best + multiplier * budget)
     bounds = _suffix_sums(min(c.seconds + multiplier * c.memory for c in layer) for layer in layers)
@@ -105,7 +105,7 @@ def solve_knapsack(
     return KnapsackSolution(winner.choices(), winner.seconds, winner.memory)
 
 
-def _solve_shared(layers: Sequence[Sequence[LayerChoice]], budget: int) -> KnapsackSolution | None:
+def _solve_with_shared_buffer(layers: Sequence[Sequence[LayerChoice]], budget: int) -> KnapsackSolution | None:
     selected = []
     for layer in layers:
         fitting = [choice for choice in layer if choice.memory <= budget]
@@ -120,7 +120,7 @@ def _lagrange_multiplier(layers: Sequence[Sequence[LayerChoice]], budget: int) -
     """Return the smallest multiplier, in seconds per byte, at which the cheapest choices fit."""
 
     def fits(multiplier: float) -> bool:
-        return sum(choice.memory for choice in _cheapest(layers, multiplier)) <= budget
+        return sum(choice.memory for choice in _cheapest_choice_per_layer(layers, multiplier)) <= budget
 
     if fits(0.0):
         return 0.0
@@ -132,7 +132,7 @@ def _lagrange_multiplier(layers: Sequence[Sequence[LayerChoice]], budget: int) -
     return high
 
 
-def _cheapest(layers: Sequence[Sequence[LayerChoice]], multiplier: float) -> list[LayerChoice]:
+def _cheapest_choice_per_layer(layers: Sequence[Sequence[LayerChoice]], multiplier: float) -> list[LayerChoice]:
     return [
         min(layer, key=lambda choice: (choice.seconds + multiplier * choice.memory, choice.memory)) for layer in layers
     ]

@@ -7,9 +7,9 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 
-from geartrain.analysis.planner.request import Candidate
+from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.common.errors import StrategyError
-from geartrain.perf.graph.structure import analyze_structure
+from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.megatron import Megatron
 from geartrain.strategies.model_parallel.parallel import Parallel
@@ -35,9 +35,9 @@ def starting_layouts(
     return [replace(start, tp=tp, pp=pp) for pp in sorted({mesh.pp for mesh in meshes if mesh.tp == tp})]
 
 
-def without_repeated_layouts(candidates: Iterable[Candidate]) -> list[Candidate]:
+def without_repeated_layouts(candidates: Iterable[PlanCandidate]) -> list[PlanCandidate]:
     """Return the candidates without those that are just another name for an earlier one's layout."""
-    first = dict[Hashable, Candidate]()
+    first = dict[Hashable, PlanCandidate]()
     for index, candidate in enumerate(candidates):
         step, is_layout = candidate.analytical, isinstance(candidate.strategy, Parallel | ParallelPreset)
         first.setdefault((step.step_time, step.bytes_per_rank, step.memory[0].total) if is_layout else index, candidate)
@@ -50,7 +50,7 @@ def candidate_meshes(workload: Workload, ranks: int, batch: int, devices_per_nod
     Tensor parallelism stays within a node, unless nodes have a single device. Context parallelism is tried only if the
     batch is too small to give each data-parallel rank a sample.
     """
-    owners = analyze_structure(workload).owners.values()
+    owners = analyze_structure(workload).layer_by_parameter.values()
     slices = {item.num_slices for item in owners if item.role == "columns"} or {1}
     experts = min((item.num_slices for item in owners if item.role == "experts"), default=1)
     tensor = [tp for tp in _divisors(ranks, max(devices_per_node, 2)) if all(count % tp == 0 for count in slices)]

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from geartrain.analysis.planner.batch_size import reference_strategy, tightest_rank_memory
+from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING
 from geartrain.analysis.planner.predictor import Predictor
-from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING
 from geartrain.analysis.predict.memory import RankMemory
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
@@ -19,7 +19,7 @@ from geartrain.strategies import parse
 _MAX_REMEDIES = 4
 """Maximum number of remedies to list."""
 
-_MAX_CATEGORIES = 3
+_MAX_LISTED_MEMORY_CATEGORIES = 3
 """Maximum number of memory categories to list."""
 
 
@@ -49,9 +49,9 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
         )
     memory = tightest_rank_memory(baseline)
     limit, device = memory.limit or 0, baseline.spec.placement().device(memory.rank).name
-    largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_CATEGORIES]
+    largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_LISTED_MEMORY_CATEGORIES]
     listed = ", ".join(f"{kind} {format_size(size)}" for kind, size in largest)
-    remedies = sorted(_remedies(predict, batch), key=lambda remedy: remedy[0] > limit)[:_MAX_REMEDIES]
+    remedies = sorted(_memory_saving_suggestions(predict, batch), key=lambda remedy: remedy[0] > limit)[:_MAX_REMEDIES]
     message = (
         f"{request.workload.name} with {batch // request.ranks} sample(s) for each of {request.ranks} worker(s) needs "
         f"{format_size(memory.total)} on {memory.role} {memory.rank}, and {device} has {format_size(limit)}: "
@@ -68,34 +68,36 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
     )
 
 
-def _remedies(predict: Predictor, batch: int) -> Iterator[tuple[int, str]]:
+def _memory_saving_suggestions(predict: Predictor, batch: int) -> Iterator[tuple[int, str]]:
     """Yield (bytes needed, description) of changes that save memory, least invasive first."""
     request, strategy, checkpointing = predict.request, reference_strategy(predict.request.ranks), DEFAULT_CHECKPOINTING
     if request.allow_recompute and predict(strategy, request.ranks, batch, "blocks"):
         checkpointing = "blocks"
-        yield from _remedy(predict(strategy, request.ranks, batch, checkpointing), "activation_checkpoint=blocks")
+        yield from _suggestion_if_valid(
+            predict(strategy, request.ranks, batch, checkpointing), "activation_checkpoint=blocks"
+        )
     if request.ranks > 1:
         description = (
             f"fsdp, which shares the model out{checkpointing and f', and activation_checkpoint={checkpointing}'}"
         )
-        yield from _remedy(predict(parse("fsdp"), request.ranks, batch, checkpointing), description)
-    stateless = replace(request.workload_with(checkpointing), optimizer_state=0.0)
+        yield from _suggestion_if_valid(predict(parse("fsdp"), request.ranks, batch, checkpointing), description)
+    stateless = replace(request.checkpointed_workload(checkpointing), optimizer_state=0.0)
     description = (
         f"{checkpointing and f'activation_checkpoint={checkpointing}, '}one "
         "sample per worker and an optimizer without state (sgd)"
     )
-    yield from _remedy(
+    yield from _suggestion_if_valid(
         Predictor(replace(request, workload=stateless))(strategy, request.ranks, request.ranks), description
     )
     dtype = next((name for name in ("bf16", "fp16") if name in request.cluster.nodes[0].device.flops), None)
     if request.allow_recompute and stateless.dtype == "fp32" and dtype:
         half_precision = replace(request, workload=with_dtype(stateless, dtype))
-        yield from _remedy(
+        yield from _suggestion_if_valid(
             Predictor(half_precision)(strategy, request.ranks, request.ranks),
             f"the same in half precision, dtype={dtype}",
         )
 
 
-def _remedy(prediction: Prediction | None, description: str) -> Iterator[tuple[int, str]]:
+def _suggestion_if_valid(prediction: Prediction | None, description: str) -> Iterator[tuple[int, str]]:
     if prediction is not None:
         yield tightest_rank_memory(prediction).total, description

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING, PlanRequest
+from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING, PlanRequest
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.common.errors import ConfigurationError

@@ -19,16 +19,16 @@ from geartrain.perf.compute.compute import ComputeModel, step_times
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import checkpointable_blocks, input_bytes
 
-MEMORY_HEADROOM = 0.02
+MEMORY_HEADROOM_FRACTION = 0.02
 """Fraction of memory reserved for strategy buffers and allocator overhead; chosen."""
 
-RECOMPUTE = "recompute"
+RECOMPUTE_CHOICE_NAME = "recompute"
 
 
 def recompute_choices(
     workload: Workload, samples: int, device: Device, compute_model: ComputeModel
 ) -> list[tuple[LayerChoice, LayerChoice]]:
-    """Return the (keep, recompute) choices of each block."""
+    """Return, for each model block, the time and memory of keeping its activations and of recomputing them."""
     forward = step_times(workload, device, samples, compute_model).forward
     choices = []
     for block in checkpointable_blocks(workload):
@@ -38,7 +38,7 @@ def recompute_choices(
         choices.append(
             (
                 LayerChoice("keep", 0.0, activation_bytes),
-                LayerChoice(RECOMPUTE, recompute_time, round(samples * input_bytes(layers[0]))),
+                LayerChoice(RECOMPUTE_CHOICE_NAME, recompute_time, round(samples * input_bytes(layers[0]))),
             )
         )
     return choices
@@ -57,7 +57,9 @@ def select_recomputed_blocks(
         return None
     activation_bytes = [keep.memory for keep, _ in choices]
     budget = (
-        round(memory.limit * (1 - MEMORY_HEADROOM)) - (memory.total - sum(activation_bytes)) - max(activation_bytes)
+        round(memory.limit * (1 - MEMORY_HEADROOM_FRACTION))
+        - (memory.total - sum(activation_bytes))
+        - max(activation_bytes)
     )
     chosen = solve_knapsack(choices, budget)
     if chosen is None:
@@ -69,7 +71,9 @@ def _prefer_earliest_blocks(
     choices: Sequence[tuple[LayerChoice, LayerChoice]], chosen: Sequence[LayerChoice]
 ) -> list[int]:
     """Return the block indices to recompute; among equal blocks the first, which backward reaches last."""
-    remaining = Counter(pair for pair, choice in zip(choices, chosen, strict=True) if choice.name == RECOMPUTE)
+    remaining = Counter(
+        pair for pair, choice in zip(choices, chosen, strict=True) if choice.name == RECOMPUTE_CHOICE_NAME
+    )
     indices = []
     for index, pair in enumerate(choices):
         if remaining[pair]:

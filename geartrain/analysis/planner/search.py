@@ -15,22 +15,30 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from geartrain.analysis.planner import confirm, explain, layouts, lemmas, notes, out_of_memory, search_space
+from geartrain.analysis.planner import (
+    explain_ranking,
+    layouts,
+    out_of_memory,
+    plan_explanation,
+    scaling_bounds,
+    search_space,
+    simulation_rerank,
+)
 from geartrain.analysis.planner.batch_size import (
-    NEAR_BEST_FRACTION,
+    NEAR_BEST_THROUGHPUT_FRACTION,
     BatchPlan,
-    batch_plans,
+    feasible_batch_plans,
     reference_strategy,
     shortlist_batches,
     tightest_rank_memory,
 )
+from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING, Plan, PlanCandidate, PlanRequest
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
-from geartrain.analysis.planner.request import DEFAULT_CHECKPOINTING, Candidate, Plan, PlanRequest
 from geartrain.common.errors import ConfigurationError
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Strategy
 
-_MIN_SPEEDUP = 1.01
+_MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
 """Minimum throughput ratio that justifies using more workers."""
 _MAX_SIMULATED_WORKERS = 16
 """Largest world size for trying strategies that have no analytical model and need simulation; chosen."""
@@ -48,47 +56,49 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
         ConfigurationError: If no configuration is valid.
     """
     predict = Predictor(request, progress)
-    tried = batch_plans(predict, request.ranks)
+    tried = feasible_batch_plans(predict, request.ranks)
     candidates = search(predict, request.ranks, shortlist_batches(tried))
     if not candidates:
         raise out_of_memory.no_plan_error(predict)
     best_with_all, ranks = candidates[0], _choose_num_workers(predict, candidates[0])
     if ranks != request.ranks:
-        tried = batch_plans(predict, ranks)
+        tried = feasible_batch_plans(predict, ranks)
         candidates = search(predict, ranks, shortlist_batches(tried))
     candidates = _with_smaller_batch(predict, candidates, tried)
     inexact = [
         *_inexact_candidates(predict, candidates[0]),
         *(_inexact_candidates(predict, best_with_all) if ranks != request.ranks else ()),
     ]
-    measured = [candidate for candidate in inexact if str(candidate.strategy) in _step_factors(request)]
+    measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_step_counts(request)]
     ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.score)
-    ranked = confirm.rerank_by_simulation(ranked, predict, progress)
+    ranked = simulation_rerank.rerank_by_simulation(ranked, predict, progress)
     best = ranked[0]
     faster, slower = _split_faster_slower([candidate for candidate in inexact if candidate not in measured], best)
     return Plan(
         request=request,
         best=best,
         runners_up=tuple(ranked[1:]),
-        faster=tuple(faster),
-        slower=tuple(slower),
-        explanations=tuple(explain.explain_slowdown(best, candidate) for candidate in ranked[1:]),
+        faster_inexact_candidates=tuple(faster),
+        slower_inexact_candidates=tuple(slower),
+        explanations=tuple(explain_ranking.explain_slowdown(best, candidate) for candidate in ranked[1:]),
         rejected=tuple(predict.rejected.items()),
-        notes=tuple(notes.plan_notes(predict, best, best_with_all, tried)),
+        notes=tuple(plan_explanation.plan_notes(predict, best, best_with_all, tried)),
     )
 
 
-def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list[Candidate]:
+def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list[PlanCandidate]:
     """Return the best fitting candidate of each strategy equivalent to synchronous training, best first."""
     for name, reason in search_space.incomparable_strategies().items():
         predict.reject(name, reason)
-    batch_configs = [(batch_plan.batch, batch_plan.checkpointing) for batch_plan in batches] or _fallback_batches(
-        predict.request, ranks
-    )
-    return _search_at(predict, ranks, batch_configs)
+    batch_configs = [
+        (batch_plan.global_batch_size, batch_plan.checkpointing) for batch_plan in batches
+    ] or _fallback_batch_sizes(predict.request, ranks)
+    return _search_at_batch_sizes(predict, ranks, batch_configs)
 
 
-def _search_at(predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]) -> list[Candidate]:
+def _search_at_batch_sizes(
+    predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
+) -> list[PlanCandidate]:
     """Search all strategies at the given (batch size, checkpointing) pairs."""
     candidates = []
     for start in search_space.starting_strategies(ranks, predict.request.workload):
@@ -101,34 +111,42 @@ def _search_at(predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int
 
 def _tune_best_layout(
     predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
-) -> Candidate | None:
+) -> PlanCandidate | None:
     """Tune the best of a strategy's starting layouts, or the first if none fits as it is."""
     request = predict.request
     starts = layouts.starting_layouts(start, request.workload, ranks, batch, request.cluster.nodes[0].devices_per_node)
     trials = {
-        strategy: trial for strategy in starts if (trial := _evaluate(predict, strategy, ranks, batch, checkpointing))
+        strategy: trial
+        for strategy in starts
+        if (trial := _evaluate_candidate(predict, strategy, ranks, batch, checkpointing))
     }
     starts = sorted(trials, key=lambda strategy: trials[strategy].score) or starts
     return _tune_options(predict, starts[0], ranks, batch, checkpointing) if starts else None
 
 
-def _with_smaller_batch(predict: Predictor, candidates: list[Candidate], tried: Sequence[BatchPlan]) -> list[Candidate]:
+def _with_smaller_batch(
+    predict: Predictor, candidates: list[PlanCandidate], tried: Sequence[BatchPlan]
+) -> list[PlanCandidate]:
     """Repeat the search at a smaller batch size if the best strategy is nearly as fast there."""
     best = candidates[0]
     for batch_plan in tried:
-        if batch_plan.batch >= best.batch:
+        if batch_plan.global_batch_size >= best.batch:
             break
-        smaller = _tune_options(predict, best.strategy, best.ranks, batch_plan.batch, batch_plan.checkpointing)
+        smaller = _tune_options(
+            predict, best.strategy, best.ranks, batch_plan.global_batch_size, batch_plan.checkpointing
+        )
         if smaller is None or smaller.analytical.efficiency < min(
             predict.request.min_efficiency, best.analytical.efficiency
         ):
             continue
-        if smaller.analytical.throughput >= NEAR_BEST_FRACTION * best.analytical.throughput:
-            return _search_at(predict, best.ranks, [(batch_plan.batch, batch_plan.checkpointing)])
+        if smaller.analytical.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * best.analytical.throughput:
+            return _search_at_batch_sizes(
+                predict, best.ranks, [(batch_plan.global_batch_size, batch_plan.checkpointing)]
+            )
     return candidates
 
 
-def _fallback_batches(request: PlanRequest, ranks: int) -> list[tuple[int, str]]:
+def _fallback_batch_sizes(request: PlanRequest, ranks: int) -> list[tuple[int, str]]:
     """Return the batches to try if synchronous training does not fit: the given or the smallest one."""
     return [
         (request.batch or ranks, checkpointing)
@@ -136,15 +154,17 @@ def _fallback_batches(request: PlanRequest, ranks: int) -> list[tuple[int, str]]
     ]
 
 
-def _tune_options(predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str) -> Candidate | None:
+def _tune_options(
+    predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
+) -> PlanCandidate | None:
     """Tune a strategy one option at a time. Return None if no variant fits."""
-    best = _evaluate(predict, start, ranks, batch, checkpointing)
+    best = _evaluate_candidate(predict, start, ranks, batch, checkpointing)
     for option, values in search_space.searchable_options(start):
         if option == "servers":
-            values = _server_counts(predict, ranks, batch, checkpointing)
-        tried = _valid_variants(predict, best.strategy if best else start, option, values)
+            values = _server_counts_to_try(predict, ranks, batch, checkpointing)
+        tried = _valid_strategy_variants(predict, best.strategy if best else start, option, values)
         trials = [
-            _evaluate(predict, candidate, ranks, batch, checkpointing)
+            _evaluate_candidate(predict, candidate, ranks, batch, checkpointing)
             for candidate in tried
             if search_space.supports_world_size(candidate, ranks)
         ]
@@ -153,7 +173,9 @@ def _tune_options(predict: Predictor, start: Strategy, ranks: int, batch: int, c
     return best
 
 
-def _valid_variants(predict: Predictor, strategy: Strategy, option: str, values: Sequence[str]) -> Iterator[Strategy]:
+def _valid_strategy_variants(
+    predict: Predictor, strategy: Strategy, option: str, values: Sequence[str]
+) -> Iterator[Strategy]:
     for value in values:
         try:
             yield from search_space.option_variants(strategy, option, [value])
@@ -161,16 +183,16 @@ def _valid_variants(predict: Predictor, strategy: Strategy, option: str, values:
             predict.reject(f"{strategy} with {option}={value}", str(error).splitlines()[0])
 
 
-def _server_counts(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
-    """Return the server counts to try: lemma 2's count plus or minus 1, one, and one per worker."""
-    bound = notes.required_servers(predict, ranks, batch, checkpointing)
+def _server_counts_to_try(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
+    """Return the parameter server counts to try: the fewest that hide communication (+/- 1), 1, and one per worker."""
+    bound = plan_explanation.required_servers(predict, ranks, batch, checkpointing)
     counts = {1, ranks, *((bound - 1, bound, bound + 1) if bound else ())}
     return [str(count) for count in sorted(counts) if 1 <= count <= 2 * ranks]
 
 
-def _evaluate(
+def _evaluate_candidate(
     predict: Predictor, strategy: Strategy, ranks: int, batch: int, checkpointing: str, factor: float = 1.0
-) -> Candidate | None:
+) -> PlanCandidate | None:
     """Return a candidate, adding micro-batches if needed to fit; None if it is invalid or too large."""
     prediction = predict(strategy, ranks, batch, checkpointing)
     if prediction is None:
@@ -182,13 +204,13 @@ def _evaluate(
         if smaller := search_space.with_more_microbatches(
             strategy, ranks, batch, out_of_memory.required_accumulation_factor(prediction)
         ):
-            return _evaluate(predict, smaller, ranks, batch, checkpointing, factor)
+            return _evaluate_candidate(predict, smaller, ranks, batch, checkpointing, factor)
         predict.reject(strategy, out_of_memory.describe_shortage(tightest_rank_memory(prediction)))
         return None
-    return Candidate(analytical=prediction, checkpointing=checkpointing, steps_factor=factor)
+    return PlanCandidate(analytical=prediction, checkpointing=checkpointing, relative_step_count=factor)
 
 
-def _choose_num_workers(predict: Predictor, best: Candidate) -> int:
+def _choose_num_workers(predict: Predictor, best: PlanCandidate) -> int:
     """Choose the number of workers, given the best candidate that uses all of them."""
     request = predict.request
     if request.min_efficiency and best.analytical.efficiency < request.min_efficiency:
@@ -197,22 +219,28 @@ def _choose_num_workers(predict: Predictor, best: Candidate) -> int:
     for count in _smaller_world_sizes(request):
         # The best strategy for many workers may be poor for few, such as a pipeline that leaves most of them idle.
         trials = (
-            _with_workers(predict, best, count, strategy) for strategy in (best.strategy, reference_strategy(count))
+            _evaluate_on_fewer_workers(predict, best, count, strategy)
+            for strategy in (best.strategy, reference_strategy(count))
         )
         throughput[count] = max(
             (candidate.analytical.throughput for candidate in trials if candidate is not None), default=0.0
         )
     fastest = max(throughput.values())
-    return min(count for count, value in throughput.items() if value * _MIN_SPEEDUP >= fastest)
+    return min(count for count, value in throughput.items() if value * _MIN_SPEEDUP_FOR_MORE_WORKERS >= fastest)
 
 
-def _max_efficient_workers(predict: Predictor, best: Candidate) -> int:
-    """Return the most workers that are efficient enough, trying powers of two and counts near lemma 1's."""
+def _max_efficient_workers(predict: Predictor, best: PlanCandidate) -> int:
+    """Return the most workers that reach the minimum scaling efficiency.
+
+    Tries powers of two and counts near the estimate from Amdahl's law.
+    """
     request = predict.request
-    guess = lemmas.max_efficient_devices(request.min_efficiency, notes.overhead_ratio(best.analytical), best.ranks)
+    guess = scaling_bounds.max_efficient_devices(
+        request.min_efficiency, plan_explanation.overhead_to_compute_ratio(best.analytical), best.ranks
+    )
     counts = {1, guess - 1, guess, guess + 1, *_smaller_world_sizes(request)}
     for count in sorted((count for count in counts if 1 <= count < request.ranks), reverse=True):
-        candidate = _with_workers(predict, best, count, best.strategy)
+        candidate = _evaluate_on_fewer_workers(predict, best, count, best.strategy)
         if candidate is not None and candidate.analytical.efficiency >= request.min_efficiency:
             return count
     raise ConfigurationError(
@@ -221,12 +249,14 @@ def _max_efficient_workers(predict: Predictor, best: Candidate) -> int:
     )
 
 
-def _with_workers(predict: Predictor, best: Candidate, ranks: int, strategy: Strategy) -> Candidate | None:
+def _evaluate_on_fewer_workers(
+    predict: Predictor, best: PlanCandidate, ranks: int, strategy: Strategy
+) -> PlanCandidate | None:
     """Evaluate `strategy` on fewer workers, keeping the local batch size unless the global one is fixed."""
     request = predict.request
     batch = request.batch or best.batch * ranks // best.ranks
     strategy = strategy if ranks > 1 else reference_strategy(1)
-    return _evaluate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
+    return _evaluate_candidate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
 
 
 def _smaller_world_sizes(request: PlanRequest) -> list[int]:
@@ -234,20 +264,20 @@ def _smaller_world_sizes(request: PlanRequest) -> list[int]:
     return [2**power for power in range(request.ranks.bit_length()) if 2**power < request.ranks]
 
 
-def _step_factors(request: PlanRequest) -> dict[str, float]:
-    return dict(request.statistics.factors) if request.statistics else {}
+def _relative_step_counts(request: PlanRequest) -> dict[str, float]:
+    return dict(request.statistics.relative_step_counts) if request.statistics else {}
 
 
-def _inexact_candidates(predict: Predictor, best: Candidate) -> list[Candidate]:
+def _inexact_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCandidate]:
     """Evaluate convergence-changing strategies at the size of `best`, with measured or default options."""
-    factors = _step_factors(predict.request)
+    factors = _relative_step_counts(predict.request)
     names = {text: text.partition(":")[0] for text in factors}
-    known = [text for text, name in names.items() if name in search_space.inexact_strategies()]
+    known = [text for text, name in names.items() if name in search_space.convergence_changing_strategies()]
     for text in (text for text, name in names.items() if name not in STRATEGY_REGISTRY):
         predict.reject(text, "it is not one of geartrain's own, and a grid keeps no more of it than its name")
-    texts = dict.fromkeys([*known, *search_space.inexact_strategies()]) if best.ranks > 1 else {}
+    texts = dict.fromkeys([*known, *search_space.convergence_changing_strategies()]) if best.ranks > 1 else {}
     if predict.request.statistics:
-        for text, steps in predict.request.statistics.unreached.items():
+        for text, steps in predict.request.statistics.steps_without_reaching_target.items():
             predict.reject(text, f"it did not reach the target within {steps} steps")
             texts.pop(text, None)
     for text in [text for text in texts if text not in known and best.ranks > _MAX_SIMULATED_WORKERS]:
@@ -263,22 +293,30 @@ def _inexact_candidates(predict: Predictor, best: Candidate) -> list[Candidate]:
     ]
 
 
-def _evaluate_inexact(predict: Predictor, strategy: Strategy, best: Candidate, factor: float) -> Candidate | None:
+def _evaluate_inexact(
+    predict: Predictor, strategy: Strategy, best: PlanCandidate, factor: float
+) -> PlanCandidate | None:
     """Evaluate a strategy at the size of `best`. If it does not fit, use the smallest sharded replicas that do."""
     size = best.ranks, best.batch, best.checkpointing
-    if not strategy.has_analytical_model and not _evaluate(predict, reference_strategy(best.ranks), *size):
+    if not strategy.has_analytical_model and not _evaluate_candidate(predict, reference_strategy(best.ranks), *size):
         predict.reject(strategy, "it keeps the whole model on each worker, where synchronous training does not fit")
         return None
-    candidate = _evaluate(predict, strategy, *size, factor)
+    candidate = _evaluate_candidate(predict, strategy, *size, factor)
     if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
         return candidate
     sharded = layouts.over_shards(strategy, best.ranks, predict.request.cluster.nodes[0].devices_per_node)
-    return next(filter(None, (_evaluate(predict, variant, *size) for variant in sharded)), None)
+    return next(filter(None, (_evaluate_candidate(predict, variant, *size) for variant in sharded)), None)
 
 
-def _split_faster_slower(unknown: Sequence[Candidate], best: Candidate) -> tuple[list[Candidate], list[Candidate]]:
+def _split_faster_slower(
+    unknown: Sequence[PlanCandidate], best: PlanCandidate
+) -> tuple[list[PlanCandidate], list[PlanCandidate]]:
     """Split candidates into those faster per sample than `best` and the rest at the largest world size."""
-    faster = [candidate for candidate in _best_per_strategy(unknown) if candidate.score * _MIN_SPEEDUP < best.score]
+    faster = [
+        candidate
+        for candidate in _best_per_strategy(unknown)
+        if candidate.score * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.score
+    ]
     faster_names, max_ranks = (
         {str(candidate.strategy) for candidate in faster},
         max((candidate.ranks for candidate in unknown), default=0),
@@ -291,9 +329,9 @@ def _split_faster_slower(unknown: Sequence[Candidate], best: Candidate) -> tuple
     return faster, _best_per_strategy(slower)
 
 
-def _best_per_strategy(candidates: Sequence[Candidate]) -> list[Candidate]:
+def _best_per_strategy(candidates: Sequence[PlanCandidate]) -> list[PlanCandidate]:
     """Return the best candidate of each strategy, best first."""
-    by_strategy = dict[str, Candidate]()
+    by_strategy = dict[str, PlanCandidate]()
     for candidate in sorted(candidates, key=lambda candidate: candidate.score):
         by_strategy.setdefault(str(candidate.strategy), candidate)
     return list(by_strategy.values())

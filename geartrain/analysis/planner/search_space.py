@@ -1,7 +1,7 @@
 """The planner's search space: strategies and the option values tried for each.
 
 Strategies whose effect is "exact" produce the weights of synchronous training, up to rounding, and are ranked by time
-alone. All others change convergence; see `inexact_strategies`.
+alone. All others change convergence; see `convergence_changing_strategies`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.perf.workload.pipeline_chunks import as_block_chain
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.stages import as_block_chain
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.strategy import Strategy
@@ -27,7 +27,7 @@ _INCOMPARABLE_REASONS: Mapping[str, str] = {
 }
 """Maps a strategy requirement to the reason why it makes step times incomparable."""
 
-_STARTING_POINTS: Mapping[str, Sequence[str]] = {
+_INITIAL_STRATEGY_CONFIGS: Mapping[str, Sequence[str]] = {
     "spp": ("spp:pp=2,schedule=1f1b",),
     "fsdp": ("fsdp", "fsdp:dp_shard=2"),
     "hsdp": (),
@@ -39,7 +39,7 @@ _STARTING_POINTS: Mapping[str, Sequence[str]] = {
 The rows of `fsdp` cover `hsdp` and `zero3`. The row of `parallel` covers combined kinds of parallelism.
 """
 
-_SEQUENCE_PARALLEL_STARTS = {
+_INITIAL_SEQUENCE_PARALLEL_CONFIGS = {
     "tensor_parallel": ("tensor_parallel:sequence_parallel=true",),
     "megatron": ("megatron:framework=eager",),
 }
@@ -48,7 +48,7 @@ _SEQUENCE_PARALLEL_STARTS = {
 _LAYOUT_OPTIONS = ("dp_shard", "fsdp", "partition", "tp")
 """Options that are tuned only if the starting point sets them."""
 
-_MAX_RANKS: Mapping[str, int] = {"spp": 16}
+_MAX_RANKS_BY_STRATEGY: Mapping[str, int] = {"spp": 16}
 """Largest world size at which to try strategies whose own planning would take minutes beyond it."""
 
 
@@ -58,9 +58,9 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
         yield parse("single")
         return
     sequence = bool(workload.sequence_blocks and workload.tp_pairs)
-    start_specs = {**_STARTING_POINTS, **(_SEQUENCE_PARALLEL_STARTS if sequence else {})}
-    for name in exact_strategies():
-        if name == "single" or ranks > _MAX_RANKS.get(name, ranks):
+    start_specs = {**_INITIAL_STRATEGY_CONFIGS, **(_INITIAL_SEQUENCE_PARALLEL_CONFIGS if sequence else {})}
+    for name in sync_equivalent_strategies():
+        if name == "single" or ranks > _MAX_RANKS_BY_STRATEGY.get(name, ranks):
             continue
         if len(as_block_chain(workload).blocks) > 1 or not STRATEGY_REGISTRY[name].kind.requirements.sequential_model:
             for start in map(parse, start_specs.get(name, (name,))):
@@ -93,7 +93,7 @@ def searchable_options(start: Strategy) -> Iterator[tuple[str, Sequence[str]]]:
             yield option, values
 
 
-def exact_strategies() -> list[str]:
+def sync_equivalent_strategies() -> list[str]:
     """Return the names of strategies equivalent to synchronous training that run on any cluster."""
     return [
         name
@@ -150,7 +150,7 @@ def with_options(strategy: Strategy, options: Mapping[str, Any]) -> Strategy:
     return build_strategy(type(strategy), {**format_options(strategy), **options})
 
 
-def inexact_strategies() -> list[str]:
+def convergence_changing_strategies() -> list[str]:
     """Return the names of strategies whose weights differ from those of synchronous training."""
     return [
         name

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from geartrain.analysis.predict import derived
+from geartrain.analysis.predict import derived_metrics
 from geartrain.analysis.predict.memory import rank_memory
-from geartrain.analysis.predict.meta_cost import simulate_step_cost
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.analysis.predict.simulated_step_cost import simulate_step_cost
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster.batch_split import even_split_size
 from geartrain.perf.cluster.placement import Placement
@@ -20,11 +20,13 @@ def predict(spec: RunSpec) -> Prediction:
     """Predict a step with the analytical model. Raises `ConfigurationError` if the run is invalid."""
     placement = spec.placement()
     cost = estimate_step_cost(spec, placement)
-    overhead = derived.step_overhead(spec, placement, cost.hidden_communication)
+    overhead = derived_metrics.step_overhead(spec, placement, cost.hidden_communication)
     compute, step_time = cost.compute + overhead, cost.step_time + overhead
     if step_time <= 0:
         raise ConfigurationError(f"a step of {spec} takes no time by {spec.compute_model}; give another --compute")
-    joules, notes = derived.energy(placement, step_time, compute + cost.codec, cost.exposed_communication)
+    joules, notes = derived_metrics.energy_per_step(
+        placement, step_time, compute + cost.codec, cost.exposed_communication
+    )
     memory = rank_memory(cost, placement)
     workers = cost.sent[: placement.num_workers]
     return Prediction(
@@ -43,11 +45,11 @@ def predict(spec: RunSpec) -> Prediction:
         memory=memory,
         fits=all(usage.fits for usage in memory),
         throughput=spec.batch / step_time,
-        mfu=derived.mfu(spec, placement, step_time),
+        mfu=derived_metrics.mfu(spec, placement, step_time),
         efficiency=scaling_efficiency(spec, step_time),
         energy=joules,
-        price=derived.price(placement, step_time),
-        notes=(*cost.notes, *derived.batch_split_notes(spec, placement), *notes),
+        price=derived_metrics.price_per_step(placement, step_time),
+        notes=(*cost.notes, *derived_metrics.batch_split_notes(spec, placement), *notes),
     )
 
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.bottleneck_types import Bottleneck, Explanation, Improvement
 from geartrain.analysis.predict.cluster_edits import get_cluster_value, with_cluster_value, with_faster_devices
-from geartrain.analysis.predict.explanation import Bottleneck, Explanation, Improvement
-from geartrain.analysis.predict.memory import fullest_rank
+from geartrain.analysis.predict.memory import most_memory_constrained_rank
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import ConfigurationError
@@ -20,16 +20,16 @@ from geartrain.common.units import format_bandwidth, format_size
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.strategies import parse
 
-_MAX_EVALUATIONS = 40
+_MAX_BISECTION_STEPS = 40
 """Maximum number of predictions in a break-even search."""
 
-_BISECTION_RATIO = 1.0002
+_BISECTION_STOP_RATIO = 1.0002
 """The break-even search stops when the ratio of its bounds falls below this."""
 
-_MIN_GAIN = 0.005
+_MIN_REPORTED_TIME_SAVING = 0.005
 """Smallest fraction of the step time that an improvement must save to be reported."""
 
-_DOUBLE_BATCH = "twice the batch"
+_DOUBLE_BATCH_LABEL = "twice the batch"
 
 _BOTTLENECK_TEMPLATES: Mapping[Bottleneck, str] = {
     "compute": "compute: {share:.0%} of the step",
@@ -50,17 +50,17 @@ def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explan
         others: Predictions of the same run with other strategies.
     """
     base = prediction if prediction.estimator == "analytical model" else predict(prediction.spec)
-    gains = dict(_what_ifs(base))
+    gains = dict(_what_if_improvements(base))
     bound, fraction = _find_bottleneck(prediction, base, gains)
     analytical = [other if other.estimator == "analytical model" else predict(other.spec) for other in others]
     improvements = [
         item
         for item in (*gains.values(), *(_strategy_improvement(base, other) for other in analytical))
-        if item.gain >= _MIN_GAIN
+        if item.gain >= _MIN_REPORTED_TIME_SAVING
     ]
     improvements.sort(key=lambda item: -item.gain)
     if bound == "memory":
-        return Explanation(bound, fraction, _memory_sentence(prediction), tuple(improvements))
+        return Explanation(bound, fraction, _describe_memory_shortage(prediction), tuple(improvements))
     sentence = _BOTTLENECK_TEMPLATES[bound].format(share=fraction)
     if bound in ("bandwidth", "latency"):
         sentence += _describe_best_alternative(base, analytical) + _describe_break_even(base)
@@ -69,16 +69,16 @@ def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explan
 
 def _describe_best_improvement(improvements: Sequence[Improvement]) -> str:
     """Describe the best improvement. A larger batch changes training, so it is listed separately."""
-    best = next((item for item in improvements if item.change != _DOUBLE_BATCH), None)
-    batch = next((item for item in improvements if item.change == _DOUBLE_BATCH), None)
+    best = next((item for item in improvements if item.change != _DOUBLE_BATCH_LABEL), None)
+    batch = next((item for item in improvements if item.change == _DOUBLE_BATCH_LABEL), None)
     text = f"; best upgrade: {best.change}, {best.gain:.0%} less time per sample" if best else ""
-    return text + (f" ({_DOUBLE_BATCH}: {batch.gain:.0%})" if batch and best else "")
+    return text + (f" ({_DOUBLE_BATCH_LABEL}: {batch.gain:.0%})" if batch and best else "")
 
 
-def break_even(
+def find_break_even_value(
     spec: RunSpec, key: str, advantage: Callable[[Prediction], float], low: float, high: float
 ) -> float | None:
-    """Return the value of a cluster constant at which `advantage` changes sign, or None.
+    """Return the value of a cluster parameter, such as bandwidth, at which `advantage` changes sign, or None.
 
     Args:
         key: A key of `CLUSTER_SETTERS`.
@@ -92,18 +92,18 @@ def break_even(
     first = advantage_at(low)
     if first * advantage_at(high) > 0:
         return None
-    for _ in range(_MAX_EVALUATIONS - 2):
-        if high / low < _BISECTION_RATIO:
+    for _ in range(_MAX_BISECTION_STEPS - 2):
+        if high / low < _BISECTION_STOP_RATIO:
             break
         middle = math.sqrt(low * high)
         low, high = (middle, high) if advantage_at(middle) * first > 0 else (low, middle)
     return math.sqrt(low * high)
 
 
-def _what_ifs(base: Prediction) -> Iterator[tuple[str, Improvement]]:
+def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, Improvement]]:
     """Yield (changed key, improvement) for faster links, faster devices and a doubled batch."""
     spec = base.spec
-    for key, factor, description in _link_changes(spec):
+    for key, factor, description in _link_upgrades(spec):
         current = get_cluster_value(spec.cluster, key)
         if current:
             yield key, _cluster_improvement(base, description, with_cluster_value(spec.cluster, key, current * factor))
@@ -113,10 +113,10 @@ def _what_ifs(base: Prediction) -> Iterator[tuple[str, Improvement]]:
     except ConfigurationError:  # some strategies accept only the batch size they were planned for
         return
     if doubled.fits:
-        yield "batch", Improvement(_DOUBLE_BATCH, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time))
+        yield "batch", Improvement(_DOUBLE_BATCH_LABEL, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time))
 
 
-def _link_changes(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
+def _link_upgrades(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
     placement = spec.placement()
     if placement.num_nodes > 1:
         yield "links.bandwidth", 2.0, "twice the network bandwidth"
@@ -139,7 +139,7 @@ def _find_bottleneck(
     prediction: Prediction, base: Prediction, gains: Mapping[str, Improvement]
 ) -> tuple[Bottleneck, float]:
     if not prediction.fits:
-        worst = fullest_rank(prediction.memory)
+        worst = most_memory_constrained_rank(prediction.memory)
         return "memory", worst.total / (worst.limit or worst.total)
     parts: dict[Bottleneck, float] = {
         "compute": prediction.compute,
@@ -184,7 +184,7 @@ def _describe_break_even(base: Prediction) -> str:
     if single_node is None or bandwidth is None:
         return ""
     throughput = predict(single_node).throughput
-    value = break_even(
+    value = find_break_even_value(
         spec, "links.bandwidth", lambda item: item.throughput - throughput, bandwidth / 1e4, bandwidth * 1e4
     )
     if value is not None:
@@ -209,13 +209,13 @@ def single_node_spec(spec: RunSpec) -> RunSpec | None:
 def _describe_best_alternative(base: Prediction, others: Sequence[Prediction]) -> str:
     """Describe the exposed communication of the fastest other strategy, if it beats `base`."""
     best = min(others, key=lambda item: item.step_time, default=base)
-    if best.step_time >= base.step_time * (1 - _MIN_GAIN):
+    if best.step_time >= base.step_time * (1 - _MIN_REPORTED_TIME_SAVING):
         return ""
     return f" ({best.exposed_communication / best.step_time:.0%} with {best.spec.strategy})"
 
 
-def _memory_sentence(prediction: Prediction) -> str:
-    worst = fullest_rank(prediction.memory)
+def _describe_memory_shortage(prediction: Prediction) -> str:
+    worst = most_memory_constrained_rank(prediction.memory)
     need, capacity, where = worst.shortage or (worst.total, worst.limit or 0, "its device")
     kinds = worst.kinds if where == "its device" else worst.host
     kind, largest = max(kinds.items(), key=lambda item: item[1])

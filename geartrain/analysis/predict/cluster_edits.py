@@ -20,9 +20,9 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.measured import key_paths
+from geartrain.perf.cluster.measurements import key_paths
 from geartrain.perf.cluster.overrides import NodeOverride
-from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevelTopology
 
 ClusterSetter = Callable[[Cluster, float], Cluster]
 
@@ -41,7 +41,7 @@ def with_cluster_value(cluster: Cluster, key: str, value: float | str) -> Cluste
         return _set_at_path(cluster, key, value)
     if isinstance(value, str):
         raise ClusterError(f"{key} is a number, not {value!r}")
-    if value < 0 or (value == 0 and key not in _MAY_BE_ZERO):
+    if value < 0 or (value == 0 and key not in _KEYS_ALLOWING_ZERO):
         raise ClusterError(f"{key} cannot be {value:g}; give a number above zero")
     return CLUSTER_SETTERS[key](cluster, value)
 
@@ -49,11 +49,14 @@ def with_cluster_value(cluster: Cluster, key: str, value: float | str) -> Cluste
 def with_faster_devices(cluster: Cluster, factor: float) -> Cluster:
     """Return a copy of `cluster` whose devices are `factor` times as fast under any compute model."""
     existing = cluster.overrides.nodes
-    overrides = (NodeOverride(node="all", speed=factor), *(_sped_up(override, factor) for override in existing))
+    overrides = (
+        NodeOverride(node="all", speed=factor),
+        *(_scale_node_speed(override, factor) for override in existing),
+    )
     return cluster.model_copy(update={"overrides": cluster.overrides.model_copy(update={"nodes": overrides})})
 
 
-def _sped_up(override: NodeOverride, factor: float) -> NodeOverride:
+def _scale_node_speed(override: NodeOverride, factor: float) -> NodeOverride:
     return override if override.speed is None else override.model_copy(update={"speed": override.speed * factor})
 
 
@@ -81,7 +84,7 @@ def _intra_node_setter(name: str) -> ClusterSetter:
 
 def _set_oversubscription(cluster: Cluster, value: float) -> Cluster:
     topology = cluster.topology
-    if not isinstance(topology, TwoLevel) or topology.nodes_per_switch is None:
+    if not isinstance(topology, TwoLevelTopology) or topology.nodes_per_switch is None:
         raise ClusterError(f"core.oversubscription: cluster {cluster.name!r} has no core; take a two_level topology")
     if value < 1:
         raise ClusterError(f"core.oversubscription: {value:g} is below 1, at which a core never blocks")
@@ -116,7 +119,7 @@ CLUSTER_SETTERS: Mapping[str, ClusterSetter] = {
 }
 """Maps a key to the function that sets it on all nodes or links."""
 
-_MAY_BE_ZERO = ("links.latency", "intra_node.latency", "device.launch_overhead")
+_KEYS_ALLOWING_ZERO = ("links.latency", "intra_node.latency", "device.launch_overhead")
 
 
 def get_cluster_value(cluster: Cluster, key: str) -> float | None:
@@ -133,7 +136,9 @@ def get_cluster_value(cluster: Cluster, key: str) -> float | None:
     if section == "intra_node":
         return None if topology.intra_node is None else float(getattr(topology.intra_node, name))
     if section == "core":
-        return topology.oversubscription if isinstance(topology, TwoLevel) and topology.nodes_per_switch else None
+        return (
+            topology.oversubscription if isinstance(topology, TwoLevelTopology) and topology.nodes_per_switch else None
+        )
     return 1.0 if name == "flops" else float(getattr(device, name))
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.topology import SWITCH
+from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.compute.offload import host_share
 from geartrain.perf.step_cost import Cost
 
@@ -55,7 +55,7 @@ def rank_memory(cost: Cost, placement: Placement) -> tuple[RankMemory, ...]:
     return (*workers, *services)
 
 
-def fullest_rank(memory: Iterable[RankMemory]) -> RankMemory:
+def most_memory_constrained_rank(memory: Iterable[RankMemory]) -> RankMemory:
     """Return the rank that uses the largest fraction of its device memory."""
     return max(memory, key=lambda usage: usage.total / usage.limit if usage.limit else 0.0)
 
@@ -63,7 +63,7 @@ def fullest_rank(memory: Iterable[RankMemory]) -> RankMemory:
 def _build_rank_memory(
     rank: int, kinds: Mapping[str, int], placement: Placement, host: Mapping[str, int] | None = None
 ) -> RankMemory:
-    limit = None if placement.node(rank) == SWITCH else placement.device(rank).memory
+    limit = None if placement.node(rank) == SWITCH_NODE_INDEX else placement.device(rank).memory
     total = sum(kinds.values())
     host_limit = host_share(placement, rank).memory if host else None
     return RankMemory(

@@ -9,12 +9,12 @@ from typing import Any, Literal
 from rich import box
 from rich.table import Table
 
-from geartrain.analysis.predict.explanation import Explanation
-from geartrain.analysis.predict.memory import RankMemory, fullest_rank
+from geartrain.analysis.predict.bottleneck_types import Explanation
+from geartrain.analysis.predict.memory import RankMemory, most_memory_constrained_rank
 from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.units import format_size
-from geartrain.perf.trace.files import pretty_json
+from geartrain.perf.trace.run_files import pretty_json
 
 Estimator = Literal["analytical model", "simulated"]
 
@@ -38,14 +38,14 @@ _RECORD_FIELDS = (
 """Attributes that `records()` copies unchanged."""
 
 
-LEGEND = """\
+TABLE_LEGEND = """\
 Step: time of the slowest worker; the time columns after it add up to it. Sent: payload per worker and step (mean).
 Efficiency: throughput per worker / throughput of one worker alone. MFU: the model's FLOP/s / the devices' peak.
 Memory: highest peak of any rank, and the capacity of its device; "!": does not fit."""
 """Column legend printed below the table."""
 
-_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
-_STEPS_PER_PRICE = 1000
+_TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
+_NUM_STEPS_IN_DISPLAYED_PRICE = 1000
 """Number of steps that the price is shown for, since one step costs a fraction of a cent."""
 
 
@@ -100,11 +100,11 @@ class Prediction(Result):
 
     def display_items(self) -> Iterator[DisplayItem]:
         """Yield a one-row table, the bottleneck and the column legend."""
-        return prediction_parts([self])
+        return prediction_display_items([self])
 
     def records(self) -> list[dict[str, Any]]:
-        """Return a list of one dict. `memory` and `memory_limit` refer to the fullest rank."""
-        spec, worst = self.spec, fullest_rank(self.memory)
+        """Return the prediction as one table row. `memory` and `memory_limit` are of the rank closest to its limit."""
+        spec, worst = self.spec, most_memory_constrained_rank(self.memory)
         return [
             {
                 "workload": spec.workload.name,
@@ -175,7 +175,7 @@ def _group_identical_ranks(memory: Iterable[RankMemory]) -> Iterable[dict[str, A
         yield last
 
 
-def prediction_parts(predictions: Sequence[Prediction], failed: Sequence[str] = ()) -> Iterator[DisplayItem]:
+def prediction_display_items(predictions: Sequence[Prediction], failed: Sequence[str] = ()) -> Iterator[DisplayItem]:
     """Yield the table, one explanation per prediction, the failures and the column legend."""
     if predictions:
         yield predictions_table(predictions)
@@ -184,14 +184,18 @@ def prediction_parts(predictions: Sequence[Prediction], failed: Sequence[str] = 
             yield Paragraph(f"{prediction.spec}: {prediction.explanation.sentence}")
     yield from (Paragraph(problem, "red") for problem in failed)
     notes = [note for prediction in predictions for note in prediction.notes]
-    yield from (Paragraph(note, "dim") for note in dict.fromkeys([*notes, *([LEGEND] if predictions else [])]))
+    yield from (Paragraph(note, "dim") for note in dict.fromkeys([*notes, *([TABLE_LEGEND] if predictions else [])]))
 
 
 def predictions_table(predictions: Sequence[Prediction]) -> Table:
     """Build a table with one row per prediction, omitting columns that are all zero or unknown."""
     factor, unit = _time_unit([prediction.step_time for prediction in predictions])
     table = Table(
-        title=_title(predictions), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
+        title=_table_title(predictions),
+        title_justify="left",
+        title_style="bold",
+        box=box.SIMPLE_HEAD,
+        padding=(0, 1, 0, 0),
     )
     columns: dict[str, list[str]] = {
         "workers": [str(prediction.spec.ranks) for prediction in predictions],
@@ -217,15 +221,15 @@ def predictions_table(predictions: Sequence[Prediction]) -> Table:
         ]
     if any(prediction.price is not None for prediction in predictions):
         costs = [
-            "-" if prediction.price is None else format_number(prediction.price * _STEPS_PER_PRICE)
+            "-" if prediction.price is None else format_number(prediction.price * _NUM_STEPS_IN_DISPLAYED_PRICE)
             for prediction in predictions
         ]
-        columns[f"USD per\n{_STEPS_PER_PRICE} steps"] = costs
-    _fill(table, predictions, columns)
+        columns[f"USD per\n{_NUM_STEPS_IN_DISPLAYED_PRICE} steps"] = costs
+    _fill_table(table, predictions, columns)
     return table
 
 
-def _fill(table: Table, predictions: Sequence[Prediction], columns: dict[str, list[str]]) -> None:
+def _fill_table(table: Table, predictions: Sequence[Prediction], columns: dict[str, list[str]]) -> None:
     multi_cluster = len({prediction.spec.cluster.name for prediction in predictions}) > 1
     table.add_column("strategy", max_width=32, overflow="fold")
     if multi_cluster:
@@ -233,22 +237,22 @@ def _fill(table: Table, predictions: Sequence[Prediction], columns: dict[str, li
     for header in columns:
         table.add_column(header, justify="right", no_wrap=True)
     rows = zip(predictions, zip(*columns.values(), strict=True), strict=True)
-    grouped = len(set(map(_section_key, predictions))) < len(predictions)
+    grouped = len(set(map(_cluster_and_world_size, predictions))) < len(predictions)
     for index, (prediction, row) in enumerate(rows):
         cluster_column = [prediction.spec.cluster.name] if multi_cluster else []
         ends_section = (
             grouped
             and index + 1 < len(predictions)
-            and _section_key(predictions[index + 1]) != _section_key(prediction)
+            and _cluster_and_world_size(predictions[index + 1]) != _cluster_and_world_size(prediction)
         )
         table.add_row(str(prediction.spec.strategy), *cluster_column, *row, end_section=ends_section)
 
 
-def _section_key(prediction: Prediction) -> tuple[str, int]:
+def _cluster_and_world_size(prediction: Prediction) -> tuple[str, int]:
     return prediction.spec.cluster.name, prediction.spec.ranks
 
 
-def _title(predictions: Sequence[Prediction]) -> str:
+def _table_title(predictions: Sequence[Prediction]) -> str:
     spec = predictions[0].spec
     clusters = ", ".join(dict.fromkeys(prediction.spec.cluster.name for prediction in predictions))
     return f"{spec.workload.name} on {clusters}, {predictions[0].estimator}, compute model: {spec.compute_model}"
@@ -256,15 +260,15 @@ def _title(predictions: Sequence[Prediction]) -> str:
 
 def _format_memory(memory: Sequence[RankMemory]) -> str:
     """Format the fullest rank's memory use and capacity, such as "2.1 of 16 GB"."""
-    worst = fullest_rank(memory)
+    worst = most_memory_constrained_rank(memory)
     capacity = f" of {format_size(worst.limit)}" if worst.limit else ""
     return f"{format_size(worst.total)}{capacity}{'' if worst.fits else ' !'}"
 
 
 def _time_unit(times: Sequence[float]) -> tuple[float, str]:
-    """The unit for all times of the table, fitting the median step."""
+    """Return (seconds per unit, unit name) for the table's times, chosen to suit the median step time."""
     median = sorted(times)[len(times) // 2]
-    return next((pair for pair in _UNITS if median >= pair[0]), _UNITS[-1])
+    return next((pair for pair in _TIME_UNITS if median >= pair[0]), _TIME_UNITS[-1])
 
 
 def format_number(value: float) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from geartrain.analysis.predict import derived
+from geartrain.analysis.predict import derived_metrics
 from geartrain.analysis.predict.analytical import estimate_step_cost, scaling_efficiency
 from geartrain.analysis.predict.memory import rank_memory
 from geartrain.analysis.predict.prediction import Prediction
@@ -12,9 +12,9 @@ from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.means import WARMUP_STEPS, busiest_rank_bytes, mean_step
+from geartrain.perf.trace.mean_step_times import WARMUP_STEPS, busiest_rank_bytes, mean_step
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import check_supports_meta
 from geartrain.training.trainer import Trainer
@@ -40,15 +40,15 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         )
     placement = spec.placement()
     warmup = WARMUP_STEPS + spec.strategy.profiling_steps
-    record = run_on_meta(spec, warmup + _round_up_to_cycles(steps - WARMUP_STEPS, spec.strategy.cycle_steps))
+    record = run_on_meta_tensors(spec, warmup + _round_up_to_cycles(steps - WARMUP_STEPS, spec.strategy.cycle_steps))
     breakdown = break_down_run(record)
     mean = mean_step(breakdown, warmup)
     assert mean is not None, "a run that came to its end has steps"
     cost = estimate_step_cost(spec, placement)
     memory = rank_memory(cost, placement)
-    overhead = derived.step_overhead(spec, placement, mean.hidden_communication)
+    overhead = derived_metrics.step_overhead(spec, placement, mean.hidden_communication)
     compute, step_time = mean.compute + overhead, mean.step_time + overhead
-    joules, notes = derived.energy(placement, step_time, compute, mean.exposed_communication)
+    joules, notes = derived_metrics.energy_per_step(placement, step_time, compute, mean.exposed_communication)
     bubble_notes = ("the simulation has the bubble in its wait",) if cost.bubble else ()
     return Prediction(
         spec=spec,
@@ -66,25 +66,25 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         memory=memory,
         fits=all(usage.fits for usage in memory),
         throughput=spec.batch / step_time,
-        mfu=derived.mfu(spec, placement, step_time),
+        mfu=derived_metrics.mfu(spec, placement, step_time),
         efficiency=scaling_efficiency(spec, step_time),
         energy=joules,
-        price=derived.price(placement, step_time),
-        notes=(*cost.notes, *derived.batch_split_notes(spec, placement), *notes, *bubble_notes),
+        price=derived_metrics.price_per_step(placement, step_time),
+        notes=(*cost.notes, *derived_metrics.batch_split_notes(spec, placement), *notes, *bubble_notes),
     )
 
 
-def run_on_meta(spec: RunSpec, steps: int) -> RunRecord:
+def run_on_meta_tensors(spec: RunSpec, steps: int) -> RunRecord:
     """Simulate `steps` steps on meta tensors and return the run record."""
     placement = spec.placement()
     plan_args = (spec.workload, placement, spec.batch, spec.compute_model)
     training = Trainer(
         strategy=spec.strategy.resolve_options(*plan_args),
-        task=_proxy_task(spec.workload),
+        task=_meta_tensor_task(spec.workload),
         steps=steps,
         batch=spec.batch,
         evaluate=False,
-        speeds=placement.speeds,
+        worker_speeds=placement.speeds,
     )
     training.check(spec.ranks)
     engine = SimulatedEngine(spec.compute_model)
@@ -92,8 +92,8 @@ def run_on_meta(spec: RunSpec, steps: int) -> RunRecord:
 
 
 @lru_cache(maxsize=8)
-def _proxy_task(workload: Workload) -> WorkloadTask:
-    """Return the workload's proxy task, cached so that its step graphs are recorded once."""
+def _meta_tensor_task(workload: Workload) -> WorkloadTask:
+    """Return a task that runs `workload` on meta tensors, cached so that its step graphs are recorded once."""
     return WorkloadTask(workload)
 
 

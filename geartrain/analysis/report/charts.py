@@ -14,18 +14,18 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Literal
 
-from geartrain.perf.trace.text import format_table_time
+from geartrain.perf.trace.table_format import format_table_time
 
 if TYPE_CHECKING:
     import altair as alt
 
-WIDTH = 400
+WIDTH_PIXELS = 400
 """Chart width in pixels. Three charts fit side by side on a desktop, and one fills a phone screen."""
 
 PALETTE = ("#0072b2", "#d55e00", "#009e73", "#b5548c", "#b87a00", "#3d9bd1", "#5a5a5a", "#7a6f00")
 """Series colors, adapted from the colorblind-safe palette of Okabe and Ito."""
 
-GRAY = 6
+GRAY_PALETTE_INDEX = 6
 """Index in `PALETTE` of the color for baselines."""
 
 COLORS = {
@@ -42,18 +42,18 @@ COLORS = {
 PHASE_COLORS = {"compute": PALETTE[0], "exposed communication": COLORS["exposed"], "wait": COLORS["wait"]}
 """Colors of the phases of a training step, in stacking order."""
 
-BEST_PREFIX = "\u2605 "
+BEST_RUN_LABEL_PREFIX = "\u2605 "
 """Star that marks the name of the best run."""
 
-_SHAPES = ("circle", "square", "triangle-up", "diamond", "cross", "triangle-down")
-_DASHES = ([1, 0], [6, 4], [2, 3], [9, 3, 2, 3])
+_MARKER_SHAPES = ("circle", "square", "triangle-up", "diamond", "cross", "triangle-down")
+_DASH_PATTERNS = ([1, 0], [6, 4], [2, 3], [9, 3, 2, 3])
 _TOP_LEGEND = {"orient": "top", "direction": "horizontal", "columns": 3}  # two legends do not fit below a chart
-_WRAP_LABEL = "length(datum.label) > 44 ? [slice(datum.label, 0, 44), slice(datum.label, 44)] : datum.label"
+_WRAP_LABEL_EXPRESSION = "length(datum.label) > 44 ? [slice(datum.label, 0, 44), slice(datum.label, 44)] : datum.label"
 _MAX_TOOLTIPS = 30  # per line; each adds an SVG element to the page
 _MAX_MARKERS = 12  # a line with more points shows a marker at only some of them
 _MAX_LABEL_LENGTH = 46
-_LOG_SCALE_RATIO = 30
-_UNITS = {
+_MIN_RANGE_FOR_LOG_SCALE = 30
+_DISPLAY_UNITS = {
     "time": ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"), (1e-9, "ns")),
     "size": ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B")),
     "rate": ((1.25e11, "Tbit/s"), (1.25e8, "Gbit/s"), (1.25e5, "Mbit/s"), (125.0, "kbit/s")),
@@ -70,14 +70,14 @@ class ChartAxis:
         quantity: "time" (values in seconds), "size" (bytes), "rate" (bytes per second) or "count" to display the
             values in a suitable unit. Other quantities are displayed unscaled.
         log: Whether the scale is logarithmic. Points that are not positive are then left out.
-        zero: Whether a linear scale includes zero.
+        include_zero: Whether a linear scale includes zero.
         ticks: Tick positions. Chosen automatically if empty.
     """
 
     title: str
     quantity: str = "number"
     log: bool = False
-    zero: bool = True
+    include_zero: bool = True
     ticks: Sequence[float] = ()
 
 
@@ -90,7 +90,8 @@ class LineSeries:
         points: `(x, y)` pairs. Points that are not finite are left out.
         color: Index of the color and the marker shape. Wraps around.
         dash: Index into solid, dashed, dotted and dash-dotted. Wraps around.
-        variant: Label for the dash pattern in a second legend, such as "4 workers". Set it on all lines or on none.
+        dash_legend_label: Label for the dash pattern in a second legend, such as "4 workers". Set it on all lines or on
+            none.
         markers: Whether to draw point markers.
         band: `(x, low, high)` triples of a shaded band behind the line, such as the range over seeds.
     """
@@ -99,7 +100,7 @@ class LineSeries:
     points: Sequence[tuple[float, float]]
     color: int
     dash: int = 0
-    variant: str = ""
+    dash_legend_label: str = ""
     markers: bool = True
     band: Sequence[tuple[float, float, float]] = ()
 
@@ -111,22 +112,22 @@ class TimeBar:
     Attributes:
         name: Label above the bar. Truncated if it is too long.
         segments: Duration of each segment in seconds.
-        suffix: End of the label, never truncated.
-        estimate: Total in seconds according to the analytical model, drawn as a diamond.
+        label_suffix: End of the label, never truncated.
+        analytical_seconds: Total in seconds according to the analytical model, drawn as a diamond.
         note: Text to show instead of the total.
         is_best: Whether to mark the label with a star.
     """
 
     name: str
     segments: Sequence[float]
-    suffix: str = ""
-    estimate: float | None = None
+    label_suffix: str = ""
+    analytical_seconds: float | None = None
     note: str = ""
     is_best: bool = False
 
 
 @dataclass(frozen=True)
-class ParityPoint:
+class PredictedVsMeasuredPoint:
     """A measured and a predicted step time in seconds, both positive. `group` selects the color and the shape."""
 
     label: str
@@ -150,13 +151,13 @@ class HeatmapCell:
 
 def auto_axis(values: Sequence[float], title: str, quantity: str = "number") -> ChartAxis:
     """Return a log axis if `values` are positive and span more than a factor of 30, else a linear axis from zero."""
-    log = bool(values) and 0 < _LOG_SCALE_RATIO * min(values) < max(values)
+    log = bool(values) and 0 < _MIN_RANGE_FOR_LOG_SCALE * min(values) < max(values)
     return ChartAxis(title=title, quantity=quantity, log=log)
 
 
 def display_unit(quantity: str, value: float) -> tuple[float, str]:
     """Return the size and name of the most readable unit for `value`, such as `(1e-3, "ms")`."""
-    units = _UNITS.get(quantity, ((1.0, ""),))
+    units = _DISPLAY_UNITS.get(quantity, ((1.0, ""),))
     return next((unit for unit in units if value >= unit[0]), units[-1])
 
 
@@ -165,16 +166,21 @@ def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: 
 
     points, markers, bands = [], [], []
     for index, line in enumerate(series):
-        keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.variant}
+        keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.dash_legend_label}
         rows = [{**keys, "x": px, "y": py} for px, py in line.points if _is_drawable(x, px) and _is_drawable(y, py)]
         points += rows
-        label = f"{line.name}, {line.variant}" if line.variant else line.name
+        label = f"{line.name}, {line.dash_legend_label}" if line.dash_legend_label else line.name
         for position, row in enumerate(rows[:: math.ceil(len(rows) / _MAX_TOOLTIPS) or 1]):
             # Staggered markers keep identical lines distinguishable.
             visible = line.markers and (len(rows) <= _MAX_MARKERS or position % 5 == index % 5)
             tooltip = f"{label}\n{_format_value(x, row['x'])}\n{_format_value(y, row['y'])}"
             markers.append(
-                {**row, "shape": _SHAPES[line.color % len(_SHAPES)], "opacity": int(visible), "tooltip": tooltip}
+                {
+                    **row,
+                    "shape": _MARKER_SHAPES[line.color % len(_MARKER_SHAPES)],
+                    "opacity": int(visible),
+                    "tooltip": tooltip,
+                }
             )
         bands += [
             {**keys, "x": px, "y": low, "y2": high}
@@ -183,37 +189,43 @@ def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: 
         ]
 
     styles = {line.name: line.color for line in series}
-    dashes = {line.variant or line.name: line.dash for line in series}
-    has_variants = any(line.variant for line in series)
+    dashes = {line.dash_legend_label or line.name: line.dash for line in series}
+    has_variants = any(line.dash_legend_label for line in series)
     # A legend symbol can show either the marker or the dash pattern.
     dashed_legend = not has_variants and len(set(dashes.values())) > 1
     stroke_legend = {"symbolType": "stroke", "symbolSize": 600, "symbolStrokeWidth": 2}
-    dash = _category("variant" if has_variants else "name", dashes, _DASHES)
+    dash = _categorical_encoding("variant" if has_variants else "name", dashes, _DASH_PATTERNS)
     dash["legend"] = stroke_legend | _TOP_LEGEND if has_variants else stroke_legend if dashed_legend else None
-    shape = _unscaled("shape", "nominal") if dashed_legend else _category("name", styles, _SHAPES)
+    shape = (
+        _unscaled_encoding("shape", "nominal")
+        if dashed_legend
+        else _categorical_encoding("name", styles, _MARKER_SHAPES)
+    )
     shared = {
-        "x": _position("x", x, [row["x"] for row in points]),
-        "y": _position("y", y, [row["y"] for row in points]),
-        "color": _category("name", styles, PALETTE) | {"legend": {"labelExpr": _WRAP_LABEL}},
+        "x": _axis_encoding("x", x, [row["x"] for row in points]),
+        "y": _axis_encoding("y", y, [row["y"] for row in points]),
+        "color": _categorical_encoding("name", styles, PALETTE) | {"legend": {"labelExpr": _WRAP_LABEL_EXPRESSION}},
     }
     layers = [
-        _layer(points, {"type": "line"}, detail={"field": "line"}, strokeDash=dash, **shared),
-        _layer(markers, {"type": "point", "size": 45}, shape=shape, opacity=_unscaled("opacity"), **shared),
+        _mark_layer(points, {"type": "line"}, detail={"field": "line"}, strokeDash=dash, **shared),
+        _mark_layer(
+            markers, {"type": "point", "size": 45}, shape=shape, opacity=_unscaled_encoding("opacity"), **shared
+        ),
     ]
     if bands:
         area = {"type": "area", "fillOpacity": 0.2}
-        layers.insert(0, _layer(bands, area, y2={"field": "y2"}, detail={"field": "line"}, **shared))
-    return _combine(layers, title, height=200)
+        layers.insert(0, _mark_layer(bands, area, y2={"field": "y2"}, detail={"field": "line"}, **shared))
+    return _overlay_layers(layers, title, height=200)
 
 
 def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHASE_COLORS) -> alt.LayerChart:
     """Return horizontal stacked bars of durations. `colors` maps segment names to colors in stacking order."""
     segments, labels, estimates = [], [], []
     for row, bar in enumerate(bars):
-        total, full_name = sum(bar.segments), bar.name + bar.suffix
-        limit = _MAX_LABEL_LENGTH - len(bar.suffix)
+        total, full_name = sum(bar.segments), bar.name + bar.label_suffix
+        limit = _MAX_LABEL_LENGTH - len(bar.label_suffix)
         name = bar.name if len(bar.name) <= limit else bar.name[: limit - 1] + "…"
-        label = (BEST_PREFIX if bar.is_best else "") + name + bar.suffix
+        label = (BEST_RUN_LABEL_PREFIX if bar.is_best else "") + name + bar.label_suffix
         labels.append({"row": row, "label": label, "total": bar.note or format_table_time(total)})
         for phase, seconds, end in zip(colors, bar.segments, accumulate(bar.segments), strict=True):
             if seconds > 0:
@@ -222,32 +234,34 @@ def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHAS
                     f"{phase}: {format_table_time(seconds)} ({seconds / total:.1%} of {format_table_time(total)})"
                 )
                 segments.append({"row": row, "phase": phase, "x": end - seconds, "x2": end, "tooltip": tooltip})
-        if bar.estimate is not None:
-            tooltip = f"{full_name}\nanalytical model: {format_table_time(bar.estimate)}"
-            estimates.append({"row": row, "x": bar.estimate, "source": "analytical model", "tooltip": tooltip})
+        if bar.analytical_seconds is not None:
+            tooltip = f"{full_name}\nanalytical model: {format_table_time(bar.analytical_seconds)}"
+            estimates.append(
+                {"row": row, "x": bar.analytical_seconds, "source": "analytical model", "tooltip": tooltip}
+            )
 
-    totals = [max(sum(bar.segments), bar.estimate or 0.0) for bar in bars]
-    x = _position("x", ChartAxis(title="time", quantity="time"), totals)
+    totals = [max(sum(bar.segments), bar.analytical_seconds or 0.0) for bar in bars]
+    x = _axis_encoding("x", ChartAxis(title="time", quantity="time"), totals)
     y = {"field": "row", "type": "ordinal", "axis": None}
     color = _color_map("phase", colors) | {"legend": {"direction": "horizontal"} if len(colors) > 1 else None}
     layers = [
-        _layer(segments, {"type": "bar", "size": 15}, x=x, x2={"field": "x2"}, y=y, color=color),
-        _layer(labels, {"type": "text", "align": "left", "x": 0, "dy": -16}, y=y, text={"field": "label"}),
-        _layer(labels, {"type": "text", "align": "right", "x": "width", "dy": -16}, y=y, text={"field": "total"}),
+        _mark_layer(segments, {"type": "bar", "size": 15}, x=x, x2={"field": "x2"}, y=y, color=color),
+        _mark_layer(labels, {"type": "text", "align": "left", "x": 0, "dy": -16}, y=y, text={"field": "label"}),
+        _mark_layer(labels, {"type": "text", "align": "right", "x": "width", "dy": -16}, y=y, text={"field": "total"}),
     ]
     if estimates:
         diamond = {"type": "point", "size": 130, "fill": COLORS["text"], "stroke": COLORS["card"], "opacity": 1}
-        shape = _category("source", {"analytical model": 0}, ["diamond"]) | {"legend": _TOP_LEGEND}
-        layers.append(_layer(estimates, diamond, x=x, y=y, shape=shape))
-    return _combine(layers, height=42 * len(bars))
+        shape = _categorical_encoding("source", {"analytical model": 0}, ["diamond"]) | {"legend": _TOP_LEGEND}
+        layers.append(_mark_layer(estimates, diamond, x=x, y=y, shape=shape))
+    return _overlay_layers(layers, height=42 * len(bars))
 
 
 def bar_chart(bars: Sequence[tuple[str, float, str]], axis: ChartAxis) -> alt.LayerChart:
     """Return a horizontal bar for each `(label, value, tooltip)`, from top to bottom."""
     rows = [{"label": label, "x": value, "tooltip": tooltip} for label, value, tooltip in bars]
-    x = _position("x", axis, [value for _, value, _ in bars])
+    x = _axis_encoding("x", axis, [value for _, value, _ in bars])
     y = {"field": "label", "type": "nominal", "sort": None, "title": None}
-    return _combine([_layer(rows, {"type": "bar", "color": PALETTE[2]}, x=x, y=y)], height=18 * len(bars))
+    return _overlay_layers([_mark_layer(rows, {"type": "bar", "color": PALETTE[2]}, x=x, y=y)], height=18 * len(bars))
 
 
 def histogram_chart(
@@ -264,7 +278,9 @@ def histogram_chart(
     domain = list(range(0, max(row["x"] for row in rows) + 1, bin_width))
     x = {"field": "x", "type": "ordinal", "title": x_title, "scale": {"domain": domain}, "axis": {"labelAngle": 0}}
     y = {"field": "y", "type": "quantitative", "title": y_title, "axis": {"tickMinStep": 1}}
-    return _combine([_layer(rows, {"type": "bar"}, x=x, y=y, color=_color_map("category", colors))], height=170)
+    return _overlay_layers(
+        [_mark_layer(rows, {"type": "bar"}, x=x, y=y, color=_color_map("category", colors))], height=170
+    )
 
 
 def heatmap_chart(
@@ -297,8 +313,10 @@ def heatmap_chart(
     x, y = position("column", columns, x_title), position("row", rows, y_title)
     color = _color_map("category", colors) if colors else alt.value(PALETTE[0])
     rect = {"type": "rect", "stroke": COLORS["card"], "strokeWidth": 0.5}
-    layers = [_layer([vars(cell) for cell in cells], rect, x=x, y=y, color=color, opacity=_unscaled("opacity"))]
-    cell_width, cell_height = (WIDTH - 60) / len(columns), min(34, WIDTH / len(rows))
+    layers = [
+        _mark_layer([vars(cell) for cell in cells], rect, x=x, y=y, color=color, opacity=_unscaled_encoding("opacity"))
+    ]
+    cell_width, cell_height = (WIDTH_PIXELS - 60) / len(columns), min(34, WIDTH_PIXELS / len(rows))
     longest = max((len(line) for cell in cells for line in cell.label.splitlines()), default=0)
     if cell_width >= 6 * longest and cell_height >= 12 * max((cell.label.count("\n") + 1 for cell in cells), default=1):
         labels = [
@@ -312,8 +330,10 @@ def heatmap_chart(
         ]
         dy = -6 if any("\n" in cell.label for cell in cells) else 0
         text = {"type": "text", "lineBreak": "\n", "fontSize": 11, "dy": dy}
-        layers.append(_layer(labels, text, x=x, y=y, text={"field": "label"}, fill=_unscaled("fill", "nominal")))
-    chart = _combine(layers, height=round(cell_height * len(rows)))
+        layers.append(
+            _mark_layer(labels, text, x=x, y=y, text={"field": "label"}, fill=_unscaled_encoding("fill", "nominal"))
+        )
+    chart = _overlay_layers(layers, height=round(cell_height * len(rows)))
     chart.params = [
         alt.VariableParameter(name="column_labels", value=list(columns)),
         alt.VariableParameter(name="row_labels", value=list(rows)),
@@ -321,15 +341,15 @@ def heatmap_chart(
     return chart
 
 
-def parity_chart(points: Sequence[ParityPoint], tolerance: float) -> alt.LayerChart:
+def predicted_vs_measured_chart(points: Sequence[PredictedVsMeasuredPoint], tolerance: float) -> alt.LayerChart:
     """Return a log-log scatter plot of predicted against measured step time.
 
     The diagonal is surrounded by a band in which the relative error is at most `tolerance`.
     """
     times = [time for point in points for time in (point.measured, point.predicted)]
     limits = [min(times) / 1.25, max(times) * 1.25]
-    x = _position("x", ChartAxis(title="measured step time", quantity="time", log=True), limits)
-    y = _position("y", ChartAxis(title="predicted step time", quantity="time", log=True), limits)
+    x = _axis_encoding("x", ChartAxis(title="measured step time", quantity="time", log=True), limits)
+    y = _axis_encoding("y", ChartAxis(title="predicted step time", quantity="time", log=True), limits)
     domain = [limits[0] * (1 - tolerance), limits[1] * (1 + tolerance)]
     x["scale"] = y["scale"] = {"type": "log", "domain": domain, "nice": False}
     band = [{"x": time, "y": time * (1 - tolerance), "y2": time * (1 + tolerance)} for time in limits]
@@ -347,14 +367,21 @@ def parity_chart(points: Sequence[ParityPoint], tolerance: float) -> alt.LayerCh
         for point in sorted(points, key=lambda point: not point.hollow)  # filled markers are drawn on top
     ]
     groups = {group: index for index, group in enumerate(dict.fromkeys(point.group for point in points))}
-    color = _category("group", groups, PALETTE)
-    style = {"fill": color, "stroke": color, "shape": _category("group", groups, _SHAPES)}
+    color = _categorical_encoding("group", groups, PALETTE)
+    style = {"fill": color, "stroke": color, "shape": _categorical_encoding("group", groups, _MARKER_SHAPES)}
     layers = [
-        _layer(band, {"type": "area", "color": PALETTE[2], "opacity": 0.16}, x=x, y=y, y2={"field": "y2"}),
-        _layer([{"x": time, "y": time} for time in limits], {"type": "line", "color": COLORS["muted"]}, x=x, y=y),
-        _layer(rows, {"type": "point", "size": 60, "opacity": 1}, x=x, y=y, fillOpacity=_unscaled("opacity"), **style),
+        _mark_layer(band, {"type": "area", "color": PALETTE[2], "opacity": 0.16}, x=x, y=y, y2={"field": "y2"}),
+        _mark_layer([{"x": time, "y": time} for time in limits], {"type": "line", "color": COLORS["muted"]}, x=x, y=y),
+        _mark_layer(
+            rows,
+            {"type": "point", "size": 60, "opacity": 1},
+            x=x,
+            y=y,
+            fillOpacity=_unscaled_encoding("opacity"),
+            **style,
+        ),
     ]
-    return _combine(layers, height=WIDTH - 60)
+    return _overlay_layers(layers, height=WIDTH_PIXELS - 60)
 
 
 def stack_charts(charts: Mapping[str, alt.LayerChart]) -> alt.VConcatChart:
@@ -372,7 +399,7 @@ def stack_charts(charts: Mapping[str, alt.LayerChart]) -> alt.VConcatChart:
     return stacked
 
 
-def _layer(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any], **encoding: Any) -> alt.Chart:
+def _mark_layer(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any], **encoding: Any) -> alt.Chart:
     """Return a chart with one mark type. A "tooltip" field also becomes the ARIA label, which pages show on hover."""
     import altair as alt
 
@@ -387,14 +414,14 @@ def _layer(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any], **encodin
     return alt.Chart({"values": list(rows)}, **properties)
 
 
-def _combine(layers: Sequence[alt.Chart], title: str = "", *, height: int) -> alt.LayerChart:
+def _overlay_layers(layers: Sequence[alt.Chart], title: str = "", *, height: int) -> alt.LayerChart:
     """Overlay `layers` and apply the theme. `height` is that of the plot area in pixels."""
     import altair as alt
 
     return alt.LayerChart(
         layer=list(layers),
         title=title or alt.Undefined,
-        width=WIDTH,
+        width=WIDTH_PIXELS,
         height=height,
         autosize={"type": "fit-x", "contains": "padding"},
         config=_theme(),
@@ -417,7 +444,7 @@ def _theme() -> dict[str, Any]:
             "direction": "vertical",
             "offset": 8,
             "columnPadding": 26,  # leaves space for a wider fallback font
-            "labelLimit": WIDTH - 90,
+            "labelLimit": WIDTH_PIXELS - 90,
             "symbolLimit": 0,
             "symbolOpacity": 1,
             "symbolBaseStrokeColor": muted,
@@ -425,7 +452,7 @@ def _theme() -> dict[str, Any]:
     }
 
 
-def _position(field: str, axis: ChartAxis, values: Iterable[float]) -> dict[str, Any]:
+def _axis_encoding(field: str, axis: ChartAxis, values: Iterable[float]) -> dict[str, Any]:
     """Return the encoding of a numeric axis. The data stays in SI units, and only the tick labels are scaled."""
     values = list(values)
     factor, unit = display_unit(axis.quantity, max(values, default=0.0))
@@ -435,7 +462,7 @@ def _position(field: str, axis: ChartAxis, values: Iterable[float]) -> dict[str,
     if ticks:
         guide["values"] = ticks
         del guide["tickCount"]
-    scale = {"type": "log", "nice": False, "padding": 8} if axis.log and values else {"zero": axis.zero}
+    scale = {"type": "log", "nice": False, "padding": 8} if axis.log and values else {"zero": axis.include_zero}
     return {"field": field, "type": "quantitative", "scale": scale, "axis": guide}
 
 
@@ -446,17 +473,17 @@ def _log_ticks(low: float, high: float, unit: float) -> list[float]:
     return ticks if high > 5 * low else []
 
 
-def _category(field: str, indices: Mapping[str, int], choices: Sequence[Any]) -> dict[str, Any]:
+def _categorical_encoding(field: str, indices: Mapping[str, int], choices: Sequence[Any]) -> dict[str, Any]:
     """Return an encoding that assigns `choices[indices[value]]` to each value of `field`."""
     scale = {"domain": list(indices), "range": [choices[index % len(choices)] for index in indices.values()]}
     return {"field": field, "type": "nominal", "scale": scale, "title": None}
 
 
 def _color_map(field: str, colors: Mapping[str, str]) -> dict[str, Any]:
-    return _category(field, {name: index for index, name in enumerate(colors)}, list(colors.values()))
+    return _categorical_encoding(field, {name: index for index, name in enumerate(colors)}, list(colors.values()))
 
 
-def _unscaled(field: str, data_type: Literal["quantitative", "nominal"] = "quantitative") -> dict[str, Any]:
+def _unscaled_encoding(field: str, data_type: Literal["quantitative", "nominal"] = "quantitative") -> dict[str, Any]:
     return {"field": field, "type": data_type, "scale": None}
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from geartrain.analysis.report.run_loader import JsonObject, SavedRun, step_rows
+from geartrain.analysis.report.run_loader import JsonObject, SavedRun, read_step_records
+from geartrain.analysis.report.template_views import FigureView
 from geartrain.analysis.report.timeline import (
     RunTimeline,
     TimelineInterval,
@@ -14,22 +15,21 @@ from geartrain.analysis.report.timeline import (
     select_ranks,
     timeline_view,
 )
-from geartrain.analysis.report.views import FigureView
 from geartrain.common.units import format_time
 
 _MAX_LISTED_RESTARTS = 12
-_MAX_STEP_GAP = 1e-9  # seconds; steps that are closer than this count as back to back
+_MAX_STEP_GAP_SECONDS = 1e-9  # seconds; steps that are closer than this count as back to back
 _LEGEND = {"compute": "training", "wait": "lost work or restart", "background": "injected fault"}
 
 
 def fault_figure(run: SavedRun) -> FigureView | None:
     """Return the timeline of a run's faults and restarts, or None if it had neither."""
-    faults, restarts = run.raw.get("events", []), run.raw.get("restarts", [])
+    faults, restarts = run.raw_json.get("events", []), run.raw_json.get("restarts", [])
     if not faults and not restarts:
         return None
     run_end = max((float(rank.get("time") or 0.0) for rank in run.ranks), default=0.0)
     steps_by_rank = defaultdict(list)
-    for step in step_rows(run.folder) if run.folder else ():
+    for step in read_step_records(run.folder) if run.folder else ():
         steps_by_rank[step.get("rank")].append(step)
     names = rank_names(run.ranks)
     rows = [
@@ -54,32 +54,32 @@ def fault_figure(run: SavedRun) -> FigureView | None:
 def _fault_interval(fault: JsonObject, run_end: float) -> TimelineInterval:
     """Return the interval of a fault. A fault without an end time lasts until the end of the run."""
     end = run_end if fault.get("end") is None else min(float(fault["end"]), run_end)
-    return _interval(float(fault["begin"]), end, "background", f"{fault['where']}: {fault['what']}")
+    return _interval_from_seconds(float(fault["begin"]), end, "background", f"{fault['where']}: {fault['what']}")
 
 
 def _training_intervals(steps: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
     """Yield one interval for each sequence of back-to-back steps."""
     sequences: list[list[JsonObject]] = []
     for step in sorted(steps, key=lambda step: float(step["begin"])):
-        if not sequences or step["begin"] > sequences[-1][-1]["end"] + _MAX_STEP_GAP:
+        if not sequences or step["begin"] > sequences[-1][-1]["end"] + _MAX_STEP_GAP_SECONDS:
             sequences.append([])
         sequences[-1].append(step)
     for sequence in sequences:
         first, last = sequence[0], sequence[-1]
         tooltip = f"step {first['step']}" if first is last else f"steps {first['step']} to {last['step']}"
-        yield _interval(first["begin"], last["end"], "compute", tooltip)
+        yield _interval_from_seconds(first["begin"], last["end"], "compute", tooltip)
 
 
 def _downtime_intervals(restarts: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
     for restart in restarts:
         time, reason = restart["time"], restart["why"]
         if restart["lost_work"] > 0:
-            yield _interval(time - restart["lost_work"], time, "wait", f"lost work: {reason}")
+            yield _interval_from_seconds(time - restart["lost_work"], time, "wait", f"lost work: {reason}")
         if restart["resumed"] > time:
-            yield _interval(time, restart["resumed"], "wait", f"restart: {reason}")
+            yield _interval_from_seconds(time, restart["resumed"], "wait", f"restart: {reason}")
 
 
-def _interval(begin: float, end: float, kind: str, tooltip: str) -> TimelineInterval:
+def _interval_from_seconds(begin: float, end: float, kind: str, tooltip: str) -> TimelineInterval:
     return TimelineInterval(round(begin * 1e9), max(1, round((end - begin) * 1e9)), kind, tooltip)
 
 

@@ -10,10 +10,10 @@ from typing_extensions import TypedDict
 
 from geartrain.common.resource_limits import MAX_INT_OPTION
 
-_Finite = Annotated[float, Field(allow_inf_nan=False)]
+_FiniteFloat = Annotated[float, Field(allow_inf_nan=False)]
 _Timestamp = Annotated[float, Field(ge=-1e18, le=1e18)]
-_Index = Annotated[int, Field(ge=0, le=MAX_INT_OPTION)]
-_Metrics = dict[str, _Finite | None]
+_NonNegativeInt = Annotated[int, Field(ge=0, le=MAX_INT_OPTION)]
+_Metrics = dict[str, _FiniteFloat | None]
 
 
 def _non_negative(value: float, validate: ValidatorFunctionWrapHandler) -> float:
@@ -27,24 +27,24 @@ NonNegative = Annotated[float, Field(le=1e30), WrapValidator(_non_negative)]
 
 
 @with_config(ConfigDict(extra="allow"))
-class _OpenSchema(TypedDict):
+class _ExtraKeysSchema(TypedDict):
     """Base of the schemas that keep unknown keys."""
 
 
 # --- run.json and compare.json ---
 
 
-class SummarySchema(_OpenSchema, total=False):
+class RunSummarySchema(_ExtraKeysSchema, total=False):
     """The results of a run: an entry of compare.json, or `summary` in run.json."""
 
     strategy: Required[str]
     engine: str
     cluster: str
-    ranks: _Index
-    steps: _Index
+    ranks: _NonNegativeInt
+    steps: _NonNegativeInt
     seed: int
     lr_scale: NonNegative
-    counted_steps: _Index
+    counted_steps: _NonNegativeInt
     lost: dict[Annotated[str, Field(pattern="^[0-9]{1,9}$")], str]
     step_time: NonNegative | None
     compute: NonNegative | None
@@ -58,30 +58,30 @@ class SummarySchema(_OpenSchema, total=False):
     messages_per_rank: NonNegative | None
     busiest_rank_sends: NonNegative
     efficiency: NonNegative | None
-    final_loss: _Finite | None
-    metric: _Finite | None
+    final_loss: _FiniteFloat | None
+    metric: _FiniteFloat | None
     metrics: _Metrics
-    evaluations: list[tuple[_Index, _Metrics]]
+    evaluations: list[tuple[_NonNegativeInt, _Metrics]]
     time_to_target: NonNegative | None
     analytical_step_time: _Timestamp | None
     training_time: NonNegative | None
     training_time_without_events: NonNegative | None
     time_to_target_without_events: NonNegative | None
     lost_work: NonNegative | None
-    restarts: _Index | None
+    restarts: _NonNegativeInt | None
     error: str | None
     notes: list[str]
 
 
-class _ConfigSchema(_OpenSchema, total=False):
+class _ConfigSchema(_ExtraKeysSchema, total=False):
     subject: str
-    batch: Required[_Index]
+    batch: Required[_NonNegativeInt]
     seed: int
     targets: dict[str, Any] | None
 
 
-class _RankSchema(_OpenSchema):
-    rank: _Index
+class _RankSchema(_ExtraKeysSchema):
+    rank: _NonNegativeInt
     role: str
     time: NonNegative
     compute: NonNegative
@@ -90,34 +90,34 @@ class _RankSchema(_OpenSchema):
     bytes_sent: NonNegative
 
 
-class _FaultSchema(_OpenSchema):
+class _FaultSchema(_ExtraKeysSchema):
     begin: _Timestamp
     end: _Timestamp | None
     what: str
     where: str
-    ranks: list[_Index]
+    ranks: list[_NonNegativeInt]
 
 
-class _RestartSchema(_OpenSchema):
+class _RestartSchema(_ExtraKeysSchema):
     time: _Timestamp
     resumed: _Timestamp
     step: int
     lost_work: NonNegative
-    workers: _Index
+    workers: _NonNegativeInt
     why: str
 
 
-class RunSchema(_OpenSchema, total=False):
-    """run.json."""
+class RunSchema(_ExtraKeysSchema, total=False):
+    """Schema of run.json, which holds a saved run's configuration, results and per-rank totals."""
 
     format: Literal[1]
-    summary: SummarySchema
+    summary: RunSummarySchema
     config: _ConfigSchema
     versions: dict[str, str]
     analytical: dict[str, Any] | None
     files: dict[Literal["steps.jsonl", "trace.json.gz"], str]
     ranks: list[_RankSchema]
-    waits: list[tuple[_Index, _Index | None, NonNegative]]
+    waits: list[tuple[_NonNegativeInt, _NonNegativeInt | None, NonNegative]]
     link_bytes: dict[str, NonNegative]
     events: list[_FaultSchema]
     restarts: list[_RestartSchema]
@@ -126,14 +126,14 @@ class RunSchema(_OpenSchema, total=False):
     sentence: str
 
 
-class StepSchema(_OpenSchema, total=False):
-    """One line of steps.jsonl."""
+class StepSchema(_ExtraKeysSchema, total=False):
+    """Schema of one line of steps.jsonl: the times and loss of one training step on one rank."""
 
-    rank: Required[_Index]
-    step: Required[_Index]
+    rank: Required[_NonNegativeInt]
+    step: Required[_NonNegativeInt]
     begin: Required[_Timestamp]
     end: Required[_Timestamp]
-    loss: _Finite | None
+    loss: _FiniteFloat | None
     samples: NonNegative
     items: NonNegative | None
     time: NonNegative
@@ -141,45 +141,48 @@ class StepSchema(_OpenSchema, total=False):
     exposed_communication: NonNegative
     wait: NonNegative
     bytes: NonNegative
-    consensus_distance: _Finite | None
+    consensus_distance: _FiniteFloat | None
 
 
 # --- trace.json.gz ---
 
 
-class _EventArgsSchema(_OpenSchema, total=False):
-    loss: _Finite | None
+class _TraceEventArgsSchema(_ExtraKeysSchema, total=False):
+    loss: _FiniteFloat | None
     bytes: NonNegative
     size: NonNegative
 
 
-class _EventSchema(_OpenSchema):
+class _TraceEventSchema(_ExtraKeysSchema):
     ph: str
-    pid: _Index
-    tid: Annotated[_Index, Field(default=0)]
+    pid: _NonNegativeInt
+    tid: Annotated[_NonNegativeInt, Field(default=0)]
     name: Annotated[str, Field(default="")]
     ts: Annotated[_Timestamp, Field(default=0.0)]
     dur: Annotated[NonNegative, Field(default=0.0)]
-    args: Annotated[_EventArgsSchema, Field(default_factory=dict)]
+    args: Annotated[_TraceEventArgsSchema, Field(default_factory=dict)]
 
 
-class TraceSchema(_OpenSchema):
+class TraceSchema(_ExtraKeysSchema):
     """trace.json.gz, in Chrome trace format. Times are in microseconds."""
 
-    traceEvents: list[_EventSchema]
+    traceEvents: list[_TraceEventSchema]
 
 
 # --- grid.json ---
 
 
-class _GridOptionsSchema(_OpenSchema, total=False):
+class _GridOptionsSchema(_ExtraKeysSchema, total=False):
     task: str | None
-    target_loss: _Finite | None
-    target_metric: _Finite | None
+    target_loss: _FiniteFloat | None
+    target_metric: _FiniteFloat | None
 
 
-class GridSchema(_OpenSchema):
-    """grid.json. `compare --resume` checks the other keys of `asked` against its own options."""
+class GridSchema(_ExtraKeysSchema):
+    """Schema of grid.json, which holds the options and run configurations of a strategy comparison.
+
+    `asked` has the user's options. `compare --resume` checks those not listed here against its own.
+    """
 
     format: Literal[2]
     asked: _GridOptionsSchema
@@ -201,20 +204,20 @@ class _PhasesSchema(TypedDict):
     messages: NonNegative
 
 
-class _CaseSchema(_OpenSchema):
+class _ValidationCaseSchema(_ExtraKeysSchema):
     grid: str
     task: str
     strategy: str
     cluster: str
-    workers: _Index
+    workers: _NonNegativeInt
     simulated: _PhasesSchema | None
     measured: _PhasesSchema | None
     folders: dict[str, Annotated[str, Field(pattern=r"^[^\x00]*$")]] | None
     failed: str | None
 
 
-class SavedCaseSchema(_CaseSchema):
-    """A file in the `cells` folder of a validation."""
+class SavedCaseSchema(_ValidationCaseSchema):
+    """Schema of a saved validation case: the simulated and measured times of one configuration."""
 
     config: dict[str, Any]
     bandwidth_term: NonNegative | None
@@ -222,34 +225,34 @@ class SavedCaseSchema(_CaseSchema):
     host_busy: NonNegative | None
 
 
-class _JudgedCaseSchema(_CaseSchema):
+class _CaseReliabilitySchema(_ValidationCaseSchema):
     trustworthy: bool | None
     why_not: str | None
 
 
-class _DetailsSchema(_OpenSchema, total=False):
-    cells: list[_JudgedCaseSchema]
+class _ValidationDetailsSchema(_ExtraKeysSchema, total=False):
+    cells: list[_CaseReliabilitySchema]
 
 
-class _SectionSchema(_OpenSchema):
+class _ValidationSectionSchema(_ExtraKeysSchema):
     title: str
     columns: list[str]
-    rows: list[Annotated[list[str | bool | _Finite | None], Field(min_length=1)]]
+    rows: list[Annotated[list[str | bool | _FiniteFloat | None], Field(min_length=1)]]
     notes: list[str]
-    missed: _Index
-    known: Annotated[_Index, Field(default=0)]
-    details: _DetailsSchema
+    missed: _NonNegativeInt
+    known: Annotated[_NonNegativeInt, Field(default=0)]
+    details: _ValidationDetailsSchema
 
 
-def _check_row_lengths(section: _SectionSchema) -> _SectionSchema:
+def _check_row_lengths(section: _ValidationSectionSchema) -> _ValidationSectionSchema:
     if any(len(row) != len(section["columns"]) for row in section["rows"]):
         raise ValueError("expected one value for each of `columns` in all `rows`")
     return section
 
 
-class ValidationSchema(_OpenSchema):
-    """validation.json."""
+class ValidationSchema(_ExtraKeysSchema):
+    """Schema of validation.json, which holds the result tables of `geartrain validate`."""
 
     format: Literal[1]
-    missed: _Index
-    sections: dict[str, Annotated[_SectionSchema, AfterValidator(_check_row_lengths)]]
+    missed: _NonNegativeInt
+    sections: dict[str, Annotated[_ValidationSectionSchema, AfterValidator(_check_row_lengths)]]

@@ -29,7 +29,7 @@ TERMS: dict[str, str] = {
 }
 """Definition of each term. A test checks that docs/glossary.md has the same text."""
 
-COLUMNS: dict[str, str] = {
+COLUMN_DEFINITIONS: dict[str, str] = {
     "workers": "Ranks that train; servers are extra.",
     "step time": "Time of the slowest worker of each step, averaged over all steps but the first.",
     "compute": "Time in which this worker computes. Compute, exposed communication and wait add up to the step time.",

@@ -13,13 +13,13 @@ from typing import Any
 
 from geartrain.analysis.report.file_schemas import ValidationSchema
 from geartrain.analysis.report.run_loader import VALIDATION_FILE, JsonObject, SavedRun
-from geartrain.analysis.report.run_pairs import PHASES, STEP_TIME, RunPair, pair_runs
+from geartrain.analysis.report.simulated_vs_measured import STEP_PHASE_LABELS, STEP_TIME_LABEL, RunPair, pair_runs
 from geartrain.analysis.report.summary import format_workers
 from geartrain.common.errors import TaskError
-from geartrain.common.read import read_bytes, validate_json
-from geartrain.perf.trace.files import MAX_RUN_FILE_BYTES
+from geartrain.common.input_files import read_bytes, validate_json
+from geartrain.perf.trace.run_files import MAX_RUN_FILE_BYTES
 
-_PHASE_JSON_KEYS = dict(zip(PHASES, ("step_time", "compute", "exposed_communication", "wait"), strict=True))
+_PHASE_JSON_KEYS = dict(zip(STEP_PHASE_LABELS, ("step_time", "compute", "exposed_communication", "wait"), strict=True))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +31,7 @@ class PredictionCheck:
         predicted, measured: Seconds per step, by phase.
         untrusted_reason: Why the measurement reflects the host's load more than the network, or None if it is
             trustworthy.
-        pair: The two runs, if their folders exist.
+        run_pair: The two runs, if their folders exist.
     """
 
     name: str
@@ -39,11 +39,11 @@ class PredictionCheck:
     predicted: Mapping[str, float]
     measured: Mapping[str, float]
     untrusted_reason: str | None = None
-    pair: RunPair | None = None
+    run_pair: RunPair | None = None
 
-    def error(self, phase: str = STEP_TIME) -> float:
+    def error(self, phase: str = STEP_TIME_LABEL) -> float:
         """Return the signed prediction error of `phase` as a fraction of the measured step time."""
-        return (self.predicted[phase] - self.measured[phase]) / self.measured[STEP_TIME]
+        return (self.predicted[phase] - self.measured[phase]) / self.measured[STEP_TIME_LABEL]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +76,7 @@ class SavedValidation:
     @property
     def run_folders(self) -> set[Path]:
         """The resolved folders of the runs that this validation compares."""
-        pairs = (check.pair for section in self.sections for check in section.checks if check.pair)
+        pairs = (check.run_pair for section in self.sections for check in section.checks if check.run_pair)
         return {run.folder.resolve() for pair in pairs for run in (pair.predicted, pair.measured) if run.folder}
 
 
@@ -103,14 +103,14 @@ def _read_validation(folder: Path, runs: Mapping[Path, SavedRun]) -> SavedValida
             notes=section["notes"],
             missed=section["missed"],
             known_misses=section.get("known", 0),
-            checks=list(_parse_checks(section["details"].get("cells", ()), folder, runs)),
+            checks=list(_parse_prediction_checks(section["details"].get("cells", ()), folder, runs)),
         )
         for name, section in content["sections"].items()
     ]
     return SavedValidation(folder, content["missed"], sections)
 
 
-def _parse_checks(
+def _parse_prediction_checks(
     entries: Sequence[JsonObject], folder: Path, runs: Mapping[Path, SavedRun]
 ) -> Iterator[PredictionCheck]:
     """Yield the entries that have both a prediction and a measurement. The section's notes list the rest."""
@@ -131,11 +131,11 @@ def _parse_checks(
             predicted={phase: predicted[key] for phase, key in _PHASE_JSON_KEYS.items()},
             measured={phase: measured[key] for phase, key in _PHASE_JSON_KEYS.items()},
             untrusted_reason=None if entry["trustworthy"] else str(entry["why_not"] or "not trustworthy"),
-            pair=_find_pair(entry.get("folders") or {}, folder, runs),
+            run_pair=_find_simulated_and_measured_runs(entry.get("folders") or {}, folder, runs),
         )
 
 
-def _find_pair(folders: JsonObject, root: Path, runs: Mapping[Path, SavedRun]) -> RunPair | None:
+def _find_simulated_and_measured_runs(folders: JsonObject, root: Path, runs: Mapping[Path, SavedRun]) -> RunPair | None:
     matches = [
         runs.get((root / folders[kind]).resolve()) if folders.get(kind) else None for kind in ("simulated", "measured")
     ]
@@ -143,7 +143,7 @@ def _find_pair(folders: JsonObject, root: Path, runs: Mapping[Path, SavedRun]) -
 
 
 def checks_from_runs(runs: Sequence[SavedRun]) -> list[PredictionCheck]:
-    """Return a check for each simulated and measured pair among `runs`. The host's load is not known."""
+    """Pair simulated and measured runs of the same configuration and return their times. Host load is not known."""
     engines = {pair.measured.engine for pair in pair_runs(runs)}
     return [
         PredictionCheck(
@@ -151,14 +151,14 @@ def checks_from_runs(runs: Sequence[SavedRun]) -> list[PredictionCheck]:
             strategy=pair.measured.strategy,
             predicted={phase: times[0] for phase, times in pair.phase_times().items()},
             measured={phase: times[1] for phase, times in pair.phase_times().items()},
-            pair=pair,
+            run_pair=pair,
         )
         for pair in pair_runs(runs)
     ]
 
 
 def trusted_checks(checks: Sequence[PredictionCheck]) -> list[PredictionCheck]:
-    """Return the checks whose measurements were not limited by the host."""
+    """Return the predicted-versus-measured comparisons whose measurement was not distorted by host load."""
     return [check for check in checks if check.untrusted_reason is None]
 
 
@@ -167,6 +167,6 @@ def median_error(checks: Sequence[PredictionCheck], phase: str) -> float:
     return statistics.median(abs(check.error(phase)) for check in checks)
 
 
-def worst_check(checks: Sequence[PredictionCheck], phase: str) -> PredictionCheck:
-    """Return the check with the largest absolute error in `phase`."""
+def least_accurate_prediction(checks: Sequence[PredictionCheck], phase: str) -> PredictionCheck:
+    """Return the configuration whose predicted time for the step phase `phase` has the largest absolute error."""
     return max(checks, key=lambda check: abs(check.error(phase)))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from geartrain.analysis.report.charts import PALETTE, TimeBar, stacked_time_chart
-from geartrain.analysis.report.figures import step_time_bar
+from geartrain.analysis.report.comparison_figures import step_time_bar
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.analysis.report.summary import RunGroup, format_workers, group_runs, time_per_sample
-from geartrain.analysis.report.views import FigureView
+from geartrain.analysis.report.template_views import FigureView
 
 MAX_RANKING_BARS = 12
 
@@ -31,7 +31,7 @@ def best_runs(runs: Sequence[SavedRun]) -> list[SavedRun]:
 def ranking_figure(group: RunGroup) -> FigureView:
     """Return a bar chart of the time to target if any run reached it, else of the step time with the most workers."""
     runs = [run for run in _sort_group(group) if run in group.completed_runs]
-    if group.runs_at_target:
+    if group.runs_reaching_target:
         title, caption = "Time to target", "Training time until each run reached the target, shortest first."
         bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.has_seeds) for run in runs]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS], {"time to target": PALETTE[0]})
@@ -47,7 +47,7 @@ def ranking_figure(group: RunGroup) -> FigureView:
 
 
 def _sort_group(group: RunGroup) -> list[SavedRun]:
-    if group.runs_at_target:
+    if group.runs_reaching_target:
         return sorted(
             group.runs, key=lambda run: (run.time_to_target is None, run.time_to_target or time_per_sample(run))
         )
@@ -57,7 +57,7 @@ def _sort_group(group: RunGroup) -> list[SavedRun]:
 def _time_to_target_bar(run: SavedRun, is_best: bool) -> TimeBar:
     return TimeBar(
         name=run.strategy,
-        suffix=f", {format_workers(run.workers)}",
+        label_suffix=f", {format_workers(run.workers)}",
         segments=(run.time_to_target or 0.0,),
         note="not reached" if run.time_to_target is None else "",
         is_best=is_best,

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     import altair as alt
     import jinja2
 
-_PACKAGE = "geartrain.analysis.report"
-_RENDER_STDIN = "import vl_convert; print(vl_convert.vegalite_to_svg(input(), allowed_base_urls=[]), end='')"
+_TEMPLATE_PACKAGE = "geartrain.analysis.report"
+_SVG_RENDER_SCRIPT = "import vl_convert; print(vl_convert.vegalite_to_svg(input(), allowed_base_urls=[]), end='')"
 _INVALID_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 
@@ -39,10 +39,10 @@ def render_template(name: str, /, **context: object) -> str:
 def render_svg(chart: alt.LayerChart | alt.VConcatChart) -> str:
     """Render a chart as a standalone SVG document."""
     # Schema validation takes longer than rendering, so it is left to the tests.
-    spec = _sanitize(chart.to_dict(validate=False))
+    spec = _replace_invalid_xml_chars(chart.to_dict(validate=False))
     if _renderer_pid() != os.getpid():
         # vl-convert's thread does not survive a fork, so rendering in this process would wait forever.
-        command = [sys.executable, "-P", "-X", "utf8", "-c", _RENDER_STDIN]
+        command = [sys.executable, "-P", "-X", "utf8", "-c", _SVG_RENDER_SCRIPT]
         return subprocess.check_output(command, input=json.dumps(spec), encoding="utf-8")
     import vl_convert
 
@@ -61,7 +61,7 @@ def template_environment() -> jinja2.Environment:
     import jinja2
 
     environment = jinja2.Environment(
-        loader=jinja2.PackageLoader(_PACKAGE),
+        loader=jinja2.PackageLoader(_TEMPLATE_PACKAGE),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
@@ -81,7 +81,7 @@ def template_environment() -> jinja2.Environment:
 
 
 def _read_asset(name: str) -> Markup:
-    return Markup(resources.files(_PACKAGE).joinpath("templates", name).read_text(encoding="utf-8"))
+    return Markup(resources.files(_TEMPLATE_PACKAGE).joinpath("templates", name).read_text(encoding="utf-8"))
 
 
 def _inline_svg(chart: alt.LayerChart) -> Markup:
@@ -95,10 +95,10 @@ def _add_word_breaks(text: str) -> Markup:
     return Markup("<wbr>").join(re.split(r"(?<=[_:,=])(?=\S)", text))
 
 
-def _sanitize(value: Any) -> Any:
+def _replace_invalid_xml_chars(value: Any) -> Any:
     """Replace the characters that XML forbids in all strings of a chart specification. The renderer fails on them."""
     if isinstance(value, dict):
-        return {key: _sanitize(item) for key, item in value.items()}
+        return {key: _replace_invalid_xml_chars(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_sanitize(item) for item in value]
+        return [_replace_invalid_xml_chars(item) for item in value]
     return _INVALID_IN_XML.sub("\ufffd", value) if isinstance(value, str) else value

@@ -18,16 +18,16 @@ from geartrain.analysis.report.charts import (
     histogram_chart,
     stacked_time_chart,
 )
-from geartrain.analysis.report.run_loader import JsonObject, SavedRun, read_trace, step_rows
+from geartrain.analysis.report.run_loader import JsonObject, SavedRun, read_step_records, read_trace
+from geartrain.analysis.report.template_views import FigureView
 from geartrain.analysis.report.timeline import build_timeline, rank_names, select_ranks, timeline_view
-from geartrain.analysis.report.views import FigureView
 from geartrain.common.units import format_size
-from geartrain.perf.trace.text import format_table_time
+from geartrain.perf.trace.table_format import format_table_time
 
-MAX_LINKS = 16
+MAX_PLOTTED_LINKS = 16
 """Maximum number of links in the traffic chart. The busiest ones are shown."""
 
-MAX_WAIT_CELLS = 500
+MAX_WAIT_HEATMAP_CELLS = 500
 """Maximum number of filled cells in the wait matrix. All pairs of 64 ranks would take megabytes."""
 
 MAX_HISTOGRAM_BINS = 24
@@ -80,15 +80,15 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
             title, f"Engine {run.engine or 'unknown'} does not measure single links, or nothing was sent."
         )
     # After resuming with other workers, the log and its byte counts start at a later step.
-    first_step = min((row["step"] for row in step_rows(run.folder)), default=0) if run.folder else 0
+    first_step = min((row["step"] for row in read_step_records(run.folder)), default=0) if run.folder else 0
     links, steps = sorted(run.link_bytes.items(), key=lambda item: -item[1]), max(run.steps - first_step, 1)
     bars = [
         (name, nbytes / steps, f"{name}\n{format_size(nbytes / steps)} per step, {format_size(nbytes)} in total")
-        for name, nbytes in links[:MAX_LINKS]
+        for name, nbytes in links[:MAX_PLOTTED_LINKS]
     ]
     caption = "A link with much more traffic than the others is the bottleneck."
-    if len(links) > MAX_LINKS:
-        caption += f" {len(links) - MAX_LINKS} more links are not shown; the least busy carried"
+    if len(links) > MAX_PLOTTED_LINKS:
+        caption += f" {len(links) - MAX_PLOTTED_LINKS} more links are not shown; the least busy carried"
         caption += f" {format_size(links[-1][1])} in total."
     return FigureView(title, caption, bar_chart(bars, ChartAxis(title="payload per step", quantity="size")))
 
@@ -108,7 +108,7 @@ def wait_matrix_figure(run: SavedRun) -> FigureView:
 
     labels = [*(names.get(rank, f"rank {rank}") for rank in ranks), "another rank, a queue or a sleep"]
     longest, cells = max(waits.values()), []
-    for (row, column), seconds in sorted(waits.items(), key=lambda item: -item[1])[:MAX_WAIT_CELLS]:
+    for (row, column), seconds in sorted(waits.items(), key=lambda item: -item[1])[:MAX_WAIT_HEATMAP_CELLS]:
         factor, unit = display_unit("time", seconds)
         tooltip = f"{labels[row]} waited {format_table_time(seconds)} for {labels[column]}"
         opacity = round(0.2 + 0.8 * seconds / longest, 2)
@@ -116,8 +116,8 @@ def wait_matrix_figure(run: SavedRun) -> FigureView:
     rows = [str(rank) for rank in ranks]
     columns = [*rows, "other"] if any(column == other_column for _, column in waits) else rows
     caption = "The row waited for the column; a stronger color is a longer wait. A strong column is a straggler."
-    if len(waits) > MAX_WAIT_CELLS:
-        caption += f" The {MAX_WAIT_CELLS} longest of {len(waits)} waits are shown."
+    if len(waits) > MAX_WAIT_HEATMAP_CELLS:
+        caption += f" The {MAX_WAIT_HEATMAP_CELLS} longest of {len(waits)} waits are shown."
     chart = heatmap_chart(cells, columns=columns, rows=rows, x_title="waited for rank", y_title="rank")
     return FigureView(title, caption, chart)
 
@@ -128,7 +128,7 @@ def staleness_figure(run: SavedRun) -> FigureView | None:
     A step logs the staleness of applied gradients as `staleness`, and that of discarded ones as `dropped`. Each is a
     number or a list of numbers, counted in weight updates.
     """
-    rows = list(step_rows(run.folder)) if run.folder else []
+    rows = list(read_step_records(run.folder)) if run.folder else []
     used, dropped = _staleness_values(rows, "staleness"), _staleness_values(rows, "dropped")
     if not used and not dropped:
         return None

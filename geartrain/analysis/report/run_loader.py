@@ -19,10 +19,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.report.file_schemas import RunSchema, StepSchema, SummarySchema, TraceSchema
+from geartrain.analysis.report.file_schemas import RunSchema, RunSummarySchema, StepSchema, TraceSchema
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.read import read_bytes, validate_json
-from geartrain.perf.trace.files import (
+from geartrain.common.input_files import read_bytes, validate_json
+from geartrain.perf.trace.run_files import (
     MAX_RUN_FILE_BYTES,
     RUN_FILE,
     STEPS_FILE,
@@ -34,7 +34,7 @@ COMPARISON_FILE, VALIDATION_FILE = "compare.json", "validation.json"
 
 JsonObject = Mapping[str, Any]
 
-CORRUPT_RUN = "damaged run"
+CORRUPT_RUN_LABEL = "damaged run"
 """Placeholder strategy name for a run whose run.json cannot be read."""
 
 _RERUN_HINT = "remove it, or run that cell again"
@@ -61,19 +61,19 @@ class SavedRun:
         metric: The task's main metric on held-out data, named `metric_name`.
         step_time: Mean step time, the sum of `compute`, `exposed` (communication) and `wait`.
         codec: Compression and decompression time per step. Included in `compute`.
-        in_flight: Time per step during which the worker has data in flight.
-        hidden: The part of `in_flight` that overlaps with compute.
+        communication_time: Time per step during which the worker has data in flight.
+        hidden_communication: The part of `communication_time` that overlaps with compute.
         residual_bytes: Size of a worker's error-feedback buffers.
         bytes_sent, messages: Means per worker and step.
         max_bytes_sent: Bytes per step of the rank that sends the most, servers included.
         analytical_step_time: Step time according to the strategy's analytical model.
         curve: The loss at each step.
-        consensus: `(step, mean over replicas of ||x_i - mean x||)` for the steps that logged it.
+        consensus_distances: `(step, mean over replicas of ||x_i - mean x||)` for the steps that logged it.
         ranks: Total times and traffic of each rank.
         waits: `(rank, rank it waited for or None, seconds)` triples.
         link_bytes: Total bytes by link name.
         notes: Warnings about corrupt or missing files other than run.json.
-        raw: The content of run.json.
+        raw_json: The content of run.json.
         folder: The run's folder, or None if it wrote no files.
     """
 
@@ -89,8 +89,8 @@ class SavedRun:
     exposed: float = 0.0
     wait: float = 0.0
     codec: float | None = None
-    in_flight: float | None = None
-    hidden: float | None = None
+    communication_time: float | None = None
+    hidden_communication: float | None = None
     residual_bytes: float | None = None
     bytes_sent: float | None = None
     messages: float | None = None
@@ -103,23 +103,23 @@ class SavedRun:
     analytical_step_time: float | None = None
     error: str | None = None
     curve: Sequence[LossPoint] = ()
-    consensus: Sequence[tuple[float, float]] = ()
+    consensus_distances: Sequence[tuple[float, float]] = ()
     ranks: Sequence[JsonObject] = ()
     waits: Sequence[tuple[int, int | None, float]] = ()
     link_bytes: Mapping[str, float] = field(default_factory=dict)
     notes: Sequence[str] = ()
-    raw: JsonObject = field(default_factory=dict)
+    raw_json: JsonObject = field(default_factory=dict)
     folder: Path | None = None
 
     @property
     def has_target(self) -> bool:
         """Whether the run was configured to stop at a target loss or metric."""
-        return bool(self.raw.get("config", {}).get("targets"))
+        return bool(self.raw_json.get("config", {}).get("targets"))
 
     @property
-    def changes_learning(self) -> bool:
+    def changes_convergence(self) -> bool:
         """Whether the run's strategy computes other weights than a single process would."""
-        return bool(self.raw.get("config", {}).get("effect", "exact") != "exact")
+        return bool(self.raw_json.get("config", {}).get("effect", "exact") != "exact")
 
     @property
     def throughput(self) -> float | None:
@@ -145,7 +145,7 @@ def read_runs(folders: Sequence[Path]) -> list[SavedRun]:
     runs_by_folder: dict[Path, SavedRun] = {}
     failed: list[SavedRun] = []
     for folder in folders:
-        runs, errors = _read_tree(folder)
+        runs, errors = _read_runs_recursively(folder)
         listed = list(_read_comparison_index(folder))
         if errors and not runs:
             raise errors[0]
@@ -164,19 +164,19 @@ def read_runs(folders: Sequence[Path]) -> list[SavedRun]:
         loaded_keys = {run.key for run in runs}
         failed.extend(run for run in listed if run.key not in loaded_keys)
         failed.extend(
-            SavedRun(strategy=CORRUPT_RUN, engine="", cluster="", workers=0, error=str(error)) for error in errors
+            SavedRun(strategy=CORRUPT_RUN_LABEL, engine="", cluster="", workers=0, error=str(error)) for error in errors
         )
     return [*runs_by_folder.values(), *failed]
 
 
 def corruption_warnings(runs: Sequence[SavedRun]) -> list[str]:
     """Return a message for each corrupt run or file among `runs`."""
-    return [run.error for run in runs if run.strategy == CORRUPT_RUN and run.error] + [
+    return [run.error for run in runs if run.strategy == CORRUPT_RUN_LABEL and run.error] + [
         note for run in runs for note in run.notes
     ]
 
 
-def _read_tree(folder: Path) -> tuple[list[SavedRun], list[TaskError]]:
+def _read_runs_recursively(folder: Path) -> tuple[list[SavedRun], list[TaskError]]:
     """Return the valid runs under `folder`, and the errors of the corrupt ones."""
     runs, errors = [], []
     for path in sorted(folder.rglob(RUN_FILE)):
@@ -194,7 +194,7 @@ def read_run(folder: Path) -> SavedRun:
     except ConfigurationError as error:
         raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
     summary, config, ranks = raw.get("summary", {}), raw.get("config", {}), raw.get("ranks", [])
-    rows = list(step_rows(folder))
+    rows = list(read_step_records(folder))
     return SavedRun(
         **_summary_fields(summary),
         subject=config.get("subject", ""),
@@ -203,12 +203,12 @@ def read_run(folder: Path) -> SavedRun:
         metric_name=next(iter(summary.get("metrics", ())), "metric"),
         error=summary.get("error") or raw.get("interrupted") or None,
         curve=loss_curve(ranks, rows),
-        consensus=_consensus_curve(rows),
+        consensus_distances=_consensus_distance_curve(rows),
         ranks=ranks,
         waits=raw.get("waits", []),
         link_bytes=raw.get("link_bytes", {}),
         notes=list(_check_files(folder, raw.get("files", {}))),
-        raw=raw,
+        raw_json=raw,
         folder=folder,
     )
 
@@ -268,8 +268,8 @@ def _summary_fields(summary: JsonObject) -> dict[str, Any]:
         "exposed": summary.get("exposed_communication") or 0.0,
         "wait": summary.get("wait") or 0.0,
         "codec": summary.get("codec"),
-        "in_flight": summary.get("communication"),
-        "hidden": summary.get("hidden_communication"),
+        "communication_time": summary.get("communication"),
+        "hidden_communication": summary.get("hidden_communication"),
         "residual_bytes": summary.get("residual_memory"),
         "bytes_sent": summary.get("bytes_sent_per_rank"),
         "messages": summary.get("messages_per_rank"),
@@ -286,7 +286,7 @@ def _read_comparison_index(folder: Path) -> Iterator[SavedRun]:
     path = folder / COMPARISON_FILE
     if not path.is_file():
         return
-    for cell in validate_json(list[SummarySchema], _read_file(path), repr(str(path)), "list of results", TaskError):
+    for cell in validate_json(list[RunSummarySchema], _read_file(path), repr(str(path)), "list of results", TaskError):
         error = cell.get("error") or "it left no files: it failed at its start, or never ran"
         yield SavedRun(**_summary_fields(cell), error=error)
 
@@ -309,7 +309,7 @@ def loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list[
     return [LossPoint(step, end - origin, loss / n) for step, (loss, n, end) in sorted(sums.items()) if n > 0]
 
 
-def _consensus_curve(rows: Sequence[JsonObject]) -> list[tuple[float, float]]:
+def _consensus_distance_curve(rows: Sequence[JsonObject]) -> list[tuple[float, float]]:
     """Return the mean distance of the replicas from the average model, for each step that logged it."""
     distances_by_step: dict[float, list[float]] = defaultdict(list)
     for row in rows:
@@ -319,7 +319,7 @@ def _consensus_curve(rows: Sequence[JsonObject]) -> list[tuple[float, float]]:
     return [(step, sum(distances) / len(distances)) for step, distances in sorted(distances_by_step.items())]
 
 
-def step_rows(folder: Path) -> Iterator[JsonObject]:
+def read_step_records(folder: Path) -> Iterator[JsonObject]:
     """Yield the per-rank step records of a run folder, up to the first invalid line (see `SavedRun.notes`)."""
     with suppress(TaskError):
         yield from _parse_steps(folder / STEPS_FILE)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from geartrain.analysis.report.charts import BEST_PREFIX
-from geartrain.analysis.report.glossary import COLUMNS
+from geartrain.analysis.report.charts import BEST_RUN_LABEL_PREFIX
+from geartrain.analysis.report.glossary import COLUMN_DEFINITIONS
 from geartrain.analysis.report.ranking import best_runs, sort_best_first
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.analysis.report.summary import format_count, format_workers
-from geartrain.analysis.report.views import CellView, RowView, TableView
+from geartrain.analysis.report.template_views import CellView, RowView, TableView
 from geartrain.common.units import format_size
-from geartrain.perf.trace.text import format_table_time
+from geartrain.perf.trace.table_format import format_table_time
 
 _Column = tuple[str, Callable[[SavedRun], str | None]]
 """A column heading, and a function that returns a run's formatted value or None if it has none."""
@@ -24,16 +24,16 @@ _SETUP_COLUMNS: tuple[_Column, ...] = (
     ("cluster", lambda run: run.cluster or None),
 )
 _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
-    ("codec", lambda run: _format(run.codec, format_table_time)),
-    ("in flight", lambda run: _format(run.in_flight, format_table_time)),
-    ("hidden comm.", lambda run: _format(run.hidden, format_table_time)),
-    ("residual memory", lambda run: _format(run.residual_bytes, format_size)),
+    ("codec", lambda run: _format_optional(run.codec, format_table_time)),
+    ("in flight", lambda run: _format_optional(run.communication_time, format_table_time)),
+    ("hidden comm.", lambda run: _format_optional(run.hidden_communication, format_table_time)),
+    ("residual memory", lambda run: _format_optional(run.residual_bytes, format_size)),
 )
 _EXTRA_COLUMNS: tuple[_Column, ...] = (
-    ("samples per\u00a0s", lambda run: _format(run.throughput, format_count)),
-    ("messages", lambda run: _format(run.messages, "{:.4g}".format)),
-    ("analytical model", lambda run: _format(run.analytical_step_time, format_table_time)),
-    ("difference", lambda run: _format(run.analytical_deviation, "{:+z.1%}".format)),
+    ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_count)),
+    ("messages", lambda run: _format_optional(run.messages, "{:.4g}".format)),
+    ("analytical model", lambda run: _format_optional(run.analytical_step_time, format_table_time)),
+    ("difference", lambda run: _format_optional(run.analytical_deviation, "{:+z.1%}".format)),
 )
 _EMPTY_COLUMN_REASONS = {
     "efficiency": "there was no run with one worker",
@@ -72,7 +72,7 @@ def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
     for run in runs:
         if run.error:
             failures.setdefault(run.error, []).append(f"{run.strategy} on {run.cluster}, {format_workers(run.workers)}")
-    definitions = {name: COLUMNS[name] for name, _ in main + extra if name in COLUMNS}
+    definitions = {name: COLUMN_DEFINITIONS[name] for name, _ in main + extra if name in COLUMN_DEFINITIONS}
     return RunsTableView(_build_table(main, ordered, best), _build_table(extra, ordered, best), failures, definitions)
 
 
@@ -83,15 +83,15 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
     identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
     metric_name = next((run.metric_name for run in runs if run.metric is not None), "metric")
     main: list[_Column] = [
-        ("step time", lambda run: _format(run.step_time, format_table_time)),
+        ("step time", lambda run: _format_optional(run.step_time, format_table_time)),
         ("compute", lambda run: _format_phase(run.compute, run)),
         ("exposed comm.", lambda run: _format_phase(run.exposed, run)),
         ("wait", lambda run: _format_phase(run.wait, run)),
-        ("efficiency", lambda run: _format(run.efficiency, "{:.1%}".format)),
-        ("sent per worker", lambda run: _format(run.bytes_sent, format_size)),
-        ("final loss", lambda run: _format(run.final_loss, "{:.4f}".format)),
-        (metric_name, lambda run: _format(run.metric, "{:.4f}".format)),
-        ("time to target", lambda run: _format(run.time_to_target, format_table_time)),
+        ("efficiency", lambda run: _format_optional(run.efficiency, "{:.1%}".format)),
+        ("sent per worker", lambda run: _format_optional(run.bytes_sent, format_size)),
+        ("final loss", lambda run: _format_optional(run.final_loss, "{:.4f}".format)),
+        (metric_name, lambda run: _format_optional(run.metric, "{:.4f}".format)),
+        ("time to target", lambda run: _format_optional(run.time_to_target, format_table_time)),
     ]
     compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
     return identifying + main, [*identifying, *compression, *_EXTRA_COLUMNS, *constant]
@@ -101,18 +101,21 @@ def _build_table(columns: Sequence[_Column], runs: Sequence[SavedRun], best: Seq
     """Return a table without the empty columns, with a footnote that explains why they are empty."""
     filled = [(name, getter) for name, getter in columns if any(map(getter, runs))]
     classes = {name: None if name in dict(_SETUP_COLUMNS) else "numeric" for name, _ in filled}
-    headers = [CellView("strategy"), *(CellView(name, classes[name], COLUMNS.get(name)) for name, _ in filled)]
+    headers = [
+        CellView("strategy"),
+        *(CellView(name, classes[name], COLUMN_DEFINITIONS.get(name)) for name, _ in filled),
+    ]
     rows = []
     for run in runs:
         is_best = any(run is other for other in best)
-        cells = [CellView((BEST_PREFIX if is_best else "") + run.strategy)]
+        cells = [CellView((BEST_RUN_LABEL_PREFIX if is_best else "") + run.strategy)]
         cells += [CellView(getter(run) or "–", classes[name]) for name, getter in filled]
         rows.append(RowView(cells, "failed" if run.error else "best" if is_best else None))
     empty = [name for name, _ in columns if name not in classes and name in _EMPTY_COLUMN_REASONS]
     return TableView(headers, rows, " ".join(f"No {name} column: {_EMPTY_COLUMN_REASONS[name]}." for name in empty))
 
 
-def _format(value: float | None, formatter: Callable[[float], str]) -> str | None:
+def _format_optional(value: float | None, formatter: Callable[[float], str]) -> str | None:
     return None if value is None else formatter(value)
 
 

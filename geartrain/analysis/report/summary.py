@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.common.units import format_size
-from geartrain.perf.trace.text import format_table_time
+from geartrain.perf.trace.table_format import format_table_time
 
 _TIE_TOLERANCE = 0.05
 """Relative difference below which two speeds or traffic volumes count as equal."""
@@ -37,20 +37,23 @@ class RunGroup:
         return [run for run in self.timed_runs if not run.error]
 
     @property
-    def runs_at_target(self) -> list[SavedRun]:
+    def runs_reaching_target(self) -> list[SavedRun]:
         """The runs that reached the target loss or metric."""
         return [run for run in self.timed_runs if run.time_to_target is not None]
 
     @property
     def has_seeds(self) -> bool:
         """Whether the runs are repetitions with several seeds, of which the best may just be lucky."""
-        return any("seed" in (run.raw.get("summary") or ()) for run in self.runs)
+        return any("seed" in (run.raw_json.get("summary") or ()) for run in self.runs)
 
     @property
     def has_winner(self) -> bool:
-        """Whether the first-ranked run can be called the best. Step time decides only among exact strategies."""
+        """Whether the first-ranked run can be called the best.
+
+        Step time decides only among strategies that compute the same weights as a single process.
+        """
         runs = self.completed_runs
-        is_decided = bool(self.runs_at_target) or not any(run.changes_learning for run in runs)
+        is_decided = bool(self.runs_reaching_target) or not any(run.changes_convergence for run in runs)
         return len(runs) > 1 and is_decided and not self.has_seeds
 
 
@@ -80,7 +83,7 @@ def report_title(runs: Sequence[SavedRun]) -> str:
         ", ".join(dict.fromkeys(getattr(run, name) for run in runs if getattr(run, name)))
         for name in ("subject", "cluster", "engine")
     )
-    virtual = any(run.raw.get("virtual") for run in runs)
+    virtual = any(run.raw_json.get("virtual") for run in runs)
     clock = " (virtual time)" if virtual and "," not in engines else ""
     return f"{subjects or 'a run'} on {clusters or 'unknown machines'}, {engines or 'unknown'} engine{clock}"
 
@@ -93,7 +96,9 @@ def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
     paragraphs = [_summarize_group(group) for group in group_runs(runs) if group.completed_runs] or [
         ["No run finished, so there is nothing to compare."]
     ]
-    paragraphs[-1] += [sentence for sentence in (_describe_failures(runs), _describe_model_error(runs)) if sentence]
+    paragraphs[-1] += [
+        sentence for sentence in (_describe_failures(runs), _describe_analytical_model_error(runs)) if sentence
+    ]
     return paragraphs
 
 
@@ -116,7 +121,7 @@ def _summarize_group(group: RunGroup) -> list[str]:
         names = ", ".join(run.strategy for run in tied[:_MAX_NAMED_STRATEGIES])
         names += f" and {len(tied) - _MAX_NAMED_STRATEGIES} more" if len(tied) > _MAX_NAMED_STRATEGIES else ""
         sentences.append(f"About as fast: {names}.")
-    if not group.runs_at_target and any(run.has_target for run in group.completed_runs):
+    if not group.runs_reaching_target and any(run.has_target for run in group.completed_runs):
         sentences.append("No run reached the target.")
     if group.has_seeds:
         sentences.append("This page shows single runs; `geartrain compare` prints the means over seeds.")
@@ -129,13 +134,13 @@ def _summarize_group(group: RunGroup) -> list[str]:
 
 def _describe_time_to_target(group: RunGroup, cluster_label: str) -> list[str]:
     """Return a sentence on the first run to reach the target, or an empty list if none did."""
-    if not group.runs_at_target:
+    if not group.runs_reaching_target:
         return []
-    best = min(group.runs_at_target, key=lambda run: run.time_to_target or 0.0)
+    best = min(group.runs_reaching_target, key=lambda run: run.time_to_target or 0.0)
     return [
         f"{best.strategy} reaches the target first on {cluster_label}: "
         f"after {format_table_time(best.time_to_target or 0.0)}, "
-        f"with {format_workers(best.workers)}. {len(group.runs_at_target)} of {len(group.runs)} runs reach it."
+        f"with {format_workers(best.workers)}. {len(group.runs_reaching_target)} of {len(group.runs)} runs reach it."
     ]
 
 
@@ -216,7 +221,7 @@ def _describe_failures(runs: Sequence[SavedRun]) -> str:
     return f"{len(failed)} of {len(runs)} runs failed or ended early: {names}. The errors are below the table."
 
 
-def _describe_model_error(runs: Sequence[SavedRun]) -> str:
+def _describe_analytical_model_error(runs: Sequence[SavedRun]) -> str:
     deviations = [(abs(run.analytical_deviation), run) for run in runs if run.analytical_deviation is not None]
     if not deviations:
         return ""

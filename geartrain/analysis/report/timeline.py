@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from geartrain.analysis.report.run_loader import JsonObject
-from geartrain.analysis.report.views import TimelineView
+from geartrain.analysis.report.template_views import TimelineView
 from geartrain.common.units import format_size
 
 MAX_TIMELINE_RANKS = 64
@@ -17,9 +17,9 @@ MAX_TIMELINE_RANKS = 64
 MAX_TIMELINE_STEPS = 3
 """Maximum number of steps in a timeline. The warm-up step is skipped unless it is the only one."""
 
-_RANKS_PER_SAMPLE = 4  # taken from each of: shortest, median and longest waits, and non-workers
-_MAX_RANKS_WITH_BACKGROUND = 16
-_STEP_NAME = re.compile(r"step (\d+)")
+_RANKS_SHOWN_PER_CATEGORY = 4  # taken from each of: shortest, median and longest waits, and non-workers
+_MAX_RANKS_TO_SHOW_BACKGROUND_TASKS = 16
+_STEP_NAME_PATTERN = re.compile(r"step (\d+)")
 _KIND_BY_THREAD = {"compute": "compute", "wait": "wait", "exposed communication": "exposed"}
 _MAX_INTERVALS_PER_PAGE = 32_000
 _MAX_INTERVALS_PER_TIMELINE = 8_000  # a screen cannot resolve more
@@ -65,7 +65,7 @@ class TimelineRow:
     steps: list[TimelineInterval] = field(default_factory=list)
     label: str = ""
 
-    def band(self, kind: str) -> list[TimelineInterval]:
+    def intervals_of_kind(self, kind: str) -> list[TimelineInterval]:
         """Return the list that holds the intervals of `kind`."""
         return {"in_flight": self.in_flight, "background": self.background, "step": self.steps, "span": self.steps}.get(
             kind, self.main
@@ -101,12 +101,12 @@ def select_ranks(ranks: Sequence[JsonObject]) -> list[int]:
     by_wait = sorted(zip(numbers, ranks, strict=True), key=lambda pair: (pair[1].get("wait") or 0.0, pair[0]))
     workers = [number for number, rank in by_wait if rank.get("role", "worker") == "worker"]
     non_workers = [number for number, rank in by_wait if rank.get("role", "worker") != "worker"]
-    middle = max(0, len(workers) // 2 - _RANKS_PER_SAMPLE // 2)
+    middle = max(0, len(workers) // 2 - _RANKS_SHOWN_PER_CATEGORY // 2)
     selected = [
-        *workers[:_RANKS_PER_SAMPLE],
-        *workers[middle : middle + _RANKS_PER_SAMPLE],
-        *workers[-_RANKS_PER_SAMPLE:],
-        *non_workers[-_RANKS_PER_SAMPLE:],
+        *workers[:_RANKS_SHOWN_PER_CATEGORY],
+        *workers[middle : middle + _RANKS_SHOWN_PER_CATEGORY],
+        *workers[-_RANKS_SHOWN_PER_CATEGORY:],
+        *non_workers[-_RANKS_SHOWN_PER_CATEGORY:],
     ]
     return sorted(set(selected))
 
@@ -136,25 +136,25 @@ def build_timeline(
     events = [event for event in _parse_events(trace) if wanted is None or event.pid in wanted]
     if not any(event.kind not in ("step", "span") for event in events):
         return None
-    begin, end, steps, description = _select_window(
+    begin, end, steps, description = _select_time_window(
         events, max_intervals, MAX_TIMELINE_STEPS if max_steps is None else max_steps
     )
     names, no_background = rank_names(ranks), all(event.kind != "background" for event in events)
     order = selected if ranks else sorted({event.pid for event in events})
-    show_background = len(order) <= _MAX_RANKS_WITH_BACKGROUND
+    show_background = len(order) <= _MAX_RANKS_TO_SHOW_BACKGROUND_TASKS
     rows = {pid: TimelineRow(names.get(pid, f"rank {pid}")) for pid in order}
     for event in events:
         first, last = max(event.begin, begin), min(event.end, end)
         if first < last and (event.kind != "background" or show_background):
             interval = TimelineInterval(first - begin, last - first, event.kind, _format_tooltip(event))
-            rows[event.pid].band(event.kind).append(interval)
+            rows[event.pid].intervals_of_kind(event.kind).append(interval)
     note = _describe_ranks(len(ranks), len(order)) + (
         "" if show_background or no_background else ", without background tasks"
     )
     return RunTimeline(begin, end - begin, list(rows.values()), description + note, steps)
 
 
-def interval_budget(num_timelines: int) -> int:
+def max_intervals_per_timeline(num_timelines: int) -> int:
     """Return the maximum number of intervals for each of `num_timelines` timelines on one page."""
     return min(_MAX_INTERVALS_PER_TIMELINE, _MAX_INTERVALS_PER_PAGE // max(num_timelines, 1))
 
@@ -208,7 +208,7 @@ def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
             "background"
             if thread.startswith(("background task ", "faults"))
             else "step"
-            if _STEP_NAME.fullmatch(name)
+            if _STEP_NAME_PATTERN.fullmatch(name)
             else "span"
         )
         if kind == "background":
@@ -218,13 +218,13 @@ def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
         )
 
 
-def _select_window(
+def _select_time_window(
     events: Sequence[_ChromeTraceEvent], max_intervals: int, max_steps: int
 ) -> tuple[int, int, int, str]:
     """Return the begin, end, step count and description of a window with at most `max_intervals` events."""
     steps: dict[int, list[_ChromeTraceEvent]] = defaultdict(list)
     for event in events:
-        match = _STEP_NAME.fullmatch(event.name) if event.kind == "step" else None
+        match = _STEP_NAME_PATTERN.fullmatch(event.name) if event.kind == "step" else None
         if match:
             steps[int(match[1])].append(event)
     numbers = sorted(steps)

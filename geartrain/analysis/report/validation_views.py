@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from geartrain.analysis.report.charts import ParityPoint, parity_chart
+from geartrain.analysis.report.charts import PredictedVsMeasuredPoint, predicted_vs_measured_chart
 from geartrain.analysis.report.prediction_error import (
     PredictionCheck,
     SavedValidation,
     SavedValidationSection,
+    least_accurate_prediction,
     median_error,
     trusted_checks,
-    worst_check,
 )
-from geartrain.analysis.report.run_pairs import PHASES, STEP_TIME, paired_timeline
-from geartrain.analysis.report.timeline import interval_budget, timeline_view
-from geartrain.analysis.report.views import CellView, FigureView, RowView, TableView
-from geartrain.perf.trace.text import format_table_time
+from geartrain.analysis.report.simulated_vs_measured import STEP_PHASE_LABELS, STEP_TIME_LABEL, paired_timeline
+from geartrain.analysis.report.template_views import CellView, FigureView, RowView, TableView
+from geartrain.analysis.report.timeline import max_intervals_per_timeline, timeline_view
+from geartrain.perf.trace.table_format import format_table_time
 
 ERROR_TOLERANCE = 0.12
 """Largest relative step time error that a validation accepts."""
@@ -81,7 +81,10 @@ def validation_view(validation: SavedValidation) -> ValidationView:
 
 
 def section_view(section: SavedValidationSection) -> ValidationSectionView:
-    """Return the report content for one section. New misses expand the table, or the notes if the table is long."""
+    """Return the report content for one section of a validation.
+
+    If it has unexplained failures, its table starts expanded, or its notes if the table is long.
+    """
     is_long, missed = len(section.rows) > MAX_EXPANDED_ROWS, f"{section.total_misses} missed"
     return ValidationSectionView(
         title=section.title,
@@ -102,13 +105,13 @@ def accuracy_view(checks: Sequence[PredictionCheck], host_load_known: bool = Tru
         checks: One prediction and measurement per configuration.
         host_load_known: Whether a validation determined which measurements were limited by the host's CPU.
     """
-    paired = [check for check in checks if check.pair]
+    paired = [check for check in checks if check.run_pair]
     paired.sort(key=lambda check: (check.untrusted_reason is not None, -abs(check.error())))
     shown = paired[:MAX_PAIRED_TIMELINES]
     return AccuracyView(
         summary=_summarize_errors(checks, host_load_known),
-        figures=[_parity_figure(checks), _phase_error_figure(checks)],
-        timelines=[_paired_figure(check, interval_budget(len(shown))) for check in shown],
+        figures=[_predicted_vs_measured_figure(checks), _phase_error_figure(checks)],
+        timelines=[_paired_timeline_figure(check, max_intervals_per_timeline(len(shown))) for check in shown],
         num_omitted=len(paired) - len(shown),
     )
 
@@ -161,28 +164,28 @@ def _summarize_errors(checks: Sequence[PredictionCheck], host_load_known: bool) 
         intro = (
             "One configuration" if len(trusted) == 1 else f"{len(trusted)} configurations"
         ) + " ran on two engines."
-    worst = worst_check(trusted, STEP_TIME)
+    worst = least_accurate_prediction(trusted, STEP_TIME_LABEL)
     num_within = sum(abs(check.error()) <= ERROR_TOLERANCE for check in trusted)
-    phase = max(PHASES[1:], key=lambda phase: median_error(trusted, phase))
+    phase = max(STEP_PHASE_LABELS[1:], key=lambda phase: median_error(trusted, phase))
     return [
-        f"{intro} The median step time error is {median_error(trusted, STEP_TIME):.1%} and the largest is "
+        f"{intro} The median step time error is {median_error(trusted, STEP_TIME_LABEL):.1%} and the largest is "
         f"{worst.error():+.1%} ({worst.name}); {num_within} of {len(trusted)} within {ERROR_TOLERANCE:.0%}.",
         f"The phase with the largest median error is {phase}: {median_error(trusted, phase):.1%} of the step.",
     ]
 
 
-def _parity_figure(checks: Sequence[PredictionCheck]) -> FigureView:
+def _predicted_vs_measured_figure(checks: Sequence[PredictionCheck]) -> FigureView:
     title = "Predicted vs. measured step time"
     points = [
-        ParityPoint(
+        PredictedVsMeasuredPoint(
             label=f"{check.name}\nerror {check.error():+.1%}\n{check.untrusted_reason or ''}".rstrip(),
-            measured=check.measured[STEP_TIME],
-            predicted=check.predicted[STEP_TIME],
+            measured=check.measured[STEP_TIME_LABEL],
+            predicted=check.predicted[STEP_TIME_LABEL],
             group=check.strategy,
             hollow=check.untrusted_reason is not None,
         )
         for check in checks
-        if check.predicted[STEP_TIME] > 0 and check.measured[STEP_TIME] > 0
+        if check.predicted[STEP_TIME_LABEL] > 0 and check.measured[STEP_TIME_LABEL] > 0
     ]
     if not points:
         return FigureView(title, "No configuration has a step time.")
@@ -192,7 +195,7 @@ def _parity_figure(checks: Sequence[PredictionCheck]) -> FigureView:
     )
     if any(point.hollow for point in points):
         caption += " Hollow: limited by the host, not the network."
-    return FigureView(title, caption, parity_chart(points, ERROR_TOLERANCE))
+    return FigureView(title, caption, predicted_vs_measured_chart(points, ERROR_TOLERANCE))
 
 
 def _phase_error_figure(checks: Sequence[PredictionCheck]) -> FigureView:
@@ -200,8 +203,8 @@ def _phase_error_figure(checks: Sequence[PredictionCheck]) -> FigureView:
     host_bound = [check for check in checks if check.untrusted_reason is not None]
     rows = []
     for suffix, members in (("", trusted_checks(checks)), (" (host-bound)", host_bound)):
-        for phase in PHASES if members else ():
-            worst = worst_check(members, phase)
+        for phase in STEP_PHASE_LABELS if members else ():
+            worst = least_accurate_prediction(members, phase)
             median = CellView(f"{median_error(members, phase):.1%}", "numeric")
             largest = CellView(f"{worst.error(phase):+.1%}", "numeric")
             rows.append(RowView([CellView(phase + suffix), median, largest, CellView(worst.name, "wrap")]))
@@ -213,16 +216,16 @@ def _phase_error_figure(checks: Sequence[PredictionCheck]) -> FigureView:
     return FigureView("Errors by phase", caption, table=TableView(headers, rows), width="double")
 
 
-def _paired_figure(check: PredictionCheck, max_intervals: int) -> tuple[str, FigureView]:
+def _paired_timeline_figure(check: PredictionCheck, max_intervals: int) -> tuple[str, FigureView]:
     """Return a heading, and a figure with the predicted timeline above the measured one."""
-    assert check.pair is not None, "the caller selects the checks that have both runs"
+    assert check.run_pair is not None, "the caller selects the checks that have both runs"
     title = "Predicted and measured, on one time axis"
     heading = (
-        f"{check.name}: {format_table_time(check.predicted[STEP_TIME])} predicted, "
-        f"{format_table_time(check.measured[STEP_TIME])} "
-        f"measured ({check.pair.measured.engine}), {check.error():+.1%}"
+        f"{check.name}: {format_table_time(check.predicted[STEP_TIME_LABEL])} predicted, "
+        f"{format_table_time(check.measured[STEP_TIME_LABEL])} "
+        f"measured ({check.run_pair.measured.engine}), {check.error():+.1%}"
     )
-    timeline = paired_timeline(check.pair, max_intervals)
+    timeline = paired_timeline(check.run_pair, max_intervals)
     if timeline is None:
         return heading, FigureView(title, "One of the two runs has no readable trace.")
     caption = f"{timeline.description.capitalize()}: predicted above, measured below, aligned at the start."

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from geartrain.analysis.studies.fitting import find_root
+from geartrain.analysis.studies.root_finding import find_root
 from geartrain.common.errors import ConfigurationError
 
 
@@ -40,12 +40,15 @@ def speedup(workers: int, max_workers: int = 20, reached: float = 11.42) -> floa
         raise ConfigurationError(
             f"a speed-up of {reached!r} with {max_workers} workers is none; give one from 1 to {max_workers}"
         )
-    service = find_root(lambda service: _speedup(max_workers, service) - reached, 0.0, 1.0, "service time")
-    return _speedup(workers, service)
+    service = find_root(lambda service: _queueing_speedup(max_workers, service) - reached, 0.0, 1.0, "service time")
+    return _queueing_speedup(workers, service)
 
 
-def _speedup(workers: int, service: float) -> float:
-    """Return the speedup for a relative service time `service` = s / t_g."""
+def _queueing_speedup(workers: int, service: float) -> float:
+    """Return the speedup of `workers` workers that queue at one master.
+
+    `service` is the master's time per update divided by a worker's time per gradient.
+    """
     queue = rate = 0.0
     for count in range(1, workers + 1):
         response = service * (1 + queue)

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from geartrain.analysis.planner.convolutions import conv_choices, iter_convolutions
+from geartrain.analysis.planner.conv_algorithms import applicable_algorithms, iter_convolutions
 from geartrain.analysis.planner.knapsack import KnapsackSolution, solve_knapsack
 from geartrain.common.errors import ConfigurationError
 from geartrain.models import get_workload
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ROOFLINE
 
-DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_bandwidth=240e9, source="recalled")
+K80_DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_bandwidth=240e9, source="recalled")
 _PARAM_COPIES = 3
 
 
@@ -27,18 +27,20 @@ def workspace_budget(*, workload: str, samples: int) -> int:
     """Return the bytes left for workspaces; negative if the batch does not fit."""
     spec = get_workload(workload)
     activation_bytes = samples * sum(layer.activation for layer in spec.layers)
-    return DEVICE.memory - round(activation_bytes) - _PARAM_COPIES * spec.gradient_bytes
+    return K80_DEVICE.memory - round(activation_bytes) - _PARAM_COPIES * spec.gradient_bytes
 
 
 @lru_cache
 def best_algorithms(workload: str, samples: int) -> KnapsackSolution:
     """Return the fastest forward algorithms whose workspaces all fit at once."""
     free_bytes = workspace_budget(workload=workload, samples=samples)
-    layers = [conv_choices(conv, DEVICE, ROOFLINE) for conv in iter_convolutions(get_workload(workload), samples)]
+    layers = [
+        applicable_algorithms(conv, K80_DEVICE, ROOFLINE) for conv in iter_convolutions(get_workload(workload), samples)
+    ]
     best = solve_knapsack(layers, free_bytes) if free_bytes >= 0 else None
     if best is None:
         raise ConfigurationError(
-            f"{samples} samples of {workload} need {-free_bytes} bytes more than {DEVICE.name} has"
+            f"{samples} samples of {workload} need {-free_bytes} bytes more than {K80_DEVICE.name} has"
         )
     return best
 
@@ -46,17 +48,19 @@ def best_algorithms(workload: str, samples: int) -> KnapsackSolution:
 def time_without_workspace(*, workload: str, samples: int) -> float:
     """Return the forward seconds of all convolutions if none uses a workspace."""
     layers = iter_convolutions(get_workload(workload), samples)
-    return sum(conv_choices(conv, DEVICE, ROOFLINE)[0].seconds for conv in layers)
+    return sum(applicable_algorithms(conv, K80_DEVICE, ROOFLINE)[0].seconds for conv in layers)
 
 
-def fast_layers(*, workload: str, samples: int) -> float:
+def num_convs_using_workspace(*, workload: str, samples: int) -> float:
     """Return the number of convolutions that use an algorithm with a workspace."""
     return float(sum(choice.memory > 0 for choice in best_algorithms(workload, samples).choices))
 
 
 def fast_layers_ratio(*, workload: str, samples: int, base: int) -> float:
-    """Return the ratio of `fast_layers` at batch size `samples` to that at batch size `base`."""
-    return fast_layers(workload=workload, samples=samples) / fast_layers(workload=workload, samples=base)
+    """Return the ratio of `num_convs_using_workspace` at batch size `samples` to that at batch size `base`."""
+    return num_convs_using_workspace(workload=workload, samples=samples) / num_convs_using_workspace(
+        workload=workload, samples=base
+    )
 
 
 def fft_workspace_ratio(*, workload: str, samples: int, layer: int) -> float:
@@ -67,7 +71,7 @@ def fft_workspace_ratio(*, workload: str, samples: int, layer: int) -> float:
     """
     conv = [*iter_convolutions(get_workload(workload), samples)][layer]
     output_bytes = samples * conv.filters * conv.out_height * conv.out_width * conv.element_size
-    workspaces = [choice.memory for choice in conv_choices(conv, DEVICE, ROOFLINE) if choice.name == "fft"]
+    workspaces = [choice.memory for choice in applicable_algorithms(conv, K80_DEVICE, ROOFLINE) if choice.name == "fft"]
     if not workspaces:
         raise ConfigurationError(f"convolution {layer} of {workload} has a stride, and no FFT here")
     return workspaces[0] / output_bytes

@@ -21,7 +21,7 @@ from functools import lru_cache
 from itertools import pairwise, permutations
 from typing import Any
 
-from geartrain.analysis.validation.quantities import ExperimentSetup, estimate_step, resolve_cluster
+from geartrain.analysis.validation.predicted_metrics import ExperimentSetup, estimate_step, resolve_cluster
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.models import get_workload
 from geartrain.perf.cluster import Cluster, Placement
@@ -32,10 +32,10 @@ DevicePair = tuple[int, int]
 LINK_EFFICIENCY = 0.85
 """Fraction of link bandwidth that a collective achieves; chosen, as the paper's values were not seen."""
 
-_LATENCY = "5 us"
+_LINK_LATENCY = "5 us"
 _IMAGE_BYTES = 3 * 224 * 224 * 4
 _LINK_BANDWIDTH = 25e9
-_CUBE_MESH: Mapping[DevicePair, int] = {
+_CUBE_MESH_LINK_COUNTS: Mapping[DevicePair, int] = {
     **{(0, 1): 1, (0, 2): 1, (0, 3): 2, (1, 2): 2, (1, 3): 1, (2, 3): 2},
     **{(4, 5): 1, (4, 6): 1, (4, 7): 2, (5, 6): 2, (5, 7): 1, (6, 7): 2},
     **{(0, 4): 2, (1, 5): 2, (2, 6): 1, (3, 7): 1},
@@ -48,7 +48,7 @@ class GPUServer:
 
     Attributes:
         devices: Number of GPUs.
-        device: GPU type, a key of `_DEVICES`.
+        device: GPU type, a key of `_GPU_SPECS`.
         switch_bandwidth: From one device to a switch that connects all; 0 if there is none.
         links: Number of direct links between each device pair.
         host_bandwidth: Bandwidth of a ring through the host.
@@ -65,18 +65,18 @@ class GPUServer:
 
 MACHINES: Mapping[str, GPUServer] = {
     "dgx-2": GPUServer(devices=16, switch_bandwidth=6 * _LINK_BANDWIDTH),
-    "p3": GPUServer(devices=8, links=_CUBE_MESH, network_bandwidth=25e9 / 8),
-    "p3dn": GPUServer(devices=8, links=_CUBE_MESH, network_bandwidth=100e9 / 8),
+    "p3": GPUServer(devices=8, links=_CUBE_MESH_LINK_COUNTS, network_bandwidth=25e9 / 8),
+    "p3dn": GPUServer(devices=8, links=_CUBE_MESH_LINK_COUNTS, network_bandwidth=100e9 / 8),
     "ac922": GPUServer(devices=4, links={(0, 1): 3, (2, 3): 3}, host_bandwidth=64e9),
     "ts4": GPUServer(devices=8, device="2080ti"),
 }
 
-_DEVICES: Mapping[str, Mapping[str, Any]] = {
+_GPU_SPECS: Mapping[str, Mapping[str, Any]] = {
     "v100": {"name": "V100", "flops": {"fp32": "15.7 TFLOP/s", "fp16": "125 TFLOP/s"}, "memory_bandwidth": "900 GB/s"},
     "2080ti": {"name": "RTX-2080-Ti", "flops": {"fp32": "13.4 TFLOP/s"}, "memory_bandwidth": "616 GB/s"},
 }
 
-_PRICES = {"v100": 10_000.0, "2080ti": 1_300.0}
+_GPU_PRICES_USD = {"v100": 10_000.0, "2080ti": 1_300.0}
 """USD of a device in 2019, by the first author's guide to servers."""
 
 
@@ -96,13 +96,13 @@ def _count_disjoint_rings(links: tuple[tuple[DevicePair, int], ...], members: tu
     for order in permutations(others):
         if order[0] < order[-1]:  # each ring once, not once each way round
             stops = (first, *order, first)
-            edges = [_pair(a, b) for a, b in pairwise(stops)]
+            edges = [_sorted_device_pair(a, b) for a, b in pairwise(stops)]
             if all(count.get(edge) for edge in edges):
                 cycles.append(edges)
     return _max_cycle_packing(cycles, count)
 
 
-def _pair(a: int, b: int) -> DevicePair:
+def _sorted_device_pair(a: int, b: int) -> DevicePair:
     return (a, b) if a < b else (b, a)
 
 
@@ -143,30 +143,30 @@ def _intra_node_bandwidth(server: GPUServer, members: tuple[int, ...]) -> float:
     if server.switch_bandwidth:
         return server.switch_bandwidth
     if len(members) == 2:
-        links = server.links.get(_pair(*members), 0)
+        links = server.links.get(_sorted_device_pair(*members), 0)
         return links * _LINK_BANDWIDTH if links else server.host_bandwidth
     rings = _count_disjoint_rings(tuple(server.links.items()), members)
     return 2 * rings * _LINK_BANDWIDTH if rings else server.host_bandwidth
 
 
-def _cluster(machine_name: str, ranks: int) -> Cluster:
+def _equivalent_star_cluster(machine_name: str, ranks: int) -> Cluster:
     """Return an equivalent star cluster whose links have the machine's bus bandwidth."""
     server = get_machine(machine_name)
     rate = bus_bandwidth(machine_name=machine_name, ranks=max(ranks, 2), reached=LINK_EFFICIENCY)
     return resolve_cluster(
         {
             "base": "ethernet-10g",
-            "nodes": [{"device": dict(_DEVICES[server.device])}],
-            "topology": {"link": {"bandwidth": f"{rate} B/s", "latency": _LATENCY}},
+            "nodes": [{"device": dict(_GPU_SPECS[server.device])}],
+            "topology": {"link": {"bandwidth": f"{rate} B/s", "latency": _LINK_LATENCY}},
         }
     )
 
 
-def _make_setup(machine_name: str, ranks: int, workload: str, samples: int) -> ExperimentSetup:
+def _make_experiment_setup(machine_name: str, ranks: int, workload: str, samples: int) -> ExperimentSetup:
     strategy = "synchronous" if ranks > 1 else "single"
     return ExperimentSetup(
         strategy=strategy,
-        cluster=_cluster(machine_name, ranks),
+        cluster=_equivalent_star_cluster(machine_name, ranks),
         workload=workload,
         ranks=ranks,
         batch=samples * ranks,
@@ -179,7 +179,7 @@ def throughput(*, machine_name: str, ranks: int, workload: str, samples: int) ->
     Args:
         samples: Per-device batch size.
     """
-    return samples * ranks / estimate_step(_make_setup(machine_name, ranks, workload, samples)).time
+    return samples * ranks / estimate_step(_make_experiment_setup(machine_name, ranks, workload, samples)).time
 
 
 def efficiency(*, machine_name: str, ranks: int, workload: str, samples: int) -> float:
@@ -203,7 +203,7 @@ def throughput_ratio(*, a: Mapping[str, Any], b: Mapping[str, Any]) -> float:
 def throughput_per_dollar_ratio(*, workload: str, samples: int, a: str, b: str) -> float:
     """Return the single-device throughput per dollar of machine `a` relative to machine `b`."""
     rates = [throughput(machine_name=name, ranks=1, workload=workload, samples=samples) for name in (a, b)]
-    costs = [_PRICES[get_machine(name).device] for name in (a, b)]
+    costs = [_GPU_PRICES_USD[get_machine(name).device] for name in (a, b)]
     return rates[0] / costs[0] / (rates[1] / costs[1])
 
 
@@ -217,7 +217,7 @@ def single_process_step_time(*, machine_name: str, ranks: int, workload: str, sa
     """
     rate = bus_bandwidth(machine_name=machine_name, ranks=ranks, reached=LINK_EFFICIENCY)
     spec = get_workload(workload)
-    device = Placement(_cluster(machine_name, ranks), 1).device(0)
+    device = Placement(_equivalent_star_cluster(machine_name, ranks), 1).device(0)
     times = step_times(spec, device, samples, ROOFLINE)
     nbytes = (ranks - 1) * samples * _IMAGE_BYTES + 2 * spec.gradient_bytes
     return nbytes / rate + sum(times.forward) + sum(times.backward) + times.update
@@ -228,7 +228,7 @@ def multiprocess_speedup(*, machine_name: str, ranks: int, workload: str, sample
     single_process_time = single_process_step_time(
         machine_name=machine_name, ranks=ranks, workload=workload, samples=samples
     )
-    return single_process_time / estimate_step(_make_setup(machine_name, ranks, workload, samples)).time
+    return single_process_time / estimate_step(_make_experiment_setup(machine_name, ranks, workload, samples)).time
 
 
 def multiprocess_speedup_ratio(*, machine_name: str, ranks: int, base: int, workload: str, samples: int) -> float:

@@ -30,7 +30,7 @@ MATMUL_EFFICIENCY: Mapping[str, float] = {"v100": 0.717, "a100": 0.717, "h100": 
 
 _SEQ_LEN = 4096
 _SEQUENCES_PER_DEVICE = 2  # for weak scaling
-_DEGREES = (1, 2, 4, 8)
+_TP_DEGREES = (1, 2, 4, 8)
 _MAX_EXPOSED = 0.05
 """Communication counts as hidden below this fraction of a step, since the first all-gather never overlaps; chosen."""
 
@@ -90,7 +90,7 @@ def token_rate(*, mfu: float, devices: str, size: str = "7b") -> float:
 
 def best_mfu(*, devices: str, ranks: int = 256, efficiency_of: str | None = None) -> float:
     """Return the MFU of the 7B model at the best TP degree; see `predict_step`."""
-    return max(predict_step(ranks, devices, tp=tp, efficiency_of=efficiency_of).mfu or 0.0 for tp in _DEGREES)
+    return max(predict_step(ranks, devices, tp=tp, efficiency_of=efficiency_of).mfu or 0.0 for tp in _TP_DEGREES)
 
 
 def max_ranks_with_hidden_gathers(*, devices: str = "h100", size: str = "7b") -> float:
@@ -131,5 +131,5 @@ def tp_speedup(*, tp: int, ranks: int, over: int = 1, devices: str = "h100") -> 
 
 def strong_mfu(*, ranks: int, batch: int = 32, devices: str = "h100", size: str = "7b") -> float:
     """Return the MFU of the best layout for a fixed global batch of `batch` sequences."""
-    degrees = [(tp, pp) for tp, pp in product(_DEGREES, repeat=2) if 1 <= ranks // (tp * pp) <= batch]
+    degrees = [(tp, pp) for tp, pp in product(_TP_DEGREES, repeat=2) if 1 <= ranks // (tp * pp) <= batch]
     return max(predict_step(ranks, devices, size=size, tp=tp, pp=pp, batch=batch).mfu or 0.0 for tp, pp in degrees)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.sweep.axis import OPTION_PREFIX, RUN_KEYS, AxisValue, SweepAxis
+from geartrain.analysis.sweep.axis import STRATEGY_OPTION_PREFIX, SWEEPABLE_RUN_PARAMETERS, AxisValue, SweepAxis
 from geartrain.analysis.sweep.grid import SweepGrid, SweepPoint
 from geartrain.perf.compute.compute import Roofline
 from geartrain.training.core.strategy_format import format_options
@@ -16,10 +16,10 @@ _EQUAL_TOLERANCE = 1e-9
 _PLATEAU_TOLERANCE = 0.005
 """Relative range of step times below which a curve counts as flat."""
 
-_REVERSAL_TOLERANCE = 1e-3
+_UNEXPECTED_TREND_TOLERANCE = 1e-3
 """Smallest relative change in the wrong direction that is reported. Planners cause smaller ones by rounding."""
 
-_EXPECTED_DIRECTION: Mapping[str, int] = {
+_EXPECTED_STEP_TIME_TREND: Mapping[str, int] = {
     "links.bandwidth": -1,
     "links.latency": 1,
     "intra_node.bandwidth": -1,
@@ -33,14 +33,14 @@ _EXPECTED_DIRECTION: Mapping[str, int] = {
 }
 """Expected sign of the change in step time when each parameter increases."""
 
-_PHASES = ("compute", "exposed_communication", "wait", "bubble", "codec")
+_STEP_TIME_COMPONENTS = ("compute", "exposed_communication", "wait", "bubble", "codec")
 
 
 def find_anomalies(grid: SweepGrid) -> Iterator[str]:
     """Yield a warning for each anomaly of a strategy along an axis. Identical warnings are merged."""
     for axis_index, axis in enumerate(grid.axes):
         slices_by_message: dict[str, list[Mapping[str, AxisValue]]] = {}
-        for fixed, points in _slices_along(grid, axis_index):
+        for fixed, points in _slices_along_axis(grid, axis_index):
             for index, name in enumerate(grid.strategies):
                 curve = [(point.coords[axis.key], point.predictions[index]) for point in points]
                 valid = [(value, prediction) for value, prediction in curve if isinstance(prediction, Prediction)]
@@ -50,7 +50,7 @@ def find_anomalies(grid: SweepGrid) -> Iterator[str]:
             yield message + _describe_slices(grid, axis_index, slices)
 
 
-def _slices_along(grid: SweepGrid, axis_index: int) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
+def _slices_along_axis(grid: SweepGrid, axis_index: int) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
     """Yield each value of the other axis together with the points along axis `axis_index`."""
     others = [axis for index, axis in enumerate(grid.axes) if index != axis_index]
     if not others:
@@ -76,20 +76,20 @@ def _curve_anomalies(
     if len(curve) < 2:
         return
     times = [prediction.step_time for _, prediction in curve]
-    if axis.key not in RUN_KEYS and _relative_range(times) < _EQUAL_TOLERANCE:
+    if axis.key not in SWEEPABLE_RUN_PARAMETERS and _relative_range(times) < _EQUAL_TOLERANCE:
         reason = _explain_no_effect(axis, [prediction for _, prediction in curve])
         yield f"changing {axis.key} had no effect on {name}: {reason}"
         return
     if not axis.is_numeric:
         return
-    start = _plateau_start(times) if report_plateau and axis.key not in RUN_KEYS else None
+    start = _plateau_start(times) if report_plateau and axis.key not in SWEEPABLE_RUN_PARAMETERS else None
     if start is not None:
         value, prediction = curve[start]
         reason = _explain_plateau(axis, prediction)
         yield f"above {axis.key} {axis.format_value(value)}, {name} hardly changes: {reason}"
-    direction = _EXPECTED_DIRECTION.get(axis.key)
+    direction = _EXPECTED_STEP_TIME_TREND.get(axis.key)
     if direction is not None:
-        yield from _describe_reversal(axis, name, curve, direction)
+        yield from _describe_unexpected_trend(axis, name, curve, direction)
 
 
 def _relative_range(times: Sequence[float]) -> float:
@@ -104,16 +104,18 @@ def _plateau_start(times: Sequence[float]) -> int | None:
     return index if 0 < index <= len(times) - max(2, -(-len(times) // 3)) else None
 
 
-def _describe_reversal(
+def _describe_unexpected_trend(
     axis: SweepAxis, name: str, curve: Sequence[tuple[AxisValue, Prediction]], direction: int
 ) -> Iterator[str]:
     """Describe the largest step time change in the unexpected direction, and the phase that changed most."""
     pairs = [(curve[index], curve[index + 1]) for index in range(len(curve) - 1)]
     (low, before), (high, after) = max(pairs, key=lambda pair: -direction * _relative_change(pair[0][1], pair[1][1]))
     change = _relative_change(before, after)
-    if -direction * change < _REVERSAL_TOLERANCE:
+    if -direction * change < _UNEXPECTED_TREND_TOLERANCE:
         return
-    main_phase = max(_PHASES, key=lambda phase: -direction * (getattr(after, phase) - getattr(before, phase)))
+    main_phase = max(
+        _STEP_TIME_COMPONENTS, key=lambda phase: -direction * (getattr(after, phase) - getattr(before, phase))
+    )
     verb, trend = ("longer", "grows") if change > 0 else ("shorter", "shrinks")
     yield (
         f"with {axis.key} from {axis.format_value(low)} to {axis.format_value(high)} the step of {name} is "
@@ -128,8 +130,8 @@ def _relative_change(before: Prediction, after: Prediction) -> float:
 def _explain_no_effect(axis: SweepAxis, curve: Sequence[Prediction]) -> str:
     prediction, key = curve[0], axis.key
     placement = prediction.spec.placement()
-    if key.startswith(OPTION_PREFIX):
-        if key.removeprefix(OPTION_PREFIX) not in format_options(prediction.spec.strategy):
+    if key.startswith(STRATEGY_OPTION_PREFIX):
+        if key.removeprefix(STRATEGY_OPTION_PREFIX) not in format_options(prediction.spec.strategy):
             return "it has no such option"
         return "its analytical model does not depend on it here"
     if key.startswith(("links", "intra_node", "core", "topology")):
@@ -152,7 +154,7 @@ def _explain_no_effect(axis: SweepAxis, curve: Sequence[Prediction]) -> str:
 
 
 def _explain_plateau(axis: SweepAxis, prediction: Prediction) -> str:
-    fractions = {phase: getattr(prediction, phase) / prediction.step_time for phase in _PHASES}
+    fractions = {phase: getattr(prediction, phase) / prediction.step_time for phase in _STEP_TIME_COMPONENTS}
     largest = max(fractions, key=lambda phase: fractions[phase])
     exposed = fractions["exposed_communication"]
     tail = f", and {exposed:.1%} is exposed" if largest != "exposed_communication" else ""

@@ -29,10 +29,10 @@ DEFAULT_NUM_VALUES = 25
 
 MAX_NUM_VALUES = 10_000
 
-RUN_KEYS = ("ranks", "batch", "batch_per_worker")
+SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker")
 """Keys of the integer run parameters that can be swept."""
 
-OPTION_PREFIX = "strategy."
+STRATEGY_OPTION_PREFIX = "strategy."
 """Prefix of the keys that sweep a strategy option."""
 
 _QUANTITY_BY_KEY: Mapping[str, QuantityName] = {
@@ -51,7 +51,7 @@ class SweepAxis:
     """One swept parameter and its values.
 
     Attributes:
-        key: One of `RUN_KEYS`, "strategy.OPTION", or the path of a field in the cluster file.
+        key: One of `SWEEPABLE_RUN_PARAMETERS`, "strategy.OPTION", or the path of a field in the cluster file.
         values: Strings, or numbers in ascending order and in SI units.
         quantity: Physical quantity of the values, or None for plain numbers and strings.
     """
@@ -97,12 +97,12 @@ class SweepAxis:
         return format_exact(value, self.quantity).replace(" ", "") if self.quantity else str(value)  # type: ignore[arg-type]
 
 
-def parse_vary(text: str) -> SweepAxis:
+def parse_sweep_axis(text: str) -> SweepAxis:
     """Parse `KEY=VALUES` into a sweep axis. Raises `ConfigurationError` if the text is invalid."""
     key, equals, rest = (part.strip() for part in text.partition("="))
     if not (key and equals and rest):
         raise ConfigurationError(f"--vary {text!r} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s")
-    _check_key(key)
+    _check_parameter_name(key)
     if ".." in rest:
         return _parse_range(key, rest)
     parsed = [_parse_value(part.strip(), key) for part in rest.split(",")]
@@ -116,16 +116,16 @@ def parse_vary(text: str) -> SweepAxis:
 
 def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
     """Raise `ConfigurationError` if the swept field does not exist in `cluster` or has a different unit."""
-    if axis.key in RUN_KEYS or axis.key.startswith(OPTION_PREFIX):
+    if axis.key in SWEEPABLE_RUN_PARAMETERS or axis.key.startswith(STRATEGY_OPTION_PREFIX):
         return
-    quantity = _quantity_at(cluster, axis.key)
+    quantity = _cluster_field_quantity(cluster, axis.key)
     if axis.key not in CLUSTER_SETTERS and quantity and quantity != axis.quantity:
         raise UnitError(f"--vary {axis.key} takes a {quantity} with its unit, like {QUANTITIES[quantity].example!r}")
     for value in (axis.values[0], axis.values[-1]):
         with_cluster_value(cluster, axis.key, value)
 
 
-def _quantity_at(cluster: Cluster, key: str) -> QuantityName | None:
+def _cluster_field_quantity(cluster: Cluster, key: str) -> QuantityName | None:
     """Return the physical quantity of the cluster field at path `key`, or None if it has no unit."""
     node: object = cluster.model_dump(mode="json", exclude_none=True)
     for segment in key.replace("[", ".").replace("]", "").split("."):
@@ -136,15 +136,15 @@ def _quantity_at(cluster: Cluster, key: str) -> QuantityName | None:
     return _parse_value(node, key)[1] if isinstance(node, str) else None
 
 
-def _check_key(key: str) -> None:
-    known = (*RUN_KEYS, *CLUSTER_SETTERS)
-    if key in known or key.startswith(OPTION_PREFIX) or "." in key:
+def _check_parameter_name(key: str) -> None:
+    known = (*SWEEPABLE_RUN_PARAMETERS, *CLUSTER_SETTERS)
+    if key in known or key.startswith(STRATEGY_OPTION_PREFIX) or "." in key:
         return
     suggestion = closest_name(key, known)
     hint = f"; did you mean {suggestion!r}?" if suggestion else ""
     raise ConfigurationError(
         f"--vary {key!r} cannot be varied{hint}\n"
-        f"  known: {', '.join(known)}, {OPTION_PREFIX}OPTION, "
+        f"  known: {', '.join(known)}, {STRATEGY_OPTION_PREFIX}OPTION, "
         "or a key of the cluster's file like topology.link.bandwidth"
     )
 
@@ -220,7 +220,7 @@ def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
 def _common_quantity(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
     """Return the quantity that all values share. Raises `UnitError` if they differ or do not suit `key`."""
     expected = _QUANTITY_BY_KEY.get(key)
-    if key in CLUSTER_SETTERS or key in RUN_KEYS:
+    if key in CLUSTER_SETTERS or key in SWEEPABLE_RUN_PARAMETERS:
         wrong = next((quantity for quantity in quantities if quantity != expected), expected)
         if wrong != expected or (None in quantities and expected):
             requirement = (
@@ -233,7 +233,7 @@ def _common_quantity(key: str, text: str, quantities: Sequence[QuantityName | No
 
 
 def _validate_values(axis: SweepAxis) -> SweepAxis:
-    if axis.key in RUN_KEYS:
+    if axis.key in SWEEPABLE_RUN_PARAMETERS:
         if not (axis.is_integer and min(map(int, axis.values)) >= 1):
             raise ConfigurationError(f"--vary {axis.key}: takes integers from 1 on")
         check_int_range(

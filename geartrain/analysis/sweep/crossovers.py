@@ -11,12 +11,12 @@ from geartrain.analysis.predict.bottleneck import single_node_spec
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
-from geartrain.analysis.sweep.grid import ONE_NODE, Crossover, SweepGrid, SweepPoint, apply_coords
+from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, Crossover, SweepGrid, SweepPoint, apply_sweep_values
 from geartrain.common.errors import GeartrainError
 
 _MAX_BISECTIONS = 20
 
-_CONVERGED_RATIO = 1.0005
+_BISECTION_STOP_RATIO = 1.0005
 """Bisection stops when the ratio of the upper to the lower bound falls below this value."""
 
 AxisPredictor = Callable[[AxisValue], Prediction]
@@ -54,7 +54,7 @@ def _strategy_crossovers(
     after: SweepPoint,
     predictors: Sequence[AxisPredictor],
 ) -> Iterator[Crossover]:
-    first, second = before.winner, after.winner
+    first, second = before.fastest_strategy_index, after.fastest_strategy_index
     if first is None or second is None or first == second:
         return
 
@@ -81,16 +81,16 @@ def _one_node_crossovers(
     def order_unchanged(value: AxisValue) -> bool:
         return (predictor(value).throughput > baseline(value).throughput) == is_faster[0]
 
-    names = (name, ONE_NODE) if is_faster[0] else (ONE_NODE, name)
+    names = (name, SINGLE_NODE_LABEL) if is_faster[0] else (SINGLE_NODE_LABEL, name)
     yield Crossover(axis.key, _bisect(axis, *endpoints, order_unchanged), *names, fixed)
 
 
 def _beats_one_node(point: SweepPoint, index: int) -> bool | None:
     """Return whether strategy `index` is faster than a single node, or None if either has no prediction."""
     prediction = point.predictions[index]
-    if isinstance(prediction, str) or point.one_node is None:
+    if isinstance(prediction, str) or point.single_node_baseline is None:
         return None
-    return prediction.throughput > point.one_node.throughput
+    return prediction.throughput > point.single_node_baseline.throughput
 
 
 def _ranking_key(prediction: Prediction) -> tuple[bool, float]:
@@ -101,14 +101,14 @@ def _ranking_key(prediction: Prediction) -> tuple[bool, float]:
 def _strategy_predictor(
     spec: RunSpec, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
 ) -> AxisPredictor:
-    return lambda value: predict(apply_coords(spec, axes, {axes[0].key: value, **fixed}, weak_scaling))
+    return lambda value: predict(apply_sweep_values(spec, axes, {axes[0].key: value, **fixed}, weak_scaling))
 
 
 def _one_node_predictor(
     spec: RunSpec, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
 ) -> AxisPredictor:
     def predict_at(value: AxisValue) -> Prediction:
-        point_spec = apply_coords(spec, axes, {axes[0].key: value, **fixed}, weak_scaling)
+        point_spec = apply_sweep_values(spec, axes, {axes[0].key: value, **fixed}, weak_scaling)
         return predict(single_node_spec(point_spec) or point_spec)
 
     return predict_at
@@ -121,7 +121,7 @@ def _bisect(
     low, high = (float(point.coords[axis.key]) for point in (before, after))
     try:
         for _ in range(_MAX_BISECTIONS):
-            if high - low <= 1 if axis.is_integer else 0 < high < low * _CONVERGED_RATIO:
+            if high - low <= 1 if axis.is_integer else 0 < high < low * _BISECTION_STOP_RATIO:
                 break
             middle = _midpoint(axis, low, high)
             low, high = (middle, high) if order_unchanged(int(middle) if axis.is_integer else middle) else (low, middle)

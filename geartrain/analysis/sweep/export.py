@@ -10,10 +10,10 @@ from typing import Any
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.report.charts import stack_charts
 from geartrain.analysis.report.rendering import render_svg
-from geartrain.analysis.sweep.figures import curve_figures, winner_map_figure
+from geartrain.analysis.sweep.figures import fastest_strategy_heatmap, sweep_line_charts
 from geartrain.analysis.sweep.grid import Crossover, SweepGrid, SweepPoint
-from geartrain.analysis.sweep.page import sweep_html
-from geartrain.perf.trace.files import pretty_json
+from geartrain.analysis.sweep.html_report import sweep_html
+from geartrain.perf.trace.run_files import pretty_json
 
 FORMAT_VERSION = 1
 """Format version of sweep.json."""
@@ -49,9 +49,9 @@ def export_files(grid: SweepGrid, title: str, setup: str) -> dict[str, bytes]:
         "sweep.csv": as_csv(grid).encode(),
         "index.html": sweep_html(grid, title, setup).encode(),
     }
-    if curves := {figure.title: figure.chart for figure in curve_figures(grid) if figure.chart}:
+    if curves := {figure.title: figure.chart for figure in sweep_line_charts(grid) if figure.chart}:
         files["curves.svg"] = render_svg(stack_charts(curves)).encode()
-    if (winner_map := winner_map_figure(grid)) and winner_map.chart:
+    if (winner_map := fastest_strategy_heatmap(grid)) and winner_map.chart:
         files["map.svg"] = render_svg(winner_map.chart).encode()
     return files
 
@@ -70,11 +70,11 @@ def as_json(grid: SweepGrid) -> dict[str, Any]:
 
 def _crossover_json(crossover: Crossover) -> dict[str, Any]:
     return {
-        "key": crossover.key,
+        "key": crossover.axis_key,
         "at": crossover.value,
-        "before": crossover.before,
-        "after": crossover.after,
-        "where": dict(crossover.fixed),
+        "before": crossover.faster_below,
+        "after": crossover.faster_above,
+        "where": dict(crossover.other_axis_value),
     }
 
 
@@ -84,10 +84,10 @@ def _point_json(grid: SweepGrid, point: SweepPoint) -> dict[str, Any]:
     ]
     return {
         "at": dict(point.coords),
-        "winner": None if point.winner is None else grid.strategies[point.winner],
+        "winner": None if point.fastest_strategy_index is None else grid.strategies[point.fastest_strategy_index],
         "predictions": predictions,
         "errors": [None if isinstance(prediction, Prediction) else prediction for prediction in point.predictions],
-        "one_node": point.one_node.as_json() if point.one_node else None,
+        "one_node": point.single_node_baseline.as_json() if point.single_node_baseline else None,
     }
 
 

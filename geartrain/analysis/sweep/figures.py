@@ -8,7 +8,7 @@ from string import ascii_uppercase
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.report.charts import (
     COLORS,
-    GRAY,
+    GRAY_PALETTE_INDEX,
     PALETTE,
     ChartAxis,
     HeatmapCell,
@@ -17,21 +17,21 @@ from geartrain.analysis.report.charts import (
     heatmap_chart,
     line_chart,
 )
-from geartrain.analysis.report.views import FigureView
-from geartrain.analysis.sweep.grid import ONE_NODE, SweepGrid, SweepPoint
+from geartrain.analysis.report.template_views import FigureView
+from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, SweepGrid, SweepPoint
 
 MAX_PLOTTED_SLICES = 4
 """Maximum number of values of the second axis that get their own charts."""
 
 _THROUGHPUT_CAPTION = "Higher is better. The dashed line is a single node with the same batch size per device."
-_EXPOSED_CAPTION = "Fraction of the step in which the slowest worker waits for data in flight."
-_MAP_CAPTION = (
+_EXPOSED_COMMUNICATION_CAPTION = "Fraction of the step in which the slowest worker waits for data in flight."
+_HEATMAP_CAPTION = (
     "Color and letter show the fastest strategy, or one node if that is faster than all nodes together. "
     '"!": does not fit into memory.'
 )
 
 
-def curve_figures(grid: SweepGrid) -> list[FigureView]:
+def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
     """Return figures of throughput and exposed communication along the first axis, if that axis is numeric."""
     axis = grid.axes[0]
     if not axis.is_numeric:
@@ -40,18 +40,24 @@ def curve_figures(grid: SweepGrid) -> list[FigureView]:
     if len(slices) > MAX_PLOTTED_SLICES:
         stride = (len(slices) - 1) / (MAX_PLOTTED_SLICES - 1)
         slices = [slices[round(index * stride)] for index in range(MAX_PLOTTED_SLICES)]
-    x = ChartAxis(title=axis.key, quantity=axis.quantity or "number", log=axis.is_log_scale, zero=False)
+    x = ChartAxis(title=axis.key, quantity=axis.quantity or "number", log=axis.is_log_scale, include_zero=False)
     figures = []
     for fixed, points in slices:
         suffix = "".join(f", {other.key} {other.format_value(fixed[other.key])}" for other in grid.axes[1:])
         throughput = _strategy_series(grid, points, lambda prediction: prediction.throughput)
-        baseline = [(float(point.coords[axis.key]), point.one_node.throughput) for point in points if point.one_node]
+        baseline = [
+            (float(point.coords[axis.key]), point.single_node_baseline.throughput)
+            for point in points
+            if point.single_node_baseline
+        ]
         if baseline:
-            throughput.append(LineSeries(name=ONE_NODE, points=baseline, color=GRAY, dash=1, markers=False))
-        exposed = _strategy_series(grid, points, _exposed_percent)
+            throughput.append(
+                LineSeries(name=SINGLE_NODE_LABEL, points=baseline, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
+            )
+        exposed = _strategy_series(grid, points, _exposed_communication_percent)
         for title, caption, y_title, series in (
             ("Samples per second", _THROUGHPUT_CAPTION, "samples per second", throughput),
-            ("Exposed communication", _EXPOSED_CAPTION, "% of the step", exposed),
+            ("Exposed communication", _EXPOSED_COMMUNICATION_CAPTION, "% of the step", exposed),
         ):
             if series:
                 y = auto_axis([value for line in series for _, value in line.points], y_title)
@@ -59,7 +65,7 @@ def curve_figures(grid: SweepGrid) -> list[FigureView]:
     return figures
 
 
-def _exposed_percent(prediction: Prediction) -> float:
+def _exposed_communication_percent(prediction: Prediction) -> float:
     return 100 * prediction.exposed_communication / prediction.step_time
 
 
@@ -78,7 +84,7 @@ def _strategy_series(
     return series
 
 
-def winner_map_figure(grid: SweepGrid) -> FigureView | None:
+def fastest_strategy_heatmap(grid: SweepGrid) -> FigureView | None:
     """Return a heatmap of the fastest strategy at each point, or None if the sweep has only one axis."""
     if len(grid.axes) != 2:
         return None
@@ -102,16 +108,16 @@ def winner_map_figure(grid: SweepGrid) -> FigureView | None:
         y_title=y.key,
         colors=dict(sorted(colors.items())),
     )
-    return FigureView("Fastest strategy", _MAP_CAPTION, chart)
+    return FigureView("Fastest strategy", _HEATMAP_CAPTION, chart)
 
 
 def _winner_style(grid: SweepGrid, point: SweepPoint) -> tuple[str, str, str, bool]:
     """Return the name, letter and color of the fastest choice at `point`, and whether it fits into memory."""
-    index = point.winner
+    index = point.fastest_strategy_index
     if index is None:
         return "no prediction", "-", COLORS["grid"], True
     best = point.predictions[index]
     assert isinstance(best, Prediction), "a winner has a prediction"
-    if point.one_node and point.one_node.throughput > best.throughput:
-        return ONE_NODE, "1", PALETTE[GRAY], point.one_node.fits
+    if point.single_node_baseline and point.single_node_baseline.throughput > best.throughput:
+        return SINGLE_NODE_LABEL, "1", PALETTE[GRAY_PALETTE_INDEX], point.single_node_baseline.fits
     return grid.strategies[index], ascii_uppercase[index % 26], PALETTE[index % len(PALETTE)], best.fits

@@ -11,12 +11,12 @@ from geartrain.analysis.predict.bottleneck import single_node_spec
 from geartrain.analysis.predict.cluster_edits import with_cluster_value
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.sweep.axis import OPTION_PREFIX, AxisValue, SweepAxis
+from geartrain.analysis.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis
 from geartrain.common.errors import GeartrainError
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parse import build_strategy
 
-ONE_NODE = "one node"
+SINGLE_NODE_LABEL = "one node"
 """Name of the single-node baseline in tables and charts."""
 
 PredictFn = Callable[[RunSpec], Prediction]
@@ -29,16 +29,16 @@ class SweepPoint:
     Attributes:
         coords: The value of each axis, by key.
         predictions: For each strategy, its prediction or an error message.
-        one_node: Prediction for a single node with the same batch size per device. None if the run already uses only
-            one node.
+        single_node_baseline: Prediction for a single node with the same batch size per device. None if the run already
+            uses only one node.
     """
 
     coords: Mapping[str, AxisValue]
     predictions: tuple[Prediction | str, ...]
-    one_node: Prediction | None = None
+    single_node_baseline: Prediction | None = None
 
     @property
-    def winner(self) -> int | None:
+    def fastest_strategy_index(self) -> int | None:
         """Index of the fastest strategy, preferring those that fit into memory. None if all predictions failed."""
         valid = [
             (prediction, index)
@@ -54,18 +54,18 @@ class Crossover:
     """An axis value at which one strategy, or the single-node baseline, overtakes another.
 
     Attributes:
-        key: Key of the axis.
-        value: Position on the axis. On an integer axis, the first value at which `after` is faster.
-        before: Name of the faster one below `value`.
-        after: Name of the faster one above `value`.
-        fixed: The value of the other axis, by key.
+        axis_key: Key of the axis.
+        value: Position on the axis. On an integer axis, the first value at which `faster_above` is faster.
+        faster_below: Name of the faster one below `value`.
+        faster_above: Name of the faster one above `value`.
+        other_axis_value: The value of the other axis, by key.
     """
 
-    key: str
+    axis_key: str
     value: float
-    before: str
-    after: str
-    fixed: Mapping[str, AxisValue] = field(default_factory=dict)
+    faster_below: str
+    faster_above: str
+    other_axis_value: Mapping[str, AxisValue] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -105,16 +105,16 @@ def evaluate_grid(
     return SweepGrid(tuple(axes), tuple(str(spec.strategy) for spec in base_specs), tuple(points))
 
 
-def apply_coords(
+def apply_sweep_values(
     spec: RunSpec, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], weak_scaling: bool
 ) -> RunSpec:
     """Return `spec` with all axis values applied. Ranks come first, because the global batch depends on them."""
     for axis in sorted(axes, key=lambda axis: axis.key != "ranks"):
-        spec = _apply_value(spec, axis, coords[axis.key], weak_scaling)
+        spec = _apply_sweep_value(spec, axis, coords[axis.key], weak_scaling)
     return spec
 
 
-def _apply_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> RunSpec:
+def _apply_sweep_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> RunSpec:
     """Return `spec` with one axis value applied. A strategy that lacks a swept option is left unchanged."""
     if axis.key == "ranks":
         batch = spec.batch * int(value) // spec.ranks if weak_scaling else spec.batch
@@ -123,13 +123,13 @@ def _apply_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_scaling:
         return replace(spec, batch=int(value))
     if axis.key == "batch_per_worker":
         return replace(spec, batch=int(value) * spec.ranks)
-    if axis.key.startswith(OPTION_PREFIX):
-        return _apply_option(spec, axis, value)
+    if axis.key.startswith(STRATEGY_OPTION_PREFIX):
+        return _apply_strategy_option(spec, axis, value)
     return replace(spec, cluster=with_cluster_value(spec.cluster, axis.key, value))
 
 
-def _apply_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> RunSpec:
-    name, options = axis.key.removeprefix(OPTION_PREFIX), format_options(spec.strategy)
+def _apply_strategy_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> RunSpec:
+    name, options = axis.key.removeprefix(STRATEGY_OPTION_PREFIX), format_options(spec.strategy)
     if name not in options:
         return spec
     return replace(spec, strategy=build_strategy(type(spec.strategy), {**options, name: axis.format_option(value)}))
@@ -146,7 +146,7 @@ def _evaluate_point(
     baseline: Prediction | None = None
     for spec in base_specs:
         try:
-            point_spec = apply_coords(spec, axes, coords, weak_scaling)
+            point_spec = apply_sweep_values(spec, axes, coords, weak_scaling)
             predictions.append(predict_fn(point_spec))
             baseline = baseline or _predict_one_node(point_spec)
         except GeartrainError as error:

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.analysis.predict.prediction import Prediction
-from geartrain.analysis.report.result import DisplayItem, Paragraph, Result
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result
 from geartrain.analysis.sweep.export import export_files
 from geartrain.analysis.sweep.grid import SweepGrid
-from geartrain.analysis.sweep.page import sweep_html
+from geartrain.analysis.sweep.html_report import sweep_html
 from geartrain.analysis.sweep.summary import summarize_sweep
 from geartrain.analysis.sweep.table import TABLE_FOOTNOTE, sweep_table
 
@@ -55,7 +55,7 @@ class Sweep(Result):
     def records(self) -> list[dict[str, Any]]:
         """Return one dictionary per point and strategy, with the swept values and the prediction."""
         return [
-            {**point.coords, **prediction.records()[0], "wins": index == point.winner}
+            {**point.coords, **prediction.records()[0], "wins": index == point.fastest_strategy_index}
             for point in self.grid.points
             for index, prediction in enumerate(point.predictions)
             if isinstance(prediction, Prediction)

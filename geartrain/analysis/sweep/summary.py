@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
 from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
-from geartrain.analysis.sweep.grid import ONE_NODE, Crossover, SweepGrid, SweepPoint
+from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, Crossover, SweepGrid, SweepPoint
 
 MAX_SUMMARIZED_SLICES = 6
 """If the second axis has more values than this, only the first, middle and last are summarized."""
@@ -22,14 +22,20 @@ def summarize_sweep(grid: SweepGrid) -> list[str]:
 def _summarize_slice(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Sequence[SweepPoint]) -> Iterator[str]:
     axis = grid.axes[0]
     prefix = "".join(f"At {other.key} {other.format_value(fixed[other.key])}: " for other in grid.axes[1:])
-    crossovers = [crossover for crossover in grid.crossovers if crossover.fixed == fixed]
+    crossovers = [crossover for crossover in grid.crossovers if crossover.other_axis_value == fixed]
     yield prefix + _describe_winners(
         grid,
         axis,
         points,
-        [crossover for crossover in crossovers if ONE_NODE not in (crossover.before, crossover.after)],
+        [
+            crossover
+            for crossover in crossovers
+            if SINGLE_NODE_LABEL not in (crossover.faster_below, crossover.faster_above)
+        ],
     )
-    break_evens = [crossover for crossover in crossovers if ONE_NODE in (crossover.before, crossover.after)]
+    break_evens = [
+        crossover for crossover in crossovers if SINGLE_NODE_LABEL in (crossover.faster_below, crossover.faster_above)
+    ]
     if break_evens:
         clauses = ", ".join(
             f"{_strategy_name(crossover)} at {axis.key} {axis.format_value(_as_axis_value(axis, crossover.value))}"
@@ -41,7 +47,7 @@ def _summarize_slice(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Se
 def _describe_winners(
     grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint], crossovers: Sequence[Crossover]
 ) -> str:
-    winners = [winner for winner, _ in groupby(points, key=lambda point: point.winner)]
+    winners = [winner for winner, _ in groupby(points, key=lambda point: point.fastest_strategy_index)]
     if winners == [None]:
         return "nothing could be predicted."
     names = ["nothing that can be predicted" if index is None else grid.strategies[index] for index in winners]
@@ -60,12 +66,12 @@ def _describe_winners(
 
 def _winner_by_value(grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint]) -> Iterator[tuple[str, AxisValue]]:
     for point in points:
-        name = "nothing" if point.winner is None else grid.strategies[point.winner]
+        name = "nothing" if point.fastest_strategy_index is None else grid.strategies[point.fastest_strategy_index]
         yield name, point.coords[axis.key]
 
 
 def _strategy_name(crossover: Crossover) -> str:
-    return crossover.after if crossover.before == ONE_NODE else crossover.before
+    return crossover.faster_above if crossover.faster_below == SINGLE_NODE_LABEL else crossover.faster_below
 
 
 def _as_axis_value(axis: SweepAxis, position: float) -> AxisValue:
@@ -75,6 +81,8 @@ def _as_axis_value(axis: SweepAxis, position: float) -> AxisValue:
 def describe_crossover(grid: SweepGrid, crossover: Crossover) -> str:
     """Return a sentence such as "ranks 16: dear is faster below, synchronous above"."""
     axis = grid.axes[0]
-    suffix = "".join(f", {other.key} {other.format_value(crossover.fixed[other.key])}" for other in grid.axes[1:])
+    suffix = "".join(
+        f", {other.key} {other.format_value(crossover.other_axis_value[other.key])}" for other in grid.axes[1:]
+    )
     position = f"{axis.key} {axis.format_value(_as_axis_value(axis, crossover.value))}{suffix}"
-    return f"{position}: {crossover.before} is faster below, {crossover.after} above"
+    return f"{position}: {crossover.faster_below} is faster below, {crossover.faster_above} above"

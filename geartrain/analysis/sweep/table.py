@@ -6,7 +6,7 @@ from rich import box
 from rich.table import Table
 
 from geartrain.analysis.predict.prediction import Prediction, format_number
-from geartrain.analysis.sweep.grid import ONE_NODE, SweepGrid
+from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, SweepGrid
 
 TABLE_FOOTNOTE = 'Samples per second. "*": fastest that fits into memory; "!": does not fit; "-": cannot be predicted.'
 """Explanation of the units and symbols, printed below the table."""
@@ -19,14 +19,14 @@ def sweep_table(grid: SweepGrid, title: str) -> Table:
         table.add_column(axis.key, justify="right", no_wrap=True)
     for name in grid.strategies:
         table.add_column(name, justify="right", max_width=24, overflow="fold")
-    has_baseline = any(point.one_node for point in grid.points)
+    has_baseline = any(point.single_node_baseline for point in grid.points)
     if has_baseline:
-        table.add_column(ONE_NODE, justify="right", no_wrap=True)
+        table.add_column(SINGLE_NODE_LABEL, justify="right", no_wrap=True)
     for point in grid.points:
         cells = [axis.format_value(point.coords[axis.key]) for axis in grid.axes]
         for index, prediction in enumerate(point.predictions):
-            cells.append(format_throughput(prediction) + (" *" if index == point.winner else ""))
-        table.add_row(*cells, *([format_throughput(point.one_node)] if has_baseline else ()))
+            cells.append(format_throughput(prediction) + (" *" if index == point.fastest_strategy_index else ""))
+        table.add_row(*cells, *([format_throughput(point.single_node_baseline)] if has_baseline else ()))
     return table
 
 

@@ -2,8 +2,8 @@
 
 A finished case is saved as `DIR/cells/NAME.json`, so that validation can be resumed. The same object, plus
 `trustworthy` and `why_not`, appears in `details.cells` of the "emulated" and "real" sections of `validation.json`. Next
-to it are `bars` (grid, what, found, met, worst) and `order` (group, tau); see `geartrain.analysis.validation.verdict`.
-Its keys are:
+to it are `bars` (grid, what, found, met, worst) and `order` (group, tau); see
+`geartrain.analysis.validation.accuracy_thresholds`. Its keys are:
 
     grid, engine, task, strategy, cluster, workers, ranks, batch, steps
     simulated, measured     the mean step after warm-up (the first third), in seconds; null after a failure.
@@ -36,14 +36,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from geartrain.analysis.calibration.op_timing import measure_table
-from geartrain.analysis.compare.cell import CellResult, run_cell
-from geartrain.analysis.compare.grid import Cell, Grid
+from geartrain.analysis.calibration.op_timing import measure_op_timing_table
+from geartrain.analysis.compare.comparison_grid import ComparisonCell, ComparisonGrid
+from geartrain.analysis.compare.single_run import ComparisonRunResult, run_comparison_cell
 from geartrain.analysis.report.file_schemas import SavedCaseSchema
-from geartrain.analysis.validation.grid import ValidationCase
+from geartrain.analysis.validation.case_config import ValidationCase
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
-from geartrain.common.usercode.trust import named_by_data
-from geartrain.common.write import report_write_errors, write_files_atomically
+from geartrain.common.output_files import report_write_errors, write_files_atomically
+from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
 from geartrain.engines.base import Engine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -51,10 +51,10 @@ from geartrain.models.tasks import check_task_named_by_data, get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Cluster, ServicePlacement, load_cluster
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel, MeasuredCompute
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.files import checksummed_json, read_checksummed_json, to_jsonable
-from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.means import mean_step
+from geartrain.perf.trace.mean_step_times import mean_step
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json, to_jsonable
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
@@ -62,18 +62,18 @@ from geartrain.training.task.definition import Task
 if TYPE_CHECKING:
     from geartrain.engines.emulated.engine import EmulatedEngine
 
-PHASES = ("step_time", "compute", "exposed_communication", "wait")
-CELLS_DIR, RUNS_DIR = "cells", "runs"
+STEP_TIME_FIELDS = ("step_time", "compute", "exposed_communication", "wait")
+CASE_RESULTS_DIR, RUNS_DIR = "cells", "runs"
 """Subfolders of the output directory."""
 
 _STARTUP_SECONDS = 4.0  # to start and stop an emulated run; measured with 4 to 12 nodes
-_PROBE_CLUSTER = "ethernet-1g"  # can be emulated on any host that supports emulation
-_WARM_UP, _REPEATS = 10, 40  # small all-reduces
+_CLUSTER_FOR_EMULATION_CHECK = "ethernet-1g"  # can be emulated on any host that supports emulation
+_WARMUP_ALL_REDUCES, _TIMED_ALL_REDUCES = 10, 40  # small all-reduces
 _WARMUP_DIVISOR = 3  # a third of the steps, rounded up: with eight workers, steps 2 and 3 are sometimes slow
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PhaseMeans:
+class MeanStepBreakdown:
     """Mean per-step times in seconds, and traffic per worker, after warm-up."""
 
     step_time: float
@@ -93,8 +93,8 @@ class CaseOutcome:
     """
 
     case: ValidationCase
-    simulated: PhaseMeans | None = None
-    measured: PhaseMeans | None = None
+    simulated: MeanStepBreakdown | None = None
+    measured: MeanStepBreakdown | None = None
     bandwidth_term: float | None = None
     small_collective: float | None = None
     host_busy: float | None = None
@@ -103,7 +103,7 @@ class CaseOutcome:
     interrupted: bool = False
 
     @property
-    def step_error(self) -> float | None:
+    def relative_step_time_error(self) -> float | None:
         return self.errors.get("step_time")
 
     @property
@@ -111,13 +111,13 @@ class CaseOutcome:
         """Phase -> (simulated - measured) / measured step time; empty when one of both is missing."""
         if self.simulated is None or self.measured is None or self.measured.step_time <= 0:
             return {}
-        pairs = {phase: (getattr(self.simulated, phase), getattr(self.measured, phase)) for phase in PHASES}
+        pairs = {phase: (getattr(self.simulated, phase), getattr(self.measured, phase)) for phase in STEP_TIME_FIELDS}
         return {
             phase: (simulated - measured) / self.measured.step_time for phase, (simulated, measured) in pairs.items()
         }
 
     def as_json(self) -> dict[str, Any]:
-        """Return the JSON object saved for this case, without the trust verdict."""
+        """Return the JSON object saved for this validation case, which omits whether its measurement is reliable."""
         case = self.case
         return {
             "grid": case.grid,
@@ -126,7 +126,7 @@ class CaseOutcome:
             "strategy": str(case.strategy),
             "cluster": case.cluster.name,
             "workers": case.workers,
-            "ranks": case.workers + len(_services(case)),
+            "ranks": case.workers + len(_service_placements(case)),
             "batch": case.batch,
             "steps": case.steps,
             "simulated": to_jsonable(self.simulated),
@@ -164,11 +164,11 @@ class CaseRunner:
 
     def close(self) -> None:
         """Tear down the emulated networks."""
-        if "_emulated" in vars(self):
-            self._emulated.close()
+        if "_emulated_engine" in vars(self):
+            self._emulated_engine.close()
 
     @cached_property
-    def _emulated(self) -> EmulatedEngine:
+    def _emulated_engine(self) -> EmulatedEngine:
         from geartrain.engines.emulated.engine import EmulatedEngine  # Linux only
 
         return EmulatedEngine(ROOFLINE)
@@ -178,7 +178,7 @@ class CaseRunner:
         if self._out is None or not self._resume:
             return None
         try:
-            saved = read_checksummed_json(self._file(case), "validation case", SavedCaseSchema)
+            saved = read_checksummed_json(self._result_path(case), "validation case", SavedCaseSchema)
             if (
                 saved["config"] != case_config(case)
                 or saved["failed"]
@@ -187,8 +187,8 @@ class CaseRunner:
                 return None
             return CaseOutcome(
                 case=case,
-                simulated=PhaseMeans(**saved["simulated"]),
-                measured=PhaseMeans(**saved["measured"]),
+                simulated=MeanStepBreakdown(**saved["simulated"]),
+                measured=MeanStepBreakdown(**saved["measured"]),
                 bandwidth_term=saved["bandwidth_term"],
                 small_collective=saved["small_collective"],
                 host_busy=saved["host_busy"],
@@ -201,7 +201,7 @@ class CaseRunner:
         """Simulate and measure a case, and save the outcome. Run failures are reported in the outcome."""
         outcome = self._run(case)
         if self._out is not None and not outcome.interrupted:
-            file = self._file(case)
+            file = self._result_path(case)
             try:
                 with report_write_errors(file):
                     file.parent.mkdir(parents=True, exist_ok=True)
@@ -216,17 +216,17 @@ class CaseRunner:
         if simulated.error or simulated_record is None:
             return CaseOutcome(case=case, failed=simulated.error, interrupted=simulated.interrupted)
         try:
-            small = self._small_collective(case) if case.engine == "emulated" else None
+            small = self._small_all_reduce_time(case) if case.engine == "emulated" else None
         except RunError as error:
             return CaseOutcome(case=case, failed=f"small all-reduces failed: {error}")
-        engine = self._emulated if case.engine == "emulated" else RealEngine("cpu")
+        engine = self._emulated_engine if case.engine == "emulated" else RealEngine("cpu")
         measured, record = self._run_on_engine(case, case.engine, engine)
         folders = {"simulated": simulated.out, "measured": measured.out}
         return CaseOutcome(
             case=case,
-            simulated=phase_means(simulated_record) if simulated.mean else None,
-            measured=phase_means(record) if measured.mean else None,
-            bandwidth_term=bandwidth_term(case, simulated_record),
+            simulated=mean_step_breakdown(simulated_record) if simulated.mean else None,
+            measured=mean_step_breakdown(record) if measured.mean else None,
+            bandwidth_term=busiest_link_seconds(case, simulated_record),
             small_collective=small,
             host_busy=record.emulation.get("host_busy") if record else None,
             folders={kind: os.path.relpath(path, self._out) for kind, path in folders.items() if path and self._out},
@@ -236,11 +236,11 @@ class CaseRunner:
 
     def _run_on_engine(
         self, case: ValidationCase, engine_name: str, engine: Engine
-    ) -> tuple[CellResult, RunRecord | None]:
+    ) -> tuple[ComparisonRunResult, RunRecord | None]:
         recording = _RecordingEngine(engine)
         task = _load_task(case.task)
-        out = None if self._out is None else self._out / RUNS_DIR / _folder(case) / engine_name
-        grid = Grid(
+        out = None if self._out is None else self._out / RUNS_DIR / _run_folder_name(case) / engine_name
+        grid = ComparisonGrid(
             task=task,
             subject=case.task,
             workload=cached_task_workload(case.task),
@@ -257,7 +257,7 @@ class CaseRunner:
             options={"task": case.task, "grid": case.grid, "compute": case.compute},
         )
         grid.check()
-        return run_cell(grid, Cell(case.strategy, case.cluster, case.workers)), recording.record
+        return run_comparison_cell(grid, ComparisonCell(case.strategy, case.cluster, case.workers)), recording.record
 
     def _compute_model(self, case: ValidationCase) -> ComputeModel:
         if case.engine == "emulated":
@@ -265,14 +265,14 @@ class CaseRunner:
         samples = case.batch // case.workers
         key = (case.task, samples)
         if key not in self._models:
-            self._models[key] = MeasuredCompute(measure_table(_load_task(case.task), [samples]))
+            self._models[key] = MeasuredCompute(measure_op_timing_table(_load_task(case.task), [samples]))
         return self._models[key]
 
-    def _small_collective(self, case: ValidationCase) -> float:
-        ranks = case.workers + len(_services(case))
+    def _small_all_reduce_time(self, case: ValidationCase) -> float:
+        ranks = case.workers + len(_service_placements(case))
         key = (case.cluster, ranks)
         if key not in self._small_collective_times:
-            record = self._emulated.run(time_small_all_reduces, case.cluster, workers=ranks, seed=case.seed)
+            record = self._emulated_engine.run(time_small_all_reduces, case.cluster, workers=ranks, seed=case.seed)
             if record.interrupted:
                 raise KeyboardInterrupt
             # A collective ends with its slowest rank; the median removes outliers caused by host load.
@@ -281,9 +281,9 @@ class CaseRunner:
             )
         return self._small_collective_times[key]
 
-    def _file(self, case: ValidationCase) -> Path:
+    def _result_path(self, case: ValidationCase) -> Path:
         assert self._out is not None, "result files require an output folder"
-        return self._out / CELLS_DIR / f"{case.name}.json"
+        return self._out / CASE_RESULTS_DIR / f"{case.name}.json"
 
 
 class _RecordingEngine(Engine):
@@ -311,7 +311,7 @@ class _RecordingEngine(Engine):
         return self.record
 
 
-def phase_means(record: RunRecord | None) -> PhaseMeans | None:
+def mean_step_breakdown(record: RunRecord | None) -> MeanStepBreakdown | None:
     """Average a run's steps after warm-up. Return None if no step finished."""
     if record is None:
         return None
@@ -326,7 +326,7 @@ def phase_means(record: RunRecord | None) -> PhaseMeans | None:
     def average(phase: str) -> float:
         return statistics.fmean(getattr(rank_step, phase) for rank_step in rank_steps)
 
-    return PhaseMeans(
+    return MeanStepBreakdown(
         step_time=mean.step_time,
         compute=average("compute"),
         exposed_communication=average("exposed_communication"),
@@ -349,16 +349,16 @@ def time_small_all_reduces(ctx: Context) -> list[float]:
     Gloo splits a tensor into two chunks per rank and skips empty ones, so the tensor has two elements per rank.
     """
     tensor, seconds = torch.zeros(2 * dist.get_world_size(ctx.workers)), []
-    for _ in range(_WARM_UP + _REPEATS):
+    for _ in range(_WARMUP_ALL_REDUCES + _TIMED_ALL_REDUCES):
         begin = ctx.clock.now()
         dist.all_reduce(tensor, group=ctx.workers)
         seconds.append(ctx.clock.now() - begin)
-    return seconds[_WARM_UP:]
+    return seconds[_WARMUP_ALL_REDUCES:]
 
 
-def bandwidth_term(case: ValidationCase, record: RunRecord) -> float | None:
+def busiest_link_seconds(case: ValidationCase, record: RunRecord) -> float | None:
     """Return the seconds per step that the busiest link of a simulated run needs at full bandwidth."""
-    placement = Cell(case.strategy, case.cluster, case.workers).placement()
+    placement = ComparisonCell(case.strategy, case.cluster, case.workers).placement()
     capacities = {link.name: link.capacity for link in placement.links}
     busy = [nbytes / capacities[name] for name, nbytes in record.link_bytes.items()]
     return max(busy) / case.steps if busy else None
@@ -366,29 +366,29 @@ def bandwidth_term(case: ValidationCase, record: RunRecord) -> float | None:
 
 def estimate_duration(case: ValidationCase) -> float:
     """Estimate the wall-clock seconds of a case from its analytical model."""
-    cell = Cell(case.strategy, case.cluster, case.workers)
+    cell = ComparisonCell(case.strategy, case.cluster, case.workers)
     step = case.strategy.cost(cached_task_workload(case.task), cell.placement(), case.batch).step_time
     return 2 * _STARTUP_SECONDS + case.steps * step
 
 
-def unavailable_reason(engine: str) -> str | None:
+def engine_unavailable_reason(engine: str) -> str | None:
     """Return the reason why `engine` cannot run on this host, or None if it can."""
     if engine == "real":
         return None
     try:
         from geartrain.engines.emulated.engine import EmulatedEngine
 
-        EmulatedEngine().run(time_small_all_reduces, load_cluster(_PROBE_CLUSTER), workers=2)
+        EmulatedEngine().run(time_small_all_reduces, load_cluster(_CLUSTER_FOR_EMULATION_CHECK), workers=2)
     except ConfigurationError as error:
         return str(error)
     return None
 
 
-def _services(case: ValidationCase) -> tuple[ServicePlacement, ...]:
+def _service_placements(case: ValidationCase) -> tuple[ServicePlacement, ...]:
     return tuple(case.strategy.roles(case.workers).services)
 
 
-def _folder(case: ValidationCase) -> str:
+def _run_folder_name(case: ValidationCase) -> str:
     text = f"{case.grid}--{case.task}"
     return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
 
@@ -396,5 +396,5 @@ def _folder(case: ValidationCase) -> str:
 def _load_task(name: str) -> Task:
     """Load a task named in a grid file."""
     check_task_named_by_data(name)
-    with named_by_data():
+    with treat_code_as_untrusted():
         return get_task(name)

@@ -14,7 +14,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.api.integrations.library_loop import STATE_FOLDER_SUFFIX, LibraryLoop
+from geartrain.api.integrations.training_loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.strategy import Strategy
 
@@ -51,7 +51,7 @@ class GeartrainStrategy(DDPStrategy):
         start_method: StartMethod = "popen",
     ) -> None:
         super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
-        self._loop = LibraryLoop(strategy, skip_unused=skip_unused)
+        self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._accumulating = False
         self._validation = ExitStack()
 
@@ -155,7 +155,7 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         start_method: StartMethod = "popen",
     ) -> None:
         super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
-        self._loop = LibraryLoop(strategy, skip_unused=skip_unused)
+        self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._backward_sync_control = _BackwardSyncControl()
         self._modules: list[nn.Module] = []
         self._optimizers: list[Optimizer] = []
@@ -175,10 +175,10 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         if not owners:
             raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
         self._model = owners[0]
-        self._begin()
+        self._attach_strategy()
         return optimizer
 
-    def _begin(self) -> None:
+    def _attach_strategy(self) -> None:
         self._loop.begin(
             self._model,
             self._optimizers,
@@ -208,7 +208,7 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         remainder = super().load_checkpoint(path, state, *options, **named)
         if isinstance(state, Mapping) and self._loop.optimizer is not None:  # otherwise nothing is restored
             self._loop.abort()
-            self._begin()
+            self._attach_strategy()
             self._loop.load(_state_folder_for(path))
         return remainder
 

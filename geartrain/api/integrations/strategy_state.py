@@ -14,11 +14,11 @@ import torch.distributed as dist
 from torch import nn
 
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.common.read import validate_data
-from geartrain.common.write import check_no_symlinks, write_files_atomically
-from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
+from geartrain.common.input_files import validate_data
+from geartrain.common.output_files import check_no_symlinks, write_files_atomically
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.training.checkpoint.files import Checksums, file_checksum, folder_checksums
-from geartrain.training.checkpoint.resharding import LazyStates
+from geartrain.training.checkpoint.resharding import LazyWorkerStates
 from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
@@ -48,7 +48,7 @@ class StrategyStateStore:
         self._folder, self._ctx, self._strategy = folder, ctx, strategy
         self._model_digest = _weights_digest(model)
 
-    def _saved_workers(self) -> dict[tuple[int, int], Path]:
+    def _saved_worker_folders(self) -> dict[tuple[int, int], Path]:
         """Return the subfolders by rank and number of workers, in rank order."""
         matches = [re.fullmatch(r"worker-(\d+)-of-(\d+)", path.name) for path in self._folder.glob("worker-*")]
         return dict(sorted(((int(match[1]), int(match[2])), self._folder / match[0]) for match in matches if match))
@@ -56,8 +56,8 @@ class StrategyStateStore:
     def write(self, state: dict[str, Any] | None) -> None:
         """Replace this worker's saved state, or only delete it if `state` is None. Call on all workers."""
         ctx = self._ctx
-        self._count_workers(True)  # no worker is still looking at the old files
-        for (rank, num_workers), old in self._saved_workers().items():
+        self._count_workers_where(True)  # no worker is still looking at the old files
+        for (rank, num_workers), old in self._saved_worker_folders().items():
             if rank == ctx.rank or (ctx.rank == 0 and num_workers != ctx.num_workers):
                 shutil.rmtree(old, ignore_errors=True)
         if state is not None:
@@ -65,7 +65,7 @@ class StrategyStateStore:
             write_state(folder, state)
             manifest = _StateManifest(str(self._strategy), self._model_digest, folder_checksums(folder, folder))
             write_files_atomically({folder / _MANIFEST_FILE: checksummed_json(asdict(manifest))})
-        self._count_workers(True)  # the library may move or load the checkpoint next
+        self._count_workers_where(True)  # the library may move or load the checkpoint next
 
     def read(self) -> dict[str, Any] | None:
         """Return this worker's state, or None if there is none. If one worker fails, all raise `StrategyError`."""
@@ -74,7 +74,10 @@ class StrategyStateStore:
             state = self._read_own_state()
         except ConfigurationError as error:
             problem = str(error).splitlines()[0]
-        if self._count_workers(bool(problem)) or 0 < self._count_workers(state is None) < self._ctx.num_workers:
+        if (
+            self._count_workers_where(bool(problem))
+            or 0 < self._count_workers_where(state is None) < self._ctx.num_workers
+        ):
             raise StrategyError(
                 f"cannot resume from the strategy state in {str(self._folder)!r}: "
                 f"{problem or 'that of another worker is damaged or missing'}\n"
@@ -82,20 +85,20 @@ class StrategyStateStore:
             )
         return state
 
-    def _count_workers(self, condition: bool) -> int:
+    def _count_workers_where(self, condition: bool) -> int:
         count = torch.tensor([int(condition)], device=self._ctx.device)
         dist.all_reduce(count, group=self._ctx.workers)
         return int(count)
 
     def _read_own_state(self) -> dict[str, Any] | None:
-        ctx, saved = self._ctx, self._saved_workers()
+        ctx, saved = self._ctx, self._saved_worker_folders()
         if not saved:
             return None
         if list(saved) != [(rank, len(saved)) for rank in range(len(saved))]:
             raise StrategyError(
                 f"it has the state of {len(saved)} of {min(saved)[1]} workers; copy those of all machines into it"
             )
-        states = LazyStates(len(saved), lambda rank: self._read_verified(saved[rank, len(saved)]))
+        states = LazyWorkerStates(len(saved), lambda rank: self._read_verified(saved[rank, len(saved)]))
         if len(saved) == ctx.num_workers:
             return dict(states[ctx.rank])
         with report_invalid_state(self._folder):

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 from transformers import Trainer
 
-from geartrain.api.integrations.library_loop import STATE_FOLDER_SUFFIX, LibraryLoop
+from geartrain.api.integrations.training_loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.strategy import Strategy
 
@@ -36,7 +36,7 @@ class GeartrainTrainer(Trainer):
     """
 
     def __init__(self, *args: Any, strategy: str | Strategy, skip_unused: bool = False, **options: Any) -> None:
-        self._loop = LibraryLoop(strategy, skip_unused=skip_unused)
+        self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._checkpoint: str | None = None
         super().__init__(*args, **options)
         conflicting_features = {

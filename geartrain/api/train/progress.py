@@ -19,7 +19,7 @@ from geartrain.training.trainer import StepCallback
 
 _POLL_SECONDS, _SECONDS_PER_LINE = 0.25, 10.0
 
-_Display = Callable[[int, str, bool], None]
+_ShowStepFn = Callable[[int, str, bool], None]
 """Shows a step and its description. The flag marks evaluations, which stay on the screen."""
 
 
@@ -36,25 +36,25 @@ def step_progress(
         console.print(f"note: {note}", style="dim", markup=False, soft_wrap=True)
     with (
         tempfile.TemporaryDirectory(prefix="geartrain-") as folder,
-        _display(option, console, first_step, steps) as show,
+        _open_progress_display(option, console, first_step, steps) as show,
     ):
         file, stop = Path(folder, "progress.jsonl"), threading.Event()
         file.touch()
-        follower = threading.Thread(target=_follow, args=(file, show, stop), name="progress", daemon=True)
+        follower = threading.Thread(target=_tail_progress_file, args=(file, show, stop), name="progress", daemon=True)
         follower.start()
         try:
-            yield partial(_append, file)
+            yield partial(_append_step_to_file, file)
         finally:
             stop.set()
             follower.join()
 
 
-def _append(file: Path, step: int, loss: float | None, metrics: dict[str, float]) -> None:
+def _append_step_to_file(file: Path, step: int, loss: float | None, metrics: dict[str, float]) -> None:
     with suppress(OSError), file.open("a", encoding="utf-8") as stream:  # not worth ending the training for
         stream.write(json.dumps([step, loss, metrics]) + "\n")
 
 
-def _follow(file: Path, show: _Display, stop: threading.Event) -> None:
+def _tail_progress_file(file: Path, show: _ShowStepFn, stop: threading.Event) -> None:
     with file.open(encoding="utf-8") as stream:
         unfinished, stopped = "", False
         while not stopped:
@@ -66,7 +66,9 @@ def _follow(file: Path, show: _Display, stop: threading.Event) -> None:
 
 
 @contextmanager
-def _display(option: ProgressOption, console: Console, first_step: int, steps: int) -> Iterator[_Display]:
+def _open_progress_display(
+    option: ProgressOption, console: Console, first_step: int, steps: int
+) -> Iterator[_ShowStepFn]:
     next_line = 0.0
 
     def show_line(step: int, text: str, keep: bool) -> None:

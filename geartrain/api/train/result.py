@@ -15,7 +15,7 @@ from torch import nn
 
 from geartrain.common.errors import OutputError
 from geartrain.common.units import format_time
-from geartrain.perf.trace.log import RankLog
+from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.checkpoint.files import file_checksum
 from geartrain.training.checkpoint.final_model import MODEL_DIR, build_trained_model, read_final_weights, save_model
 from geartrain.training.task.definition import Task

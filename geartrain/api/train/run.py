@@ -9,29 +9,29 @@ from pathlib import Path
 
 import torch
 
-from geartrain.analysis.compare.cell import CHECKPOINT_DIR
+from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run_config import RunConfig
-from geartrain.api.train.folder import RESULT_FILE, find_resume_point, open_train_folder, preserve_history
+from geartrain.api.train.output_folder import RESULT_FILE, find_resume_point, open_train_folder, preserve_history
 from geartrain.api.train.progress import step_progress
 from geartrain.api.train.result import FinalWeights, TrainResult, global_losses
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.flag_names import use_argument_names
+from geartrain.common.flag_names import use_argument_names_in_errors
+from geartrain.common.output_files import remove_outputs, write_files_atomically
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.common.write import remove_outputs, write_files_atomically
 from geartrain.engines.base import Engine
-from geartrain.engines.launch.multinode.command import current_coordinator, run_across_launch
+from geartrain.engines.launch.multinode.run_command import current_coordinator, run_multinode_command
 from geartrain.models.tasks.workload_cache import try_task_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.perf.cluster.load import LOCAL
+from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.files import pretty_json
-from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.means import mean_step
+from geartrain.perf.trace.mean_step_times import mean_step
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import pretty_json
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, export_final_model, staged_folder
 from geartrain.training.checkpoint.manager import CheckpointConfig
@@ -47,7 +47,7 @@ DEFAULT_TRAIN_TIMEOUT = "10 min"
 """PyTorch's default for NCCL. Ranks may wait that long for a download or a slow disk."""
 
 
-@use_argument_names()
+@use_argument_names_in_errors()
 def train(
     task: TaskLike,
     *,
@@ -63,7 +63,7 @@ def train(
     resume: bool = False,
     overwrite: bool = False,
     engine: str = "real",
-    cluster: ClusterLike = LOCAL,
+    cluster: ClusterLike = LOCAL_CLUSTER_NAME,
     timeout: str | None = None,
     max_restarts: int = 0,
     progress: ProgressOption = None,
@@ -133,9 +133,9 @@ def train(
                 engine=engine,
                 cluster=cluster,
             )
-            return _train_in(folder, run, options, start, notes)
+            return _train_in_folder(folder, run, options, start, notes)
 
-    return run_across_launch(execute)
+    return run_multinode_command(execute)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,7 +181,7 @@ def _default_workers(engine: str) -> int:
     return max(torch.cuda.device_count(), 1) if engine == "real" else 1
 
 
-def _train_in(
+def _train_in_folder(
     folder: Path, run: RunConfig, options: _TrainOptions, start: CheckpointMetadata | None, notes: tuple[str, ...]
 ) -> TrainResult:
     assert run.task is not None, "train requires a task"
@@ -218,7 +218,7 @@ def _train_in(
 
 
 def _build_trainer(folder: Path, run: RunConfig, options: _TrainOptions, start: CheckpointMetadata | None) -> Trainer:
-    """Return the validated program for the ranks."""
+    """Return the validated `Trainer` that every rank runs."""
     check_batch_size(run.strategy, run.workers, run.batch)
     task, strategy = run.task, run.strategy
     assert task is not None, "train requires a task"
@@ -246,7 +246,7 @@ def _build_trainer(folder: Path, run: RunConfig, options: _TrainOptions, start: 
         evaluate=options.evaluate,
         checkpoints=checkpoints if options.out else None,
         targets=StoppingTargets(evaluate_every=options.evaluate_every) if options.evaluate_every else None,
-        speeds=placement.speeds,
+        worker_speeds=placement.speeds,
     )
     trainer.check(run.workers, options.seed)
     return trainer

@@ -14,20 +14,20 @@ import typer
 
 from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
+from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.common.units import format_bandwidth, format_flops, format_size, format_time, parse_size
-from geartrain.common.write import check_new_files, write_files_atomically
-from geartrain.perf.trace.text import format_table_time, print_full_width
+from geartrain.perf.trace.table_format import format_table_time, print_full_width
 
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
 
-    from geartrain.analysis.calibration.budget import MeasurementBudget
+    from geartrain.analysis.calibration.benchmark_runners import BenchmarkRunner
     from geartrain.analysis.calibration.calibrate import Calibration
-    from geartrain.analysis.calibration.runners import BenchmarkRunner
+    from geartrain.analysis.calibration.measurement_budget import MeasurementBudget
     from geartrain.perf.cluster import Cluster
 
 
-EPILOG = (
+HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain calibrate --ranks 2 --out lab.toml\n\n"
     "torchrun --nnodes 2 --nproc-per-node 8 ... -m geartrain calibrate --out lab.toml\n\n"
@@ -37,11 +37,11 @@ EPILOG = (
 
 
 ENGINES = ("real", "emulated", "simulated")
-DEFAULT_SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"
-QUICK_SIZES = "64 KiB,1 MiB"
+DEFAULT_MESSAGE_SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"
+QUICK_MESSAGE_SIZES = "64 KiB,1 MiB"
 _DEFAULT_LOCAL_RANKS = 2
 _MAX_DEFAULT_RANKS = 8  # for an emulated or simulated cluster
-_TABLE_BATCH = 32
+_OP_TIMING_BATCH_SIZE = 32
 
 
 def calibrate(
@@ -138,7 +138,7 @@ def calibrate(
             overwrite=overwrite,
             quick=quick,
         )
-        raise typer.Exit(profiling.make_profile(profile_options, as_json))
+        raise typer.Exit(profiling.make_device_profile(profile_options, as_json))
 
     options = CalibrateOptions(
         ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, overwrite=overwrite, quick=quick
@@ -163,13 +163,15 @@ def run_calibration(options: CalibrateOptions, as_json: bool) -> int:
     """Measure the cluster, write and print the results, and return the exit code."""
     cluster = _validate_options(options)
     sizes = _message_sizes(options)
-    from geartrain.analysis.calibration.budget import DEFAULT_BUDGET, EXACT_BUDGET, QUICK_BUDGET
+    from geartrain.analysis.calibration.benchmark_runners import Interrupted
     from geartrain.analysis.calibration.calibrate import calibrate as run_calibration
-    from geartrain.analysis.calibration.runners import Interrupted
+    from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET, VIRTUAL_CLOCK_BUDGET
 
-    with _open_site(options, cluster) as (site, remarks):
-        effort: MeasurementBudget = EXACT_BUDGET if site.exact else QUICK_BUDGET if options.quick else DEFAULT_BUDGET
-        with_table = options.out is not None and not site.exact
+    with _open_benchmark_runner(options, cluster) as (site, remarks):
+        effort: MeasurementBudget = (
+            VIRTUAL_CLOCK_BUDGET if site.has_virtual_clock else QUICK_BUDGET if options.quick else DEFAULT_BUDGET
+        )
+        with_table = options.out is not None and not site.has_virtual_clock
         with _stage_progress(site.is_main_process, 1 + 3 * (site.num_ranks > 1) + with_table) as stage:
             try:
                 calibration = run_calibration(
@@ -180,7 +182,7 @@ def run_calibration(options: CalibrateOptions, as_json: bool) -> int:
                     nominal_cluster=cluster,
                     stage=stage,
                 )
-                table = _compute_table(options, site, calibration, stage)
+                table = _measure_op_timings(options, site, calibration, stage)
             except (Interrupted, KeyboardInterrupt):
                 print_notes("interrupted: nothing written")
                 return 130
@@ -205,7 +207,7 @@ def _validate_options(options: CalibrateOptions) -> Cluster | None:
     if options.ranks is not None and options.ranks < 1:
         raise ConfigurationError(f"--ranks {options.ranks}: give at least 1; at least 2 to measure what joins them")
     if options.out is not None:
-        _check_out(options.out, options.overwrite)
+        _check_output_path(options.out, options.overwrite)
     if options.engine == "real":
         if options.cluster is not None:
             raise ConfigurationError(
@@ -218,14 +220,16 @@ def _validate_options(options: CalibrateOptions) -> Cluster | None:
     return load_cluster(options.cluster)
 
 
-def _check_out(out: Path, overwrite: bool) -> None:
+def _check_output_path(out: Path, overwrite: bool) -> None:
     if out.suffix != ".toml":
         raise ConfigurationError(f"--out {out}: a cluster file's name ends in .toml")
-    check_new_files([out, _table_path(out)], overwrite)
+    check_output_files([out, _op_timings_path(out)], overwrite)
 
 
 def _message_sizes(options: CalibrateOptions) -> list[int]:
-    text = options.sizes if options.sizes is not None else QUICK_SIZES if options.quick else DEFAULT_SIZES
+    text = (
+        options.sizes if options.sizes is not None else QUICK_MESSAGE_SIZES if options.quick else DEFAULT_MESSAGE_SIZES
+    )
     sizes = [parse_size(item) for item in text.split(",")]
     if min(sizes) < 1:
         raise UnitError(f"--sizes {text}: a collective of no bytes has no bandwidth; give sizes above zero")
@@ -238,7 +242,7 @@ def _cluster_name(out: Path | None) -> str:
     return name or "measured"
 
 
-def _table_path(out: Path) -> Path:
+def _op_timings_path(out: Path) -> Path:
     return out.with_suffix(".compute.json")
 
 
@@ -246,12 +250,12 @@ def _table_path(out: Path) -> Path:
 
 
 @contextmanager
-def _open_site(
+def _open_benchmark_runner(
     options: CalibrateOptions, cluster: Cluster | None
 ) -> Iterator[tuple[BenchmarkRunner, Callable[[], list[str]]]]:
-    """Yield the environment to measure in, and a function that returns notes about it."""
-    from geartrain.analysis.calibration.runners import EngineBenchmarkRunner, LauncherBenchmarkRunner
-    from geartrain.engines.launch.environment import detect_launcher
+    """Yield the runner of the calibration benchmarks, and a function that returns notes for the user about it."""
+    from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner, LauncherBenchmarkRunner
+    from geartrain.engines.launch.launcher_env import detect_launcher
     from geartrain.engines.real.script_context import script_context
     from geartrain.perf.cluster import Placement
 
@@ -310,7 +314,7 @@ def _default_num_ranks(cluster: Cluster) -> int:
     return 1
 
 
-def _compute_table(
+def _measure_op_timings(
     options: CalibrateOptions,
     site: BenchmarkRunner,
     calibration: Calibration,
@@ -318,13 +322,13 @@ def _compute_table(
 ) -> Any:
     """Measure op timings on this host. Returns None unless the device is a CPU and a file will be written."""
     device = calibration.cluster.nodes[0].device
-    if site.exact or not site.is_main_process or options.out is None or device.name != "cpu":
+    if site.has_virtual_clock or not site.is_main_process or options.out is None or device.name != "cpu":
         return None
-    from geartrain.analysis.calibration.op_timing import measure_table
+    from geartrain.analysis.calibration.op_timing import measure_op_timing_table
     from geartrain.models.tasks import get_task
 
     with stage("times of operations, on one core"):
-        return measure_table(get_task("digits"), [_TABLE_BATCH], repeats=5 if options.quick else 20)
+        return measure_op_timing_table(get_task("digits"), [_OP_TIMING_BATCH_SIZE], repeats=5 if options.quick else 20)
 
 
 @contextmanager
@@ -361,10 +365,10 @@ def _print_calibration(calibration: Calibration, as_json: bool) -> None:
         console.print(line, markup=False, soft_wrap=True)
     measured = calibration.cluster.measured
     if measured is not None and measured.pairs:
-        print_full_width(console, _pairs_table(calibration.cluster))
+        print_full_width(console, _rank_pairs_table(calibration.cluster))
     if calibration.predictions:
         print_full_width(console, _collectives_table(calibration))
-        console.print(_summarize_fit(calibration), markup=False, soft_wrap=True)
+        console.print(_summarize_calibration_error(calibration), markup=False, soft_wrap=True)
 
 
 def _device_lines(cluster: Cluster) -> Iterator[str]:
@@ -383,7 +387,7 @@ def _device_lines(cluster: Cluster) -> Iterator[str]:
         yield f"all-reduce of 4 bytes: {format_time(measured.tiny_all_reduce)}"
 
 
-def _pairs_table(cluster: Cluster) -> TextTable:
+def _rank_pairs_table(cluster: Cluster) -> TextTable:
     """Return a table of measured and fitted latency and bandwidth for each pair of ranks."""
     from geartrain.perf.cluster import Placement
 
@@ -422,26 +426,30 @@ def _collectives_table(calibration: Calibration) -> TextTable:
             format_table_time(measured.min_time),
             format_bandwidth(measured.algorithm_bandwidth()),
             format_bandwidth(measured.bus_bandwidth(ranks)),
-            format_table_time(prediction.simulated),
-            _format_relative_error(prediction.error),
-            _format_relative_error(prediction.error_vs_min),
+            format_table_time(prediction.simulated_seconds),
+            _format_relative_error(prediction.relative_error),
+            _format_relative_error(prediction.error_vs_fastest_repeat),
         )
     return table
 
 
-def _summarize_fit(calibration: Calibration) -> str:
+def _summarize_calibration_error(calibration: Calibration) -> str:
     """Return a sentence with the median and largest error of simulations with the fitted cluster."""
-    worst = max(calibration.predictions, key=lambda prediction: abs(prediction.error))
+    worst = max(calibration.predictions, key=lambda prediction: abs(prediction.relative_error))
     median_error, median_error_of_min = (
         statistics.median(abs(error) for error in errors)
         for errors in zip(
-            *((prediction.error, prediction.error_vs_min) for prediction in calibration.predictions), strict=True
+            *(
+                (prediction.relative_error, prediction.error_vs_fastest_repeat)
+                for prediction in calibration.predictions
+            ),
+            strict=True,
         )
     )
     return (
         "simulations with the new cluster file: "
         f"median error {median_error:.0%} ({median_error_of_min:.0%} compared with the fastest "
-        f"repeat); largest: {_format_relative_error(worst.error)}, {worst.measured.kind} of "
+        f"repeat); largest: {_format_relative_error(worst.relative_error)}, {worst.measured.kind} of "
         f"{format_size(worst.measured.size, binary=True)}"
     )
 
@@ -472,9 +480,9 @@ def _to_json(calibration: Calibration) -> dict[str, Any]:
                 **prediction.measured.model_dump(),
                 "algorithm_bandwidth": prediction.measured.algorithm_bandwidth(),
                 "bus_bandwidth": prediction.measured.bus_bandwidth(ranks),
-                "simulated": prediction.simulated,
-                "error": prediction.error,
-                "error_of_min": prediction.error_vs_min,
+                "simulated": prediction.simulated_seconds,
+                "error": prediction.relative_error,
+                "error_of_min": prediction.error_vs_fastest_repeat,
             }
             for prediction in calibration.predictions
         ],
@@ -488,7 +496,7 @@ def _write_outputs(options: CalibrateOptions, cluster: Cluster, table: Any) -> N
         return
     contents = {options.out: _cluster_toml(cluster).encode()}
     if table is not None:
-        contents[_table_path(options.out)] = table.to_json().encode()
+        contents[_op_timings_path(options.out)] = table.to_json().encode()
     write_files_atomically(contents)
 
 
@@ -496,7 +504,7 @@ def _describe_outputs(options: CalibrateOptions, table: Any) -> list[str]:
     """Return messages that list the files written."""
     if options.out is None:
         return ["no file written; use --out FILE.toml to write one"]
-    lines, path = [f"cluster: {options.out}"], _table_path(options.out)
+    lines, path = [f"cluster: {options.out}"], _op_timings_path(options.out)
     return lines if table is None else [*lines, f"times of operations: {path} (--compute table:{path})"]
 
 

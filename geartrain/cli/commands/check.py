@@ -9,7 +9,7 @@ import typer
 from geartrain.cli.commands.predict import JsonFlag
 from geartrain.cli.output import print_json, stdout_console
 
-EPILOG = (
+HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain check --task my_task.py:task --strategies ddp,fsdp,pipeline\n\n"
     "geartrain check --strategies my_strategy.py:Mine --ranks 3 --json"
@@ -33,7 +33,7 @@ def check(
     from geartrain.cli.startup import load_torch
 
     load_torch()
-    from geartrain.analysis.report.result import print_display_items
+    from geartrain.analysis.report.result_base import print_display_items
     from geartrain.api.check import check as run_checks
 
     report = run_checks(

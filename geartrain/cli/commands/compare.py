@@ -7,23 +7,28 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.compare.folder import GRID_FILE, read_grid
-from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid
+from geartrain.analysis.compare.grid_results import num_runs
+from geartrain.analysis.compare.output_folder import COMPARISON_CONFIG_FILE, read_comparison_config
 from geartrain.analysis.compare.plot import check_plot_path, write_plot
+from geartrain.analysis.compare.results_table import (
+    collect_warnings,
+    failure_messages,
+    lost_worker_messages,
+    print_comparison,
+)
 from geartrain.analysis.compare.runner import Comparison
-from geartrain.analysis.compare.runs import num_runs
-from geartrain.analysis.compare.table import collect_notes, failure_messages, lost_worker_messages, print_comparison
-from geartrain.analysis.report.page import write_report
-from geartrain.api.execution import run_grid_and_clean_up
-from geartrain.api.grid import GridOptions, build_grid
+from geartrain.analysis.report.html_report import write_report
+from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
 from geartrain.api.run import Run, expand_runs
+from geartrain.api.run_comparison import run_grid_and_clean_up
 from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
-from geartrain.cli.launch import run_on_leader
+from geartrain.cli.launch import run_on_rank_zero
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.cli.resume import resolve_run_folder
 from geartrain.cli.worker_counts import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import validate_data
+from geartrain.common.input_files import validate_data
 from geartrain.models.tasks import check_task_named_by_data
 
 
@@ -71,12 +76,12 @@ def compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[s
     Args:
         explicit_flags: Names of the options given on the command line rather than defaulted.
     """
-    return run_on_leader(lambda: _compare(options, as_json, explicit_flags))
+    return run_on_rank_zero(lambda: _compare(options, as_json, explicit_flags))
 
 
 def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str]) -> int:
     folder = resolve_run_folder(options.out, options.resume)
-    if folder and options.out and not options.overwrite and not (folder / GRID_FILE).exists():
+    if folder and options.out and not options.overwrite and not (folder / COMPARISON_CONFIG_FILE).exists():
         options = replace(options, resume=None)
     grid = grid_from_options(restore_options(options, explicit_flags) if options.resume else options)
     grid.check()
@@ -86,24 +91,24 @@ def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[
             raise ConfigurationError("--plot draws the loss, which a workload does not have; give --task")
     with stderr_progress(num_runs(grid)) as progress:
         comparison = run_grid_and_clean_up(grid, progress)
-    print_notes(*comparison.notes, *collect_notes(comparison))
+    print_notes(*comparison.notes, *collect_warnings(comparison))
     if as_json:
-        print_json([result.as_json() | comparison.trial_values(result) for result in comparison.results])
+        print_json([result.as_json() | comparison.seed_statistics(result) for result in comparison.results])
         print_notes(*failure_messages(comparison), *lost_worker_messages(comparison))
     else:
         print_comparison(stdout_console(), comparison)
         if len(comparison.grid.cells) > 1:
             stdout_console().print(comparison.verdict, markup=False, soft_wrap=True)
     write_ok = try_write(lambda: write_html_report(grid, comparison)) and not comparison.write_errors
-    if plot and any(all(run.curve for run in trial.runs) for trial in comparison.trials):
+    if plot and any(all(run.loss_curve for run in trial.runs) for trial in comparison.trials):
         write_ok &= try_write(lambda: write_plot(comparison.plot(), plot))
     if comparison.interrupted:
         return 130
     return 0 if write_ok and not (comparison.failed or comparison.baseline_failed) else 1
 
 
-def write_html_report(grid: Grid, comparison: Comparison) -> None:
-    """Write the HTML report into the grid's output folder, if it has one."""
+def write_html_report(grid: ComparisonGrid, comparison: Comparison) -> None:
+    """Write the comparison's HTML report into its output folder, if it has one."""
     if grid.out is not None and any(result.out for result in comparison.results):
         print_notes(f"report: {write_report(grid.out)}")
 
@@ -114,7 +119,7 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
     The number of workers may change, in which case the global batch size is kept.
     """
     assert options.resume is not None, "there is a folder to continue with"
-    grid = read_grid(options.resume)
+    grid = read_comparison_config(options.resume)
     saved = grid["asked"]
     if not saved:
         raise ConfigurationError(
@@ -122,7 +127,7 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
             f"continue with the same call of geartrain.compare and "
             "resume=True"
         )
-    source = repr(str(options.resume / GRID_FILE))
+    source = repr(str(options.resume / COMPARISON_CONFIG_FILE))
     saved = validate_data(
         CompareOptions, {**saved, "out": None}, source, "description of a grid", ConfigurationError, key="asked"
     ).persistent_options()
@@ -147,9 +152,9 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
     return replace(options, **restored, out=options.resume)
 
 
-def grid_from_options(options: CompareOptions) -> Grid:
-    """Build the grid that the options describe. Raises `ConfigurationError` if they are invalid."""
-    grid_options = GridOptions(
+def grid_from_options(options: CompareOptions) -> ComparisonGrid:
+    """Build the grid of runs to compare from the CLI options. Raises `ConfigurationError` if they are invalid."""
+    grid_options = ComparisonGridOptions(
         steps=options.steps,
         seed=options.seed,
         seeds=options.seeds,

@@ -7,15 +7,15 @@ from rich.table import Table
 from geartrain.cli.output import print_json, print_notes, stdout_console
 from geartrain.common.units import format_bandwidth, format_time
 from geartrain.engines.doctor.diagnose import DoctorReport, diagnose_cluster
-from geartrain.engines.launch.environment import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
+from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS
 
-_CLOCK_TOLERANCE = 0.01  # seconds; assumed error of reading a clock over the network
-_MAX_NODES_IN_MATRIX = 16  # larger jobs print no bandwidth matrix
+_CLOCK_OFFSET_TOLERANCE = 0.01  # seconds; assumed error of reading a clock over the network
+_MAX_NODES_IN_BANDWIDTH_TABLE = 16  # larger jobs print no bandwidth matrix
 
 
 def doctor(as_json: bool) -> int:
-    """Run the checks and print them on rank 0. Return exit code 1 if there are problems."""
+    """Check the job's machines and network, and print the results on rank 0. Return 1 if there are problems."""
     findings = diagnose_cluster(detect_launcher() or _single_process_launch())
     if findings is None:
         return 0
@@ -26,7 +26,7 @@ def doctor(as_json: bool) -> int:
     stdout_console().print(_nodes_table(findings))
     if len(findings.machines) == 1:
         stdout_console().print("One machine. Start this with your launcher on all machines to check what joins them.")
-    elif len(findings.machines) <= _MAX_NODES_IN_MATRIX:
+    elif len(findings.machines) <= _MAX_NODES_IN_BANDWIDTH_TABLE:
         stdout_console().print(_bandwidth_table(findings))
     for problem in findings.problems:
         stdout_console().print(problem, markup=False, soft_wrap=True)
@@ -50,7 +50,7 @@ def _nodes_table(findings: DoctorReport) -> Table:
         table.add_row(
             machine.name,
             interface,
-            clock_offset if abs(machine.clock_offset) > _CLOCK_TOLERANCE else "same",
+            clock_offset if abs(machine.clock_offset) > _CLOCK_OFFSET_TOLERANCE else "same",
             str(len(machine.devices)),
             versions,
         )

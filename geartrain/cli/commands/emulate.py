@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.api.engine_factories import describe_emulation
-from geartrain.api.script_run import check_script
-from geartrain.cli.commands.scripts import run_and_report
+from geartrain.api.script_result import check_script
+from geartrain.cli.commands.run_script import run_and_report
 from geartrain.cli.output import print_notes
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 
 
 def emulate(
@@ -37,7 +37,7 @@ def emulate(
     check_script(script, ranks, trace=trace, overwrite=overwrite)
     from geartrain.engines.emulated.engine import emulate_script
     from geartrain.engines.emulated.spawn import StartMethod
-    from geartrain.engines.launch.local import parse_timeout
+    from geartrain.engines.launch.local_launcher import parse_timeout
     from geartrain.perf.cluster import load_cluster
     from geartrain.perf.compute.parsing import parse_compute
 
@@ -56,10 +56,13 @@ def emulate(
 
 
 def _remove_stale_runs() -> None:
-    from geartrain.engines.launch.cleanup import remove_stale
+    from geartrain.engines.launch.cleanup import remove_stale_runs
 
-    removed = remove_stale()
+    removed = remove_stale_runs()
     for stale_run in removed:
-        print_notes(f"removed run {stale_run.run}: {stale_run.processes} process(es) ended, and their networks removed")
+        print_notes(
+            f"removed run {stale_run.run_id}: {stale_run.num_killed_processes} process(es) ended, and "
+            f"their networks removed"
+        )
     if not removed:
         print_notes("nothing to remove: no crashed run of this user")

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from geartrain.cli.commands.predict import ComputeFlag, JsonFlag, TaskFlag, WorkloadFlag
+from geartrain.cli.commands.predict import ComputeModelFlag, JsonFlag, TaskFlag, WorkloadFlag
 from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stdout_console, try_write
-from geartrain.common.write import output_folder, write_into
+from geartrain.common.output_files import output_folder, write_files_into_folder
 
 if TYPE_CHECKING:
     from geartrain.analysis.planner.export import PlanInputNames
-    from geartrain.analysis.planner.request import PlanRequest
+    from geartrain.analysis.planner.plan_types import PlanRequest
 
 
 _OUTPUT_FILES = ("plan.py", "plan.toml", "plan.sh", "plan.json")
 
-EPILOG = (
+HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain plan --workload gpt2-xl --cluster dgx-a100 --ranks 64\n\n"
     "geartrain plan --workload resnet50 --cluster ethernet-10g --ranks 16 --batch 512 --out runs/plan\n\n"
@@ -53,7 +53,7 @@ def plan(
             "of compare --target-loss (or --target-metric) --out.",
         ),
     ] = None,
-    compute: ComputeFlag = None,
+    compute: ComputeModelFlag = None,
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Write plan.py, plan.toml, plan.sh and plan.json there.")
     ] = None,
@@ -80,9 +80,9 @@ def plan(
 
 
 def run_plan(request: PlanRequest, names: PlanInputNames, out: Path | None, overwrite: bool, json: bool) -> int:
-    """Find, print and optionally save the plan, and return the exit code."""
+    """Search for the best training configuration, print and optionally save it, and return the exit code."""
     from geartrain.analysis.planner.export import as_json
-    from geartrain.analysis.report.result import print_display_items
+    from geartrain.analysis.report.result_base import print_display_items
     from geartrain.api.plan import run_planner
 
     with output_folder(out, _OUTPUT_FILES, overwrite=overwrite):
@@ -91,6 +91,8 @@ def run_plan(request: PlanRequest, names: PlanInputNames, out: Path | None, over
             print_json(as_json(result.plan, names))
         else:
             print_display_items(stdout_console(), result.display_items())
-        write_ok = out is None or try_write(lambda: print_notes(f"plan: {write_into(out, result.files()) / 'plan.py'}"))
+        write_ok = out is None or try_write(
+            lambda: print_notes(f"plan: {write_files_into_folder(out, result.files()) / 'plan.py'}")
+        )
         print_notes(*request.compute_model.report())
     return 0 if write_ok else 1

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from geartrain.analysis.predict.run_spec import RunSpec
 
 
-EPILOG = (
+HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain predict --workload bert-large --cluster ethernet-10g --ranks 1,2,8,16\n\n"
     "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --ranks 16 "
@@ -40,7 +40,7 @@ BatchFlag = Annotated[
 BatchPerWorkerFlag = Annotated[
     int | None, typer.Option(metavar="N", help="Batch size per worker. (default: 32, unless --batch is given)")
 ]
-ComputeFlag = Annotated[
+ComputeModelFlag = Annotated[
     str | None,
     typer.Option(
         metavar="MODEL",
@@ -81,7 +81,7 @@ def predict(
     ] = "1,2,4,8",
     batch: BatchFlag = None,
     batch_per_worker: BatchPerWorkerFlag = None,
-    compute: ComputeFlag = None,
+    compute: ComputeModelFlag = None,
     batch_split: BatchSplitFlag = None,
     simulate: SimulateFlag = False,
     as_json: JsonFlag = False,
@@ -112,8 +112,8 @@ def predict(
 
 def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool) -> int:
     """Predict and print all runs, and return the exit code."""
-    from geartrain.analysis.predict.predictions import predict_all
-    from geartrain.analysis.report.result import print_display_items
+    from geartrain.analysis.predict.multi_run import predict_all
+    from geartrain.analysis.report.result_base import print_display_items
 
     with stderr_progress(len(specs)) if simulated else no_progress() as progress:
         predictions = predict_all(specs, simulated=simulated, progress=progress)

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Any
 
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.common.units import format_bandwidth, format_flops, format_time
-from geartrain.common.write import check_new_files, write_files_atomically
 from geartrain.perf.cluster.device import load_device
-from geartrain.perf.trace.text import print_full_width
+from geartrain.perf.trace.table_format import print_full_width
 
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
 
-    from geartrain.perf.compute.profile import DeviceProfile
+    from geartrain.perf.compute.device_profile import DeviceProfile
 
-_NUM_STAGES = 3
-DEFAULT_BATCH = 32
+_NUM_PROGRESS_STAGES = 3
+DEFAULT_BATCH_SIZE = 32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class ProfileOptions:
     quick: bool
 
 
-def make_profile(options: ProfileOptions, as_json: bool) -> int:
+def make_device_profile(options: ProfileOptions, as_json: bool) -> int:
     """Measure or import a device profile, write and print it, and return the exit code."""
     _validate_options(options)
     profile = _import_trace(options) if options.trace else _benchmark_device(options)
@@ -81,7 +81,7 @@ def _validate_options(options: ProfileOptions) -> None:
         raise ConfigurationError("--batch says how many samples of a task are taken at once; give --task, too")
     if options.task is not None and options.trace is not None:
         raise ConfigurationError("--task measures operations on this machine, --trace reads what ran; give one of them")
-    check_new_files([options.out], options.overwrite)
+    check_output_files([options.out], options.overwrite)
 
 
 def _import_trace(options: ProfileOptions) -> DeviceProfile:
@@ -94,14 +94,14 @@ def _import_trace(options: ProfileOptions) -> DeviceProfile:
 def _benchmark_device(options: ProfileOptions) -> DeviceProfile:
     import torch
 
-    from geartrain.analysis.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
-    from geartrain.analysis.calibration.kernels import measure_profile
+    from geartrain.analysis.calibration.kernel_benchmark import measure_device_profile
+    from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
     from geartrain.analysis.calibration.op_benchmark import measure_task_ops
     from geartrain.models.tasks import get_task
 
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     task = get_task(options.task) if options.task else None
-    with stderr_progress(_NUM_STAGES + (task is not None)) as bar:
+    with stderr_progress(_NUM_PROGRESS_STAGES + (task is not None)) as bar:
 
         @contextmanager
         def stage(label: str) -> Iterator[None]:
@@ -109,14 +109,14 @@ def _benchmark_device(options: ProfileOptions) -> DeviceProfile:
             yield
             bar.done(label)
 
-        profile = measure_profile(
+        profile = measure_device_profile(
             device, QUICK_BUDGET if options.quick else DEFAULT_BUDGET, name=options.out.stem, stage=stage
         )
         if task is None:
             return profile
         with stage(f"operations of {task.name}"):
             rounds = 1 if options.quick else 3
-            return replace(profile, table=measure_task_ops(task, options.batch or DEFAULT_BATCH, device, rounds))
+            return replace(profile, table=measure_task_ops(task, options.batch or DEFAULT_BATCH_SIZE, device, rounds))
 
 
 def _summary_lines(profile: DeviceProfile) -> Iterator[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.analysis.report.page import write_report
+from geartrain.analysis.report.html_report import write_report
 from geartrain.cli.output import print_notes, stdout_console
 
 

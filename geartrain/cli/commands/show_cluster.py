@@ -11,27 +11,27 @@ from geartrain.perf.cluster import (
     Device,
     Measurements,
     PresetSummary,
+    find_provenance,
     list_devices,
     load_cluster,
     load_device,
-    origin_of,
 )
 
 _METADATA_FIELDS = ("name", "summary", "source", "origins", "measured", "batch_split")
 _IDENTIFIER_FIELDS = ("name", "kind", "source", "node", "direction", "bidirectional")  # labels, not constants
-_NO_ORIGIN = "no source given"
+_NO_SOURCE_TEXT = "no source given"
 
 
 def show_cluster(name: str, as_json: bool) -> None:
-    """Print the constants of a preset or file, or of a device."""
+    """Print the hardware constants of a cluster preset, cluster file or device, with their sources."""
     if name in {device.name for device in list_devices()}:
         device = load_device(name)
         header = PresetSummary(name, f'a device; a cluster file names it: device = "{name}"', device.source)
-        _print_constants(header, list(iter_constants(device)), {}, None, as_json)
+        _print_constants(header, list(iter_hardware_constants(device)), {}, None, as_json)
     else:
         cluster = load_cluster(name)
         header = PresetSummary(cluster.name, cluster.summary, cluster.source)
-        _print_constants(header, list(iter_constants(cluster)), cluster.origins, cluster.measured, as_json)
+        _print_constants(header, list(iter_hardware_constants(cluster)), cluster.origins, cluster.measured, as_json)
 
 
 def _print_constants(
@@ -42,7 +42,7 @@ def _print_constants(
     as_json: bool,
 ) -> None:
     if as_json:
-        entries = [{"key": key, "value": value, "origin": origin_of(key, origins)} for key, value in rows]
+        entries = [{"key": key, "value": value, "origin": find_provenance(key, origins)} for key, value in rows]
         print_json({**header._asdict(), "constants": entries, "measured": measured.model_dump() if measured else None})
         return
     console = stdout_console()
@@ -52,24 +52,24 @@ def _print_constants(
     for key, value in rows:
         console.print(f"{key:{width}}  {value}", markup=False, soft_wrap=True)
         if origins:
-            origin = origin_of(key, origins) or _NO_ORIGIN
+            origin = find_provenance(key, origins) or _NO_SOURCE_TEXT
             console.print(f"{'':{width}}  {origin}", style="dim", markup=False, soft_wrap=True)
 
 
-def iter_constants(spec: Cluster | Device) -> Iterator[tuple[str, Any]]:
+def iter_hardware_constants(spec: Cluster | Device) -> Iterator[tuple[str, Any]]:
     """Yield the key path and value of every constant, with quantities as strings with units."""
     excluded = set(_METADATA_FIELDS)
     if isinstance(spec, Cluster) and not spec.events:
         excluded |= {"recovery", "event_time_scale"}  # only relevant with injected faults
-    yield from _leaves(spec.model_dump(mode="json", exclude_none=True, exclude=excluded), "")
+    yield from _iter_leaf_values(spec.model_dump(mode="json", exclude_none=True, exclude=excluded), "")
 
 
-def _leaves(data: Any, key_path: str) -> Iterator[tuple[str, Any]]:
+def _iter_leaf_values(data: Any, key_path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(data, Mapping):
         for key, value in data.items():
-            yield from _leaves(value, f"{key_path}.{key}" if key_path else str(key))
+            yield from _iter_leaf_values(value, f"{key_path}.{key}" if key_path else str(key))
     elif isinstance(data, list):
         for index, value in enumerate(data):
-            yield from _leaves(value, f"{key_path}[{index}]")
+            yield from _iter_leaf_values(value, f"{key_path}[{index}]")
     elif key_path.rpartition(".")[2] not in _IDENTIFIER_FIELDS:
         yield key_path, data

@@ -13,8 +13,8 @@ from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Equivalence, Strategy
 from geartrain.training.core.strategy_format import format_options
 
-ON_LOST_WORKER = {"survives": "survives", "restarts": "restarts from checkpoint", "ends": "ends"}
-ON_RESIZE = {
+LOST_WORKER_DESCRIPTIONS = {"survives": "survives", "restarts": "restarts from checkpoint", "ends": "ends"}
+WORKER_RESIZE_DESCRIPTIONS = {
     "equal": "resumes from a checkpoint",
     "own": "resumes from a checkpoint; new workers copy the state of a peer",
     "parts": "resumes from a checkpoint; each worker loads its part of the model",
@@ -36,8 +36,8 @@ REQUIREMENT_DESCRIPTIONS = {
 }
 """User-facing descriptions of the fields of `Requirements`."""
 
-_HEADING = re.compile(r"^(Args|Example|Source|Attributes):")
-_OPTION_LINE = re.compile(r"^    (\w+(?:, \w+)*): ")
+_DOCSTRING_HEADING_PATTERN = re.compile(r"^(Args|Example|Source|Attributes):")
+_OPTION_LINE_PATTERN = re.compile(r"^    (\w+(?:, \w+)*): ")
 
 
 def show_strategy(text: str, as_json: bool) -> None:
@@ -97,8 +97,8 @@ def describe_strategy(strategy: Strategy) -> dict[str, Any]:
         "when to use": "\n\n".join(body[usage_start:]),
         "options": options,
         "equivalences": _describe_equivalences(strategy),
-        "lost worker": ON_LOST_WORKER[strategy.on_lost_worker],
-        "resize": ON_RESIZE[strategy.on_resize],
+        "lost worker": LOST_WORKER_DESCRIPTIONS[strategy.on_lost_worker],
+        "resize": WORKER_RESIZE_DESCRIPTIONS[strategy.on_resize],
         "needs": requirements,
         "source": " ".join(sections.get("Source", "").split()),
     }
@@ -108,7 +108,7 @@ def _split_docstring(strategy: Strategy) -> tuple[list[str], dict[str, str]]:
     """Split a strategy's docstring into body paragraphs and sections keyed by heading."""
     body, sections = [], {}
     for paragraph in (inspect.getdoc(type(strategy)) or "").split("\n\n"):
-        heading = _HEADING.match(paragraph)
+        heading = _DOCSTRING_HEADING_PATTERN.match(paragraph)
         if heading:
             sections[heading[1]] = paragraph[heading.end() :].lstrip(" ").lstrip("\n")
         else:
@@ -121,7 +121,7 @@ def _parse_option_docs(text: str) -> dict[str, str]:
     lines_by_option: dict[str, list[str]] = {}
     lines: list[str] = []
     for line in text.splitlines():
-        match = _OPTION_LINE.match(line)
+        match = _OPTION_LINE_PATTERN.match(line)
         if match:
             lines = []
             lines_by_option.update(dict.fromkeys(match[1].split(", "), lines))

@@ -12,7 +12,7 @@ from geartrain.cli.commands.predict import (
     BatchFlag,
     BatchPerWorkerFlag,
     BatchSplitFlag,
-    ComputeFlag,
+    ComputeModelFlag,
     JsonFlag,
     SimulateFlag,
     TaskFlag,
@@ -27,7 +27,7 @@ from geartrain.cli.output import (
     stdout_console,
     try_write,
 )
-from geartrain.common.write import output_folder, remove_outputs, write_into
+from geartrain.common.output_files import output_folder, remove_outputs, write_files_into_folder
 from geartrain.perf.trace.progress import no_progress
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _OUTPUT_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv")
 
-EPILOG = (
+HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain sweep --workload vgg16 --strategies synchronous,parameter_server:servers=4,dear "
     "--vary links.bandwidth=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
@@ -70,7 +70,7 @@ def sweep(
     ] = 8,
     batch: BatchFlag = None,
     batch_per_worker: BatchPerWorkerFlag = None,
-    compute: ComputeFlag = None,
+    compute: ComputeModelFlag = None,
     batch_split: BatchSplitFlag = None,
     simulate: SimulateFlag = False,
     out: Annotated[
@@ -104,7 +104,7 @@ def sweep(
 
 def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, json: bool) -> int:
     """Run, print and optionally save the sweep, and return the exit code."""
-    from geartrain.analysis.report.result import print_display_items
+    from geartrain.analysis.report.result_base import print_display_items
     from geartrain.analysis.sweep.export import as_json
 
     with output_folder(out, _OUTPUT_FILES, overwrite=overwrite):
@@ -115,12 +115,12 @@ def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, 
             print_json(as_json(result.grid))
         else:
             print_display_items(stdout_console(), result.display_items())
-        write_ok = out is None or try_write(lambda: _save(out, result.files()))
+        write_ok = out is None or try_write(lambda: _save_output_files(out, result.files()))
         print_notes(*prepared_sweep.base_specs[0].compute_model.report())
-    return 0 if write_ok and all(point.winner is not None for point in result.grid.points) else 1
+    return 0 if write_ok and all(point.fastest_strategy_index is not None for point in result.grid.points) else 1
 
 
-def _save(out: Path, files: Mapping[str, bytes]) -> None:
-    write_into(out, files)
+def _save_output_files(out: Path, files: Mapping[str, bytes]) -> None:
+    write_files_into_folder(out, files)
     remove_outputs(out, set(_OUTPUT_FILES) - set(files))  # the map of an earlier two-parameter sweep
     print_notes(f"page: {out / 'index.html'}")

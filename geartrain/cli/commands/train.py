@@ -10,7 +10,7 @@ import typer
 from geartrain.cli.resume import resolve_run_folder
 from geartrain.common.errors import ConfigurationError
 
-EPILOG = (
+HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain train --task digits --ranks 2 --steps 200 --out runs/digits\n\n"
     "geartrain train --task causal-lm:model=distilbert/distilgpt2,text=book.txt --strategy fsdp --ranks 2 --batch 8 "
@@ -19,33 +19,40 @@ EPILOG = (
 )
 
 
-def _option(metavar: str, text: str) -> Any:
+def _typer_option(metavar: str, text: str) -> Any:
     return typer.Option(metavar=metavar, help=text)
 
 
 def train(
-    task: Annotated[str, _option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME.")],
-    steps: Annotated[int, _option("N", "Total number of training steps.")],
-    out: Annotated[Path | None, _option("DIR", "Folder for the checkpoints and the final model.")] = None,
-    strategy: Annotated[str | None, _option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
+    task: Annotated[str, _typer_option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME.")],
+    steps: Annotated[int, _typer_option("N", "Total number of training steps.")],
+    out: Annotated[Path | None, _typer_option("DIR", "Folder for the checkpoints and the final model.")] = None,
+    strategy: Annotated[str | None, _typer_option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
     ranks: Annotated[
-        int | None, _option("N", "Number of workers. (default: the launcher's processes, else one per GPU, else 1)")
+        int | None,
+        _typer_option("N", "Number of workers. (default: the launcher's processes, else one per GPU, else 1)"),
     ] = None,
-    batch: Annotated[int | None, _option("N", "Global batch size, over all workers. (default: 32 per worker)")] = None,
-    seed: Annotated[int, _option("N", "Random seed.")] = 0,
+    batch: Annotated[
+        int | None, _typer_option("N", "Global batch size, over all workers. (default: 32 per worker)")
+    ] = None,
+    seed: Annotated[int, _typer_option("N", "Random seed.")] = 0,
     evaluate: Annotated[bool, typer.Option(help="Evaluate the final model.")] = True,
-    evaluate_every: Annotated[int, _option("N", "Also evaluate every N steps; 0: never.")] = 0,
+    evaluate_every: Annotated[int, _typer_option("N", "Also evaluate every N steps; 0: never.")] = 0,
     checkpoint_every: Annotated[
-        int | None, _option("N", "Save a checkpoint every N steps and at the end; 0: never. (default: 500)")
+        int | None, _typer_option("N", "Save a checkpoint every N steps and at the end; 0: never. (default: 500)")
     ] = None,
-    resume: Annotated[Path | None, _option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")] = None,
+    resume: Annotated[
+        Path | None, _typer_option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")
+    ] = None,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an earlier run in --out.")] = False,
-    engine: Annotated[str, _option("NAME", "real, or simulated or emulated with --cluster.")] = "real",
-    cluster: Annotated[str, _option("NAME|FILE", "The cluster to simulate or emulate.")] = "local",
+    engine: Annotated[str, _typer_option("NAME", "real, or simulated or emulated with --cluster.")] = "real",
+    cluster: Annotated[str, _typer_option("NAME|FILE", "The cluster to simulate or emulate.")] = "local",
     timeout: Annotated[
-        str | None, _option("TIME", 'End a run that makes no progress for this long. (default: "10 min")')
+        str | None, _typer_option("TIME", 'End a run that makes no progress for this long. (default: "10 min")')
     ] = None,
-    max_restarts: Annotated[int, _option("N", "Restart from the last checkpoint up to N times if a rank fails.")] = 0,
+    max_restarts: Annotated[
+        int, _typer_option("N", "Restart from the last checkpoint up to N times if a rank fails.")
+    ] = 0,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")] = False,
 ) -> None:
     """Train a task with one strategy, on this machine or under torchrun or srun, and save the model.
@@ -61,7 +68,7 @@ def train(
         raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
     load_torch()
     from geartrain.api.train.run import train as run_training
-    from geartrain.cli.launch import run_on_leader
+    from geartrain.cli.launch import run_on_rank_zero
     from geartrain.cli.output import print_json, print_notes, stdout_console
 
     def command() -> int:
@@ -94,4 +101,4 @@ def train(
             stdout_console().print(str(result), markup=False, soft_wrap=True)
         return 0
 
-    raise typer.Exit(run_on_leader(command))
+    raise typer.Exit(run_on_rank_zero(command))

@@ -6,12 +6,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.analysis.validation.case_runner import CELLS_DIR, RUNS_DIR
-from geartrain.analysis.validation.grid import GRID_FILE, STUDIES_DIR, list_cases, load_grids
-from geartrain.analysis.validation.network import check_network
-from geartrain.analysis.validation.published import check_published
-from geartrain.analysis.validation.runs import run_cases, runs_section, unavailable_section
-from geartrain.analysis.validation.section import ValidationSection, print_section, validation_json
+from geartrain.analysis.validation.case_config import (
+    STUDIES_DIR,
+    VALIDATION_CONFIG_FILE,
+    list_cases,
+    load_validation_config,
+)
+from geartrain.analysis.validation.case_runner import CASE_RESULTS_DIR, RUNS_DIR
+from geartrain.analysis.validation.network_model_checks import check_network
+from geartrain.analysis.validation.published_results import check_published
+from geartrain.analysis.validation.report_section import ValidationSection, print_section, validation_json
+from geartrain.analysis.validation.simulator_accuracy import (
+    accuracy_report_section,
+    engine_unavailable_section,
+    run_cases,
+)
 from geartrain.cli.output import (
     print_json,
     print_notes,
@@ -21,12 +30,12 @@ from geartrain.cli.output import (
 )
 from geartrain.cli.resume import resolve_run_folder
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.write import output_folder, write_files_atomically
-from geartrain.perf.trace.files import pretty_json
+from geartrain.common.output_files import output_folder, write_files_atomically
+from geartrain.perf.trace.run_files import pretty_json
 
-NETWORK, PUBLISHED = "network", "published"
+NETWORK_SECTION, PUBLISHED_RESULTS_SECTION = "network", "published"
 ENGINES = ("emulated", "real")
-SECTIONS = (NETWORK, PUBLISHED, *ENGINES)
+REPORT_SECTIONS = (NETWORK_SECTION, PUBLISHED_RESULTS_SECTION, *ENGINES)
 RESULT_FILE = "validation.json"
 
 
@@ -49,9 +58,9 @@ def validate(options: ValidateOptions, as_json: bool) -> int:
         The exit code: 0 if all targets are met, 1 if one is missed, 2 if nothing could be checked, 130 after Ctrl-C.
     """
     out = resolve_run_folder(options.out, options.resume)
-    if out and not options.out and not any((out / name).exists() for name in (RESULT_FILE, CELLS_DIR)):
+    if out and not options.out and not any((out / name).exists() for name in (RESULT_FILE, CASE_RESULTS_DIR)):
         raise ConfigurationError(f"there is no validation to resume in {str(options.resume)!r}; begin one with --out")
-    names = (RESULT_FILE, CELLS_DIR, RUNS_DIR)
+    names = (RESULT_FILE, CASE_RESULTS_DIR, RUNS_DIR)
     with output_folder(out, names, resume=options.resume is not None, overwrite=options.overwrite):
         return _validate(options, out, as_json)
 
@@ -78,7 +87,7 @@ def _validate(options: ValidateOptions, out: Path | None, as_json: bool) -> int:
 
 @dataclass(frozen=True)
 class _SectionPrinter:
-    """Prints each section as it finishes, unless stdout is reserved for JSON."""
+    """Prints each section of the validation report as it finishes, unless stdout is reserved for JSON."""
 
     as_json: bool
 
@@ -91,25 +100,27 @@ class _SectionPrinter:
 def _run_sections(
     options: ValidateOptions, out: Path | None, show: _SectionPrinter
 ) -> tuple[dict[str, ValidationSection], bool]:
-    """Run the selected sections, fastest first. Return them by name, and whether the user interrupted."""
+    """Run the selected validations, fastest first. Return their results by name, and whether the user interrupted."""
     names, papers = parse_only_flag(options.only)
     files = options.files or STUDIES_DIR
-    grids = load_grids(files / GRID_FILE) if set(names) & set(ENGINES) else None
+    grids = load_validation_config(files / VALIDATION_CONFIG_FILE) if set(names) & set(ENGINES) else None
     sections: dict[str, ValidationSection] = {}
-    if PUBLISHED in names:
-        sections[PUBLISHED] = _run_published_section(files, papers, _selects_all_papers(options.only), show)
-    if NETWORK in names:
-        sections[NETWORK] = show(check_network(options.quick))
+    if PUBLISHED_RESULTS_SECTION in names:
+        sections[PUBLISHED_RESULTS_SECTION] = _run_published_section(
+            files, papers, _selects_all_papers(options.only), show
+        )
+    if NETWORK_SECTION in names:
+        sections[NETWORK_SECTION] = show(check_network(options.quick))
     for engine in ENGINES:
         if grids is None or engine not in names:
             continue
         engine_cases = list_cases(grids, engine, options.quick)
-        section = unavailable_section(engine)
+        section = engine_unavailable_section(engine)
         interrupted = False
         if section is None:
             with stderr_progress(len(engine_cases)) as progress:
                 runs = run_cases(engine_cases, out, options.resume is not None, progress)
-            section, interrupted = runs_section(engine, grids, runs.outcomes), runs.interrupted
+            section, interrupted = accuracy_report_section(engine, grids, runs.outcomes), runs.interrupted
         sections[engine] = show(section)
         if interrupted:
             return sections, True
@@ -119,18 +130,20 @@ def _run_sections(
 def parse_only_flag(only: str | None) -> tuple[Sequence[str], Sequence[str]]:
     """Return the sections and papers that `--only` selects. No papers means all of them."""
     if only is None:
-        return SECTIONS, ()
+        return REPORT_SECTIONS, ()
     names = [name.strip() for name in only.split(",")]
     if not all(names):
         raise ConfigurationError(f"--only {only!r} has an empty name; write it like --only network,ps-p2p-ring")
-    papers = tuple(name for name in names if name not in SECTIONS)
-    sections = tuple(name for name in SECTIONS if name in names or (name == PUBLISHED and papers))
+    papers = tuple(name for name in names if name not in REPORT_SECTIONS)
+    sections = tuple(
+        name for name in REPORT_SECTIONS if name in names or (name == PUBLISHED_RESULTS_SECTION and papers)
+    )
     return sections, papers
 
 
 def _selects_all_papers(only: str | None) -> bool:
     """Return whether `--only` names the "published" section, which selects every paper."""
-    return only is not None and PUBLISHED in (name.strip() for name in only.split(","))
+    return only is not None and PUBLISHED_RESULTS_SECTION in (name.strip() for name in only.split(","))
 
 
 def _run_published_section(
@@ -139,4 +152,6 @@ def _run_published_section(
     try:
         return show(check_published(files, papers, all_papers))
     except UnknownNameError as error:
-        raise UnknownNameError("section, or paper with figures,", error.given, [*SECTIONS, *error.known]) from error
+        raise UnknownNameError(
+            "section, or paper with figures,", error.given, [*REPORT_SECTIONS, *error.known]
+        ) from error

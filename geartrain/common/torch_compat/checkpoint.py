@@ -17,7 +17,7 @@ _METADATA_CLASSES = (
     "_MEM_FORMAT_ENCODING",
 )
 
-METADATA_GLOBALS = frozenset(
+METADATA_PICKLE_GLOBALS = frozenset(
     {
         "torch.Size",
         "torch.serialization._get_layout",

@@ -28,7 +28,7 @@ def disable_compile(target: CallableT) -> CallableT:
     """Decorator that makes `torch.compile` skip a function, or all methods of a class, and their callees."""
     for function in list(vars(target).values()) if isinstance(target, type) else [target]:
         if isinstance(function, FunctionType):
-            _skip_code(function.__code__)
+            _skip_code_in_dynamo(function.__code__)
             untyped: Any = function
             untyped._torchdynamo_disable = True  # checked when compiled code calls the function by name
     return target
@@ -43,16 +43,16 @@ def disable_compile_for_package(name: str) -> None:
                 for function in list(vars(value).values()) if isinstance(value, type) else [value]:
                     inner = getattr(function, "__func__", None) or getattr(function, "fget", None) or function
                     if isinstance(inner, FunctionType):
-                        _skip_code(inner.__code__)
+                        _skip_code_in_dynamo(inner.__code__)
 
 
-def _skip_code(code: CodeType) -> None:
+def _skip_code_in_dynamo(code: CodeType) -> None:
     """Make Dynamo skip a code object and the functions nested in it."""
     actions: Any = eval_frame._FrameAction
     eval_frame.set_code_exec_strategy(code, eval_frame._FrameExecStrategy(actions.SKIP, actions.SKIP))
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            _skip_code(constant)
+            _skip_code_in_dynamo(constant)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +154,9 @@ def parse_kernel_parameters(code: str) -> list[KernelParameter]:
     for position, text in enumerate(signature[1].split(",") if signature else ()):
         name = text.split()[-1]
         if "*" in text:
-            index_exprs = [_first_expression(code[use.end() :]) for use in re.finditer(rf"\b{name}(?:\[| \+ )", code)]
+            index_exprs = [
+                _first_cpp_expression(code[use.end() :]) for use in re.finditer(rf"\b{name}(?:\[| \+ )", code)
+            ]
             indirectly_indexed = bool(index_exprs) and all(
                 re.search(r"\btmp\d", index_expr) for index_expr in index_exprs
             )
@@ -163,7 +165,7 @@ def parse_kernel_parameters(code: str) -> list[KernelParameter]:
     return parameters
 
 
-def _first_expression(code: str) -> str:
+def _first_cpp_expression(code: str) -> str:
     """Return `code` up to the end of its first balanced expression."""
     depth = 0
     for position, char in enumerate(code):

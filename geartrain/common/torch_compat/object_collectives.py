@@ -13,7 +13,7 @@ from torch.distributed import distributed_c10d
 
 from geartrain.common.errors import RunError
 
-_TAG_BYTES = 32
+_HMAC_BYTES = 32
 
 
 @contextmanager
@@ -29,11 +29,11 @@ def signed_object_collectives(key: bytes) -> Iterator[None]:
     def sign(*args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
         data, size = serialize(*args, **kwargs)
         tag = hmac.digest(key, data.cpu().numpy().tobytes(), "sha256")
-        return torch.cat([data, data.new_tensor(list(tag))]), size + _TAG_BYTES
+        return torch.cat([data, data.new_tensor(list(tag))]), size + _HMAC_BYTES
 
     def verify(tensor: Tensor, size: Any, *args: Any, **kwargs: Any) -> Any:
         signed = tensor.cpu().numpy().tobytes()[: int(size)]
-        data, tag = signed[:-_TAG_BYTES], signed[-_TAG_BYTES:]
+        data, tag = signed[:-_HMAC_BYTES], signed[-_HMAC_BYTES:]
         if not hmac.compare_digest(tag, hmac.digest(key, data, "sha256")):
             raise RunError(
                 "an object from another rank has no valid signature, so it was not unpickled.\n"

@@ -74,7 +74,7 @@ class CollectiveCall:
     deliver_outputs: Callable[[int, Sequence[Tensor]], None] | None = None
 
 
-ForwardCall = Callable[[dist.ProcessGroup], dist.Work]
+ForwardCollectiveFn = Callable[[dist.ProcessGroup], dist.Work]
 """A function that issues the same collective on another process group."""
 
 
@@ -85,7 +85,7 @@ class RepeatedMetaChunks(list[Tensor]):
 def _flat_chunks(tensor: Tensor, count: int) -> list[Tensor]:
     if tensor.is_meta and tensor.numel() % count == 0:
         return RepeatedMetaChunks([_cached_meta_tensor(tensor.numel() // count, tensor.dtype)] * count)
-    flat = _flat(tensor)
+    flat = _flatten_tensor(tensor)
     return list(flat.chunk(count)) if tensor.numel() else [flat] * count
 
 
@@ -95,11 +95,11 @@ def _cached_meta_tensor(numel: int, dtype: torch.dtype) -> Tensor:
     return torch.empty(numel, dtype=dtype, device="meta")
 
 
-def _flat(tensor: Tensor) -> Tensor:
+def _flatten_tensor(tensor: Tensor) -> Tensor:
     return tensor if tensor.dim() == 1 else tensor.view(-1)
 
 
-def _split(tensor: Tensor, sizes: Sequence[int] | None, count: int) -> list[Tensor]:
+def _split_tensor(tensor: Tensor, sizes: Sequence[int] | None, count: int) -> list[Tensor]:
     return list(tensor.split(list(sizes))) if sizes else list(tensor.chunk(count))
 
 
@@ -120,7 +120,7 @@ class PythonProcessGroup(dist.ProcessGroup):
         if "launch" in vars(cls):
             launch = cls.launch
 
-            def counted(self: PythonProcessGroup, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
+            def counted(self: PythonProcessGroup, call: CollectiveCall, forward: ForwardCollectiveFn) -> dist.Work:
                 self._num_launched += 1
                 return self._track_coalesced(launch(self, call, forward))
 
@@ -130,7 +130,7 @@ class PythonProcessGroup(dist.ProcessGroup):
     # --- implemented by subclasses ---
 
     @abstractmethod
-    def launch(self, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
+    def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> dist.Work:
         """Start a collective; must not block."""
 
     @abstractmethod
@@ -215,12 +215,12 @@ class PythonProcessGroup(dist.ProcessGroup):
 
     def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
         opts = _normalize_options(AllgatherOptions, opts)
-        call = CollectiveCall("all_gather", [self._gather_item(output, input)], asynchronous=opts.asyncOp)
+        call = CollectiveCall("all_gather", [self._all_gather_buffers(output, input)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group._allgather_base(output, input, opts))
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         opts = _normalize_options(AllgatherOptions, opts)
-        items = [self._gather_item(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
+        items = [self._all_gather_buffers(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
         call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather_into_tensor_coalesced(outputs, inputs, opts))
 
@@ -235,13 +235,13 @@ class PythonProcessGroup(dist.ProcessGroup):
     def reduce_scatter_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
         opts = _normalize_options(ReduceScatterOptions, opts)
         call = CollectiveCall(
-            "reduce_scatter", [self._scatter_item(output, input)], opts.reduceOp, asynchronous=opts.asyncOp
+            "reduce_scatter", [self._reduce_scatter_buffers(output, input)], opts.reduceOp, asynchronous=opts.asyncOp
         )
         return self.launch(call, lambda group: group._reduce_scatter_base(output, input, opts))
 
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         opts = _normalize_options(ReduceScatterOptions, opts)
-        items = [self._scatter_item(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
+        items = [self._reduce_scatter_buffers(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
         call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.reduce_scatter_tensor_coalesced(outputs, inputs, opts))
 
@@ -274,8 +274,8 @@ class PythonProcessGroup(dist.ProcessGroup):
         self, output: Tensor, input: Tensor, output_sizes: Any, input_sizes: Any, opts: Any = None
     ) -> dist.Work:
         opts = _normalize_options(AllToAllOptions, opts)
-        send_tensors = _split(input, input_sizes, self.group_size)
-        recv_tensors = _split(output, output_sizes, self.group_size)
+        send_tensors = _split_tensor(input, input_sizes, self.group_size)
+        recv_tensors = _split_tensor(output, output_sizes, self.group_size)
         call = CollectiveCall("all_to_all", [CollectiveBuffers(send_tensors, recv_tensors)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.alltoall_base(output, input, output_sizes, input_sizes, opts))
 
@@ -322,11 +322,11 @@ class PythonProcessGroup(dist.ProcessGroup):
     reduce_scatter_tensor_coalesced: Any = reduce_scatter_single_coalesced
     alltoall_base: Any = all_to_all_single
 
-    def _gather_item(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
-        return CollectiveBuffers((_flat(src),), _flat_chunks(output, self.group_size))
+    def _all_gather_buffers(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
+        return CollectiveBuffers((_flatten_tensor(src),), _flat_chunks(output, self.group_size))
 
-    def _scatter_item(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
-        return CollectiveBuffers(_flat_chunks(src, self.group_size), (_flat(output),))
+    def _reduce_scatter_buffers(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
+        return CollectiveBuffers(_flat_chunks(src, self.group_size), (_flatten_tensor(output),))
 
 
 class ForwardingGroup(PythonProcessGroup):
@@ -393,10 +393,10 @@ def _normalize_options(options_cls: type[Any], value: Any, field_name: str = "")
 def reduce_op_name(op: Any) -> str:
     """Return a reduce op's name: `sum`, `avg`, `product`, `min`, `max`, `band`, `bor`, `bxor` or `premul_sum`."""
     kind = getattr(op, "op", op)
-    name = _REDUCE_NAMES.get(kind)
+    name = _REDUCE_OP_NAMES.get(kind)
     if name is None:
-        name = _REDUCE_NAMES[kind] = str(kind).rsplit(".", 1)[-1].lower()
+        name = _REDUCE_OP_NAMES[kind] = str(kind).rsplit(".", 1)[-1].lower()
     return name
 
 
-_REDUCE_NAMES: dict[Any, str] = {}
+_REDUCE_OP_NAMES: dict[Any, str] = {}

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 
-def intercept_calls(module: nn.Module, handler: Callable[..., Any]) -> Callable[[], object]:
+def intercept_module_calls(module: nn.Module, handler: Callable[..., Any]) -> Callable[[], object]:
     """Route `module(...)` to `handler(call, ...)`, where `call` runs the module with all its hooks.
 
     Returns:
@@ -42,7 +42,7 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
     return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
 
 
-def reduce_unused_as_zeros(module: Any, before_reduction: Callable[[list[Tensor]], None]) -> None:
+def reduce_missing_grads_as_zeros(module: Any, before_reduction: Callable[[list[Tensor]], None]) -> None:
     """Make an FSDP unit reduce zeros for missing gradients, so that the buffers of all ranks line up.
 
     Unlike `set_reduce_scatter_unused_params`, which older releases lack, this reports which gradients were real.
@@ -73,7 +73,7 @@ def reduce_unused_as_zeros(module: Any, before_reduction: Callable[[list[Tensor]
 
 
 def run_fsdp_post_backward(root: Any) -> None:
-    """Reduce the gradients of all units and reshard them outside a backward pass, as pipeline schedules do."""
+    """Reduce the gradients of all FSDP units and reshard them outside a backward pass, as pipeline schedules do."""
     root._get_fsdp_state()._root_post_backward_final_callback()
 
 

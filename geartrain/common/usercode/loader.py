@@ -12,10 +12,10 @@ from types import FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.read import fingerprint, record_input_file
+from geartrain.common.input_files import file_content_hash, record_input_file
 from geartrain.common.usercode.exit_guard import intercept_os_exit
 from geartrain.common.usercode.stack_frames import is_user_file, user_traceback
-from geartrain.common.usercode.trust import check_may_run
+from geartrain.common.usercode.trust_policy import check_code_trusted
 
 _T = TypeVar("_T")
 _MODULE_PREFIX = "geartrain_own_"
@@ -34,7 +34,7 @@ def load_user_class(
 
     Raises:
         UnknownNameError: If the file defines no such class.
-        ConfigurationError: If the file is not trusted; see `geartrain.common.usercode.trust`.
+        ConfigurationError: If the file is not trusted; see `geartrain.common.usercode.trust_policy`.
     """
     module = import_user_file(path, class_name, description, error)
     obj = getattr(module, class_name, None)
@@ -65,11 +65,11 @@ def import_user_file(path: Path, name: str, description: str, error: type[Config
     """Import the user's file that defines `name`. See `load_user_class` for arguments and errors."""
     if not path.is_file():
         raise error(f"there is no file {str(path)!r} to take the {description} {name!r} from")
-    check_may_run(str(path), path)
+    check_code_trusted(str(path), path)
     resolved_path = path.resolve()
     try:
         with intercept_os_exit():
-            module, imported_files = _load_module(resolved_path, fingerprint(resolved_path))
+            module, imported_files = _load_module(resolved_path, file_content_hash(resolved_path))
     except SystemExit as exit_error:
         raise error(
             f"{str(path)!r} cannot be imported: it exits with status {exit_error.code or 0}; what it does as a program "

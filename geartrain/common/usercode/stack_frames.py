@@ -25,7 +25,7 @@ SourceLocation = tuple[str, int, str]
 """A `(filename, line number, function name)` tuple."""
 
 _PACKAGE_DIR = str(Path(__file__).resolve().parents[2]) + os.sep
-_RUNTIME_PATHS = tuple(
+_ENGINE_INTERNAL_PATHS = tuple(
     _PACKAGE_DIR + os.path.join(*part)
     for part in (("engines", ""), ("common", "torch_compat", ""), ("training", "core", "context.py"))
 )
@@ -40,19 +40,19 @@ _LIBRARY_DIRS = (
 
 
 @lru_cache(maxsize=4096)
-def _resolved(filename: str) -> str:
+def _resolve_filename(filename: str) -> str:
     return filename if filename.startswith("<") else str(Path(filename).resolve())
 
 
 def is_user_file(filename: str) -> bool:
     """Return whether a file is user code rather than part of Python or an installed package."""
-    name = _resolved(filename)
+    name = _resolve_filename(filename)
     return not name.startswith("<") and not name.startswith(_LIBRARY_DIRS)
 
 
 def is_geartrain_file(filename: str) -> bool:
     """Return whether a file belongs to geartrain."""
-    return _resolved(filename).startswith(_PACKAGE_DIR)
+    return _resolve_filename(filename).startswith(_PACKAGE_DIR)
 
 
 def register_entry_point(function: Callable[..., object]) -> None:
@@ -98,7 +98,7 @@ def frame_variables(frame: FrameType) -> list[tuple[str, object]]:
     return items
 
 
-def called_from(frame: FrameType | None, *names: str) -> bool:
+def is_called_from_file(frame: FrameType | None, *names: str) -> bool:
     """Return whether any frame on the stack is in a file whose path ends with the components `names`."""
     suffix = os.sep.join(("", *names))
     while frame is not None:
@@ -147,11 +147,11 @@ def _filter_user_locations(locations: Sequence[SourceLocation]) -> Sequence[Sour
 
 def _innermost_geartrain_location(locations: Sequence[SourceLocation]) -> Sequence[SourceLocation]:
     """Return the innermost location in a strategy, task or training loop, skipping engine internals."""
-    names = [_resolved(location[0]) for location in locations]
+    names = [_resolve_filename(location[0]) for location in locations]
     package_locations = [
         location
         for location, name in zip(locations, names, strict=True)
-        if name.startswith(_PACKAGE_DIR) and not name.startswith(_RUNTIME_PATHS)
+        if name.startswith(_PACKAGE_DIR) and not name.startswith(_ENGINE_INTERNAL_PATHS)
     ]
     return package_locations[-1:] or locations[-1:]
 

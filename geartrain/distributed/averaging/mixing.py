@@ -34,16 +34,16 @@ import numpy as np
 
 from geartrain.common.errors import StrategyError, UnknownNameError
 
-Graph = Literal["ring", "random_ring", "exponential", "uniform"]
-PairGraph = Literal["random", "ring", "exponential"]
-Matrix = np.ndarray[Any, np.dtype[np.float64]]
+GossipGraphName = Literal["ring", "random_ring", "exponential", "uniform"]
+PairwiseGossipGraphName = Literal["random", "ring", "exponential"]
+MixingMatrix = np.ndarray[Any, np.dtype[np.float64]]
 NeighborLists = tuple[tuple[int, ...], ...]
 """The neighbors of each worker in a gossip graph, in a fixed order."""
 
 MAX_GRAPH_SIZE = 2048
 """Largest gossip graph to analyze. Chosen because larger ones take minutes."""
 
-_RING, _PARTNER, _MATCHING = 1, 2, 3
+_RING_RNG_STREAM, _PARTNER_RNG_STREAM, _MATCHING_RNG_STREAM = 1, 2, 3
 
 
 def ring_neighbors(order: Sequence[int]) -> NeighborLists:
@@ -63,10 +63,10 @@ def ring_neighbors(order: Sequence[int]) -> NeighborLists:
 
 def random_order(size: int, seed: int, step: int) -> tuple[int, ...]:
     """Return a permutation of `range(size)` determined by `seed` and `step`."""
-    return tuple(np.random.default_rng([_RING, seed, step]).permutation(size).tolist())
+    return tuple(np.random.default_rng([_RING_RNG_STREAM, seed, step]).permutation(size).tolist())
 
 
-def in_neighbors(graph: Graph, size: int, seed: int = 0, step: int = 0) -> NeighborLists:
+def in_neighbors(graph: GossipGraphName, size: int, seed: int = 0, step: int = 0) -> NeighborLists:
     """Return the ranks each worker receives from. Only `random_ring` uses `seed` and `step`."""
     match graph:
         case "ring":
@@ -86,7 +86,7 @@ def out_neighbors(neighbors: NeighborLists) -> NeighborLists:
     return tuple(tuple(i for i, peers in enumerate(neighbors) if worker in peers) for worker in range(len(neighbors)))
 
 
-def mixing_matrix(neighbors: NeighborLists) -> Matrix:
+def mixing_matrix(neighbors: NeighborLists) -> MixingMatrix:
     """Return the `(n, n)` mixing matrix, whose column i holds the averaging weights of worker i."""
     matrix = np.zeros((len(neighbors), len(neighbors)))
     for worker, peers in enumerate(neighbors):
@@ -97,7 +97,7 @@ def mixing_matrix(neighbors: NeighborLists) -> Matrix:
 # AD-PSGD: pairs
 
 
-def bipartite_partners(graph: PairGraph, size: int) -> NeighborLists:
+def bipartite_partners(graph: PairwiseGossipGraphName, size: int) -> NeighborLists:
     """Return the passive workers that each active worker may contact, and `()` for passive workers.
 
     Even ranks are active and odd ranks passive, which prevents deadlock. Hops are therefore odd, in both directions: 1
@@ -122,16 +122,16 @@ def bipartite_partners(graph: PairGraph, size: int) -> NeighborLists:
 
 def sample_partner(candidates: Sequence[int], seed: int, worker: int, count: int) -> int:
     """Sample the partner for exchange number `count` of `worker` uniformly from `candidates`."""
-    return candidates[int(np.random.default_rng([_PARTNER, seed, worker, count]).integers(len(candidates)))]
+    return candidates[int(np.random.default_rng([_PARTNER_RNG_STREAM, seed, worker, count]).integers(len(candidates)))]
 
 
 def random_matching(size: int, seed: int, step: int) -> tuple[tuple[int, int], ...]:
     """A random perfect matching; with an odd number, one worker idles."""
-    order = np.random.default_rng([_MATCHING, seed, step]).permutation(size).tolist()
+    order = np.random.default_rng([_MATCHING_RNG_STREAM, seed, step]).permutation(size).tolist()
     return tuple(zip(order[0 : size - 1 : 2], order[1::2], strict=True))
 
 
-def pair_matrix(pairs: Sequence[tuple[int, int]], size: int) -> Matrix:
+def pairwise_mixing_matrix(pairs: Sequence[tuple[int, int]], size: int) -> MixingMatrix:
     """Return the mixing matrix for averaging within `pairs`. Unpaired workers keep their model."""
     matrix = np.eye(size)
     for i, j in pairs:
@@ -140,9 +140,9 @@ def pair_matrix(pairs: Sequence[tuple[int, int]], size: int) -> Matrix:
 
 
 @cache
-def expected_pair_matrix(graph: PairGraph, size: int) -> Matrix:
+def expected_pairwise_mixing_matrix(graph: PairwiseGossipGraphName, size: int) -> MixingMatrix:
     """Return the expected mixing matrix of one AD-PSGD exchange, with uniform worker and partner."""
-    candidates = bipartite_partners(graph, _check_size(size))
+    candidates = bipartite_partners(graph, _check_graph_size(size))
     active = [worker for worker in range(size) if candidates[worker]]
     expected = np.eye(size)
     for worker in active:
@@ -158,13 +158,13 @@ def expected_pair_matrix(graph: PairGraph, size: int) -> Matrix:
 # Consensus rates
 
 
-def spectral_gap(matrix: Matrix) -> float:
+def spectral_gap(matrix: MixingMatrix) -> float:
     """Return `1 - |lambda_2|` of a symmetric matrix, or 1 for a single worker."""
     magnitudes = np.sort(np.abs(np.linalg.eigvalsh(matrix)))
     return float(1 - magnitudes[-2]) if len(magnitudes) > 1 else 1.0
 
 
-def second_eigenvalue_magnitude(graph: Graph, ranks: int) -> float:
+def second_eigenvalue_magnitude(graph: GossipGraphName, ranks: int) -> float:
     """Return `|lambda_2|` of a fixed graph's circulant mixing matrix, from the FFT of one column."""
     column = np.zeros(ranks)
     peers = in_neighbors(graph, ranks)[0]
@@ -172,13 +172,13 @@ def second_eigenvalue_magnitude(graph: Graph, ranks: int) -> float:
     return float(np.max(np.abs(np.fft.fft(column))[1:], initial=0.0))
 
 
-def permuted_contraction(matrix: Matrix) -> float:
-    """Return the exact expected contraction of `matrix` if workers are randomly permuted every step."""
+def permuted_contraction(matrix: MixingMatrix) -> float:
+    """Return the expected shrink factor of the squared distance between models under randomly permuted gossip."""
     size = len(matrix)
     return max(0.0, float((np.sum(matrix**2) - 1) / (size - 1))) if size > 1 else 0.0
 
 
-def graph_spectral_gap(*, graph: Graph, ranks: int) -> float:
+def graph_spectral_gap(*, graph: GossipGraphName, ranks: int) -> float:
     """Return the spectral gap of a graph's mixing matrix, or of its expectation for a random ring.
 
     Example:
@@ -186,13 +186,13 @@ def graph_spectral_gap(*, graph: Graph, ranks: int) -> float:
         (0.0507, 0.4)
     """
     if graph == "random_ring":
-        matrix = mixing_matrix(in_neighbors(graph, _check_size(ranks)))
+        matrix = mixing_matrix(in_neighbors(graph, _check_graph_size(ranks)))
         weight = (np.trace(matrix) - 1) / (ranks - 1) if ranks > 1 else 0.0  # its eigenvalue off the all-ones direction
         return 1 - abs(float(weight))
-    return 1 - second_eigenvalue_magnitude(graph, _check_size(ranks))
+    return 1 - second_eigenvalue_magnitude(graph, _check_graph_size(ranks))
 
 
-def squared_contraction(*, graph: Graph | Literal["matching", "pair"], ranks: int) -> float:
+def squared_contraction(*, graph: GossipGraphName | Literal["matching", "pair"], ranks: int) -> float:
     """Return the factor by which one step scales the squared consensus distance.
 
     This is an upper bound for fixed graphs and an expectation for random ones.
@@ -205,19 +205,19 @@ def squared_contraction(*, graph: Graph | Literal["matching", "pair"], ranks: in
         >>> round(squared_contraction(graph="random_ring", ranks=16), 4)
         0.2889
     """
-    size = _check_size(ranks)
+    size = _check_graph_size(ranks)
     match graph:
         case "random_ring":
             return permuted_contraction(mixing_matrix(ring_neighbors(range(size))))
         case "matching":
-            return permuted_contraction(pair_matrix(random_matching(size, 0, 0), size))
+            return permuted_contraction(pairwise_mixing_matrix(random_matching(size, 0, 0), size))
         case "pair":
-            return permuted_contraction(pair_matrix([(0, 1)] if size > 1 else [], size))
+            return permuted_contraction(pairwise_mixing_matrix([(0, 1)] if size > 1 else [], size))
         case _:
             return second_eigenvalue_magnitude(graph, size) ** 2
 
 
-def describe_mixing(graph: Graph, size: int) -> str:
+def describe_mixing(graph: GossipGraphName, size: int) -> str:
     """Return a description of a graph's spectral gap and contraction for cost notes."""
     contraction = squared_contraction(graph=graph, ranks=size)
     qualifier = "on average" if graph == "random_ring" else "at most"
@@ -229,7 +229,7 @@ def describe_mixing(graph: Graph, size: int) -> str:
     )
 
 
-def _check_size(ranks: int) -> int:
+def _check_graph_size(ranks: int) -> int:
     if ranks < 1:
         raise StrategyError(f"a mixing graph of {ranks} workers cannot be; give 1 or more")
     if ranks > MAX_GRAPH_SIZE:

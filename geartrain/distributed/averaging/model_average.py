@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.distributed.averaging.membership import ElasticGroup
+from geartrain.distributed.averaging.elastic_group import ElasticGroup
 from geartrain.training.core.buckets import assign_buckets, trainable_parameters
 from geartrain.training.core.context import Context
 
@@ -177,9 +177,9 @@ class FlatAllReduce(FlatTensors):
         """
         self._weight, self._repack = weight, repack
         if self._ctx.num_workers > 1:
-            self._start_all()
+            self._launch_all_reduces()
 
-    def _start_all(self) -> None:
+    def _launch_all_reduces(self) -> None:
         """Start all all-reduces. If a worker was lost, append the weight to one of them to renormalize."""
         weight_handled = self.members.has_all_workers
         for flat_group in self._groups:
@@ -190,12 +190,12 @@ class FlatAllReduce(FlatTensors):
                     True,
                 )
                 flat = self._weight_buffer[1]
-            self._start_one(flat)
+            self._start_all_reduce(flat)
         if not weight_handled:
             self._weight_buffer = None, torch.full((1,), self._weight, device=self._groups[0].flat.device)
-            self._start_one(self._weight_buffer[1])
+            self._start_all_reduce(self._weight_buffer[1])
 
-    def _start_one(self, tensor: Tensor) -> None:
+    def _start_all_reduce(self, tensor: Tensor) -> None:
         work = dist.all_reduce(tensor, group=self.members.group, async_op=True)
         assert work is not None, "every worker is in the group"
         self._works.append(work)
@@ -205,7 +205,7 @@ class FlatAllReduce(FlatTensors):
         """Block until the buffers hold the weighted sum."""
         if not self._works:
             return
-        self.members.run_with_retry(self._finish)
+        self.members.run_with_retry(self._wait_for_all_reduces)
         if self._weight_buffer is None:
             return
         carrier, flat = self._weight_buffer
@@ -214,11 +214,11 @@ class FlatAllReduce(FlatTensors):
         for flat_group in self._groups:
             flat_group.flat.div_(flat[-1])
 
-    def _finish(self) -> None:
+    def _wait_for_all_reduces(self) -> None:
         """Wait for the all-reduces, restarting them first if the last attempt failed."""
         if not self._works:
             self._repack()
-            self._start_all()
+            self._launch_all_reduces()
         works = self._works.copy()
         self._works.clear()
         for work in works:
@@ -228,7 +228,7 @@ class FlatAllReduce(FlatTensors):
 class ModelAverage:
     """Averages the workers' models asynchronously, with at most one average in flight.
 
-    Call `record_step` for each step. To average, call `start`, `wait`, and then `replace`, `blend` or `apply_delta`.
+    Each step: `record_step`. To average: `start`, `wait`, then `copy_to_model`, `blend_into_model` or `apply_delta`.
 
     Args:
         ctx: This rank's context.
@@ -274,14 +274,14 @@ class ModelAverage:
     @torch.no_grad()
     def start(self) -> None:
         """Snapshot the model and start averaging the snapshots."""
-        self._pack()
+        self._pack_parameters()
         if self._num_steps:  # With no steps since the last average, reuse its weight.
             self._weight = self._weight_sum / self._num_steps
-        self._all_reduce.start(self._weight, self._pack)
+        self._all_reduce.start(self._weight, self._pack_parameters)
         self._weight_sum, self._num_steps = 0.0, 0
         self.in_flight = True
 
-    def _pack(self) -> None:
+    def _pack_parameters(self) -> None:
         self._all_reduce.pack_parameters()
         for sent, flat in zip(self._sent, self._all_reduce.flats, strict=bool(self._sent)):
             sent.copy_(flat)
@@ -290,18 +290,18 @@ class ModelAverage:
         """Block until the all-reduce completes. `in_flight` stays true until it is applied or dropped."""
         self._all_reduce.wait()
 
-    def drop(self) -> None:
+    def discard_in_flight(self) -> None:
         """Wait for the in-flight average and discard it."""
         self._all_reduce.wait()
         self.in_flight = False
 
-    def replace(self) -> None:
+    def copy_to_model(self) -> None:
         """Overwrite the parameters with the average."""
         self._all_reduce.unpack_parameters()
         self.in_flight = False
 
     @torch.no_grad()
-    def blend(self, local_weight: float) -> None:
+    def blend_into_model(self, local_weight: float) -> None:
         """Set the parameters to `local_weight * x_i + (1 - local_weight) * x_avg`."""
         for parameter, view in self._all_reduce.param_views():
             parameter.lerp_(view, 1.0 - local_weight)

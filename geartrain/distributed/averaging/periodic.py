@@ -9,8 +9,8 @@ from typing import ClassVar
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import ModelAverage
-from geartrain.distributed.cost_terms import MergeCost as MergeCost
-from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.distributed.cost_terms import ModelAveragingCost as ModelAveragingCost
+from geartrain.distributed.exchange.sync_schedule import PeriodicSchedule
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.step_cost import Cost
@@ -18,8 +18,8 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import OnLostWorker, OnResize, Requirements, Strategy, TrainingEffect
+from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,12 +38,12 @@ class ModelAveraging(Strategy):
         return self.period
 
     @property
-    def hidden_steps(self) -> int:
+    def overlapped_steps(self) -> int:
         """Number of training steps overlapped with each all-reduce."""
         return 0
 
     @abstractmethod
-    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+    def merge_cost(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         """Return the memory traffic of averaging a model with `num_tensors` parameters."""
 
     def local_batch_sizes(
@@ -64,7 +64,7 @@ class ModelAveraging(Strategy):
             ),
             compute_model,
             period=self.period,
-            hidden_steps=self.hidden_steps,
+            hidden_steps=self.overlapped_steps,
             merge=self.merge_cost(len(workload.parameters), placement.num_workers),
         )
 
@@ -92,8 +92,8 @@ class AveragingHooks(StepHooks):
     def finish(self) -> None:
         """Replace all models with their average, discarding any stale one in flight."""
         if self._apart:
-            self._average.drop()
+            self._average.discard_in_flight()
             self._average.start()
             self._average.wait()
-            self._average.replace()
+            self._average.copy_to_model()
             self._apart = False

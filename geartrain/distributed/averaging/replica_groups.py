@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed.collectives.survivors import average_over_survivors
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.step_cost import Traffic

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.distributed.collectives.registry import ALGORITHMS, NATIVE, Collective, get_collective
+from geartrain.distributed.collectives.registry import ALGORITHMS, NATIVE_ALGORITHM_NAME, Collective, get_collective
 from geartrain.training.core.context import Context
 
 BENCHMARK_SIZES = (4 << 10, 64 << 10, 1 << 20, 16 << 20)
@@ -70,10 +70,15 @@ def benchmark_collectives(
         choice.fastest("reduce_scatter", 4_000_000)    # "ring" under gloo, whose own is an all-reduce
     """
     for kind in kinds:
-        get_collective(kind, NATIVE)  # Reject unknown kinds before timing anything.
+        get_collective(kind, NATIVE_ALGORITHM_NAME)  # Reject unknown kinds before timing anything.
     group = ctx.workers if group is None else group
     nodes = [ctx.nodes[rank] for rank in dist.get_process_group_ranks(group)]
-    cases = [(kind, nbytes, name) for kind in kinds for nbytes in sizes for name in (NATIVE, *ALGORITHMS[kind])]
+    cases = [
+        (kind, nbytes, name)
+        for kind in kinds
+        for nbytes in sizes
+        for name in (NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind])
+    ]
     tensors = {nbytes: _make_buffers(nbytes, ctx, group) for nbytes in sizes}
     rounds = []
     for _ in range(repeats + 1):
@@ -83,7 +88,7 @@ def benchmark_collectives(
         )
         rounds.append([_time_call(call, ctx, group) for call in calls])
     # Ranks must not choose differently, so all take the times of the slowest.
-    slowest = torch.tensor(rounds[1:], dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
+    slowest = torch.tensor(rounds[1:], dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
     dist.all_reduce(slowest, op=dist.ReduceOp.MAX, group=group)
     medians: dict[str, dict[int, dict[str, float]]] = {kind: {nbytes: {} for nbytes in sizes} for kind in kinds}
     for (kind, nbytes, name), samples in zip(cases, slowest.T.tolist(), strict=True):

@@ -38,7 +38,7 @@ def hierarchical_all_reduce(flat: Tensor, group: dist.ProcessGroup, nodes: Seque
         nodes: Node of each group rank, as in `ctx.nodes`.
     """
     all_ranks, ranks = as_subgroup(group), build_hierarchy(nodes)
-    folds = ranks.folds()
+    folds = ranks.surplus_rank_pairs()
     for rank, delegate in folds:
         if rank == all_ranks.index:
             all_ranks.send(flat, delegate)
@@ -51,10 +51,10 @@ def hierarchical_all_reduce(flat: Tensor, group: dist.ProcessGroup, nodes: Seque
         flat.add_(incoming)
     node_index = next(number for number, node in enumerate(ranks.nodes) if all_ranks.index in node)
     local_rank = ranks.nodes[node_index].index(all_ranks.index)
-    node_ranks = Subgroup(group, ranks.nodes[node_index][: ranks.width], local_rank)
+    node_ranks = Subgroup(group, ranks.nodes[node_index][: ranks.min_ranks_per_node], local_rank)
     ring.reduce_scatter_in_place(flat, node_ranks, 0)
     ring.all_reduce_in_place(
-        ring.split_chunks(flat, ranks.width)[local_rank],
+        ring.split_chunks(flat, ranks.min_ranks_per_node)[local_rank],
         Subgroup(group, [node[local_rank] for node in ranks.nodes], node_index),
     )
     ring.all_gather_in_place(flat, node_ranks, 0)

@@ -18,7 +18,10 @@ from torch import Tensor
 from geartrain.common.errors import UnknownNameError
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
 from geartrain.distributed.collectives.hierarchical import hierarchical_all_reduce
-from geartrain.distributed.collectives.recursive import halving_doubling_all_reduce, recursive_doubling_all_reduce
+from geartrain.distributed.collectives.recursive_doubling import (
+    halving_doubling_all_reduce,
+    recursive_doubling_all_reduce,
+)
 from geartrain.distributed.collectives.ring import ring_all_gather, ring_all_reduce, ring_reduce_scatter
 from geartrain.distributed.collectives.tree import tree_all_reduce, tree_broadcast, tree_reduce
 
@@ -40,7 +43,7 @@ ALGORITHMS: dict[str, dict[str, Collective]] = {
 }
 """Collective functions by kind and algorithm. `get_collective` binds `nodes` for "hierarchical"."""
 
-NATIVE = "native"
+NATIVE_ALGORITHM_NAME = "native"
 """Name of the backend's algorithm. Its reduce-scatter and all-gather require equal shards."""
 
 
@@ -48,7 +51,7 @@ def get_collective(kind: str, name: str, nodes: Sequence[int] = ()) -> Collectiv
     """Return the function that runs collective `kind` with algorithm `name`.
 
     Args:
-        kind, name: Keys of `ALGORITHMS`. `name` may also be `NATIVE`.
+        kind, name: Keys of `ALGORITHMS`. `name` may also be `NATIVE_ALGORITHM_NAME`.
         nodes: Node of each group rank. Required for "hierarchical".
 
     Example:
@@ -57,10 +60,10 @@ def get_collective(kind: str, name: str, nodes: Sequence[int] = ()) -> Collectiv
     """
     if kind not in ALGORITHMS:
         raise UnknownNameError("collective of our own", kind, ALGORITHMS)
-    if name == NATIVE:
-        return _NATIVE[kind]
+    if name == NATIVE_ALGORITHM_NAME:
+        return _BACKEND_COLLECTIVES[kind]
     if name not in ALGORITHMS[kind]:
-        raise UnknownNameError(f"algorithm of {kind} of our own", name, [NATIVE, *ALGORITHMS[kind]])
+        raise UnknownNameError(f"algorithm of {kind} of our own", name, [NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind]])
     function = ALGORITHMS[kind][name]
     return partial(function, nodes=tuple(nodes)) if name == "hierarchical" else function
 
@@ -85,7 +88,7 @@ def _native_reduce(flat: Tensor, group: dist.ProcessGroup, root: int = 0) -> Non
     dist.reduce(flat, group=group, group_dst=root)
 
 
-_NATIVE: dict[str, Collective] = {
+_BACKEND_COLLECTIVES: dict[str, Collective] = {
     "all_reduce": _native_all_reduce,
     "reduce_scatter": _native_reduce_scatter,
     "all_gather": _native_all_gather,

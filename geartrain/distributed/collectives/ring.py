@@ -51,7 +51,7 @@ def ring_reduce_scatter(output: Tensor, flat: Tensor, group: dist.ProcessGroup) 
     for s in range(size - 1):
         local_chunk = parts[(rank - 2 - s) % size]
         incoming = output if s == size - 2 else scratch[s % 2][: local_chunk.numel()]
-        _shift(outgoing, incoming, subgroup)
+        _send_next_recv_previous(outgoing, incoming, subgroup)
         incoming.add_(local_chunk)
         outgoing = incoming
     if size == 1:
@@ -81,7 +81,7 @@ def reduce_scatter_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
     for s in range(size - 1):
         target = parts[(rank + k - 2 - s) % size]
         received = incoming[: target.numel()]
-        _shift(parts[(rank + k - 1 - s) % size], received, subgroup)
+        _send_next_recv_previous(parts[(rank + k - 1 - s) % size], received, subgroup)
         target.add_(received)
 
 
@@ -89,7 +89,7 @@ def all_gather_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
     """All-gather `flat` in place, with rank r contributing chunk r + k."""
     parts, rank, size = split_chunks(flat, subgroup.size), subgroup.index, subgroup.size
     for s in range(size - 1):
-        _shift(parts[(rank + k - s) % size], parts[(rank + k - 1 - s) % size], subgroup)
+        _send_next_recv_previous(parts[(rank + k - s) % size], parts[(rank + k - 1 - s) % size], subgroup)
 
 
 def all_reduce_in_place(flat: Tensor, subgroup: Subgroup) -> None:
@@ -103,7 +103,7 @@ def split_chunks(flat: Tensor, count: int) -> list[Tensor]:
     return [flat[begin:end] for begin, end in itertools.pairwise(even_split_offsets(flat.numel(), count))]
 
 
-def _shift(outgoing: Tensor, incoming: Tensor, subgroup: Subgroup) -> None:
+def _send_next_recv_previous(outgoing: Tensor, incoming: Tensor, subgroup: Subgroup) -> None:
     """One round: send to the next rank, receive from the one before."""
     subgroup.exchange(outgoing, (subgroup.index + 1) % subgroup.size, incoming, (subgroup.index - 1) % subgroup.size)
 

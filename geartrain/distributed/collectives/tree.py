@@ -27,7 +27,7 @@ def tree_reduce(flat: Tensor, group: dist.ProcessGroup, root: int = 0) -> None:
     """Sum `flat` in place onto group rank `root`. Other ranks are left with partial sums."""
     subgroup = _rooted_subgroup(group, root)
     incoming: Tensor | None = None
-    for distance in _distances(subgroup.size):
+    for distance in _rank_distances_per_round(subgroup.size):
         if subgroup.index % (2 * distance):
             subgroup.send(flat, subgroup.index - distance)
             return
@@ -40,7 +40,7 @@ def tree_reduce(flat: Tensor, group: dist.ProcessGroup, root: int = 0) -> None:
 def tree_broadcast(flat: Tensor, group: dist.ProcessGroup, root: int = 0) -> None:
     """Broadcast `flat` in place from group rank `root` through a binomial tree."""
     subgroup = _rooted_subgroup(group, root)
-    for distance in reversed(_distances(subgroup.size)):
+    for distance in reversed(_rank_distances_per_round(subgroup.size)):
         if subgroup.index % (2 * distance) == distance:
             subgroup.recv(flat, subgroup.index - distance)
         elif subgroup.index % (2 * distance) == 0 and subgroup.index + distance < subgroup.size:
@@ -58,5 +58,5 @@ def _rooted_subgroup(group: dist.ProcessGroup, root: int) -> Subgroup:
     return Subgroup(group, [(root + position) % size for position in range(size)], (group.rank() - root) % size)
 
 
-def _distances(size: int) -> list[int]:
+def _rank_distances_per_round(size: int) -> list[int]:
     return [1 << k for k in range((size - 1).bit_length())]

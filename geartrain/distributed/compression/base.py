@@ -89,7 +89,7 @@ class Codec(ABC):
 
     Attributes:
         name: Name on the command line.
-        keeps_residual: Whether undelivered values carry over to the next step. See `restore`.
+        keeps_residual: Whether undelivered values carry over to the next step. See `restore_to_residual`.
         max_workers: Largest number of workers whose payloads can be summed.
     """
 
@@ -141,7 +141,7 @@ class Codec(ABC):
         """Convert the sum of decoded payloads into the global gradient, in place."""
         return
 
-    def restore(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
+    def restore_to_residual(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
         """Add the undelivered part of this worker's payload back to the residual, if `keeps_residual`."""
         return state
 
@@ -158,13 +158,13 @@ def pack_bytes(tensors: Sequence[Tensor]) -> Tensor:
     """Concatenate tensors into one uint8 buffer, widest dtype first."""
     if len(tensors) == 1:
         return tensors[0].view(torch.uint8)
-    return torch.cat([tensors[k].view(torch.uint8) for k in _widest_first(tensors)])
+    return torch.cat([tensors[k].view(torch.uint8) for k in _order_by_element_size(tensors)])
 
 
 def unpack_bytes(buffer: Tensor, like: Sequence[Tensor]) -> tuple[Tensor, ...]:
     """Split a `pack_bytes` buffer into tensors matching `like`. They are views unless misaligned."""
     views, begin = dict[int, Tensor](), 0
-    for k in _widest_first(like):
+    for k in _order_by_element_size(like):
         part = buffer[begin : begin + like[k].nbytes]
         if part.storage_offset() % like[k].element_size():
             part = part.clone()  # Viewing as a wider dtype requires an aligned offset.
@@ -173,7 +173,7 @@ def unpack_bytes(buffer: Tensor, like: Sequence[Tensor]) -> tuple[Tensor, ...]:
     return tuple(views[k] for k in range(len(like)))
 
 
-def _widest_first(tensors: Sequence[Tensor]) -> list[int]:
+def _order_by_element_size(tensors: Sequence[Tensor]) -> list[int]:
     return sorted(range(len(tensors)), key=lambda k: -tensors[k].element_size())
 
 

@@ -70,7 +70,7 @@ class ErrorFeedback(Codec):
     def finalize(self, total: Tensor) -> None:
         self.inner.finalize(total)
 
-    def restore(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
+    def restore_to_residual(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
         self.inner.add(undelivered, spec, state["residual"])
         return state
 

@@ -75,7 +75,7 @@ class MomentumCorrection(Codec):
     def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         self.inner.add(payload, spec, out, alpha)
 
-    def restore(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
+    def restore_to_residual(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
         self.inner.add(undelivered, spec, state["residual"])
         return state
 

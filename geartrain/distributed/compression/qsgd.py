@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression import bits
+from geartrain.distributed.compression import bit_packing
 from geartrain.distributed.compression.base import (
     BucketSpec,
     Codec,
@@ -55,7 +55,7 @@ class QSGDCodec(Codec):
         generators: CodecGenerators,
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
-        norms = torch.linalg.vector_norm(self._blocks(x), dim=1)
+        norms = torch.linalg.vector_norm(self._split_into_blocks(x), dim=1)
         compute_dtype = at_least_fp32(x.dtype)
         # Avoid dividing by zero.
         steps = (norms.to(compute_dtype) / self.levels).clamp_(min=torch.finfo(compute_dtype).tiny)
@@ -63,7 +63,7 @@ class QSGDCodec(Codec):
         ratio.add_(torch.rand(spec.numel, dtype=compute_dtype, generator=generators.local, device=x.device))
         levels = ratio.floor_().clamp_(max=self.levels).to(torch.uint8)  # rounding can lift a ratio above s
         codes = levels + (x < 0).to(torch.uint8) * 2 ** (self.bits_per_element - 1)
-        return Payload((norms, bits.pack(codes, self.bits_per_element))), state
+        return Payload((norms, bit_packing.pack(codes, self.bits_per_element))), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(self._dequantize(payload, spec))
@@ -73,16 +73,16 @@ class QSGDCodec(Codec):
 
     def payload_bytes(self, spec: BucketSpec) -> int:
         norms = -(-spec.numel // self.block_size)
-        return norms * spec.element_size + bits.packed_size(spec.numel, self.bits_per_element)
+        return norms * spec.element_size + bit_packing.packed_size(spec.numel, self.bits_per_element)
 
     def _dequantize(self, payload: Payload, flat: BucketSpec) -> Tensor:
         norms, data = payload.sent
-        codes = bits.unpack(data, flat.numel, self.bits_per_element)
+        codes = bit_packing.unpack(data, flat.numel, self.bits_per_element)
         values: Tensor = (codes & (2 ** (self.bits_per_element - 1) - 1)).to(flat.dtype)
         values.mul_(self._expand_blocks(norms / self.levels, flat))
         return values.mul_(1 - 2 * (codes >> (self.bits_per_element - 1)).to(flat.dtype))
 
-    def _blocks(self, x: Tensor) -> Tensor:
+    def _split_into_blocks(self, x: Tensor) -> Tensor:
         padding = -x.numel() % self.block_size
         return (torch.cat([x, x.new_zeros(padding)]) if padding else x).view(-1, self.block_size)
 

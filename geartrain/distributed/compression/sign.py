@@ -12,7 +12,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression import bits
+from geartrain.distributed.compression import bit_packing
 from geartrain.distributed.compression.base import (
     BucketSpec,
     Codec,
@@ -42,7 +42,7 @@ class Sign(Codec):
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
         votes = torch.cat([x >= 0, ~x[:1].isfinite()]).to(torch.uint8)
-        return Payload((bits.pack(votes, 1),)), state
+        return Payload((bit_packing.pack(votes, 1),)), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(self._dequantize(payload, spec))
@@ -56,10 +56,10 @@ class Sign(Codec):
         total[:1].add_(nan_flag)  # the sign of NaN is 0
 
     def payload_bytes(self, spec: BucketSpec) -> int:
-        return bits.packed_size(spec.numel + 1, 1)
+        return bit_packing.packed_size(spec.numel + 1, 1)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
-        votes = bits.unpack(payload.sent[0], spec.numel + 1, 1).to(spec.dtype)
+        votes = bit_packing.unpack(payload.sent[0], spec.numel + 1, 1).to(spec.dtype)
         signs = votes[:-1].mul_(2).sub_(1)
         signs[:1].div_(1 - votes[-1:])  # infinite where the last bit says so
         return signs
@@ -84,7 +84,7 @@ class ScaledSign(Codec):
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
         scales = torch.stack([part.mean() for part in x.abs().split(list(spec.sizes))])
-        return Payload((scales, bits.pack((x >= 0).to(torch.uint8), 1))), state
+        return Payload((scales, bit_packing.pack((x >= 0).to(torch.uint8), 1))), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(self._dequantize(payload, spec))
@@ -93,9 +93,9 @@ class ScaledSign(Codec):
         out.add_(self._dequantize(payload, spec), alpha=alpha)
 
     def payload_bytes(self, spec: BucketSpec) -> int:
-        return len(spec.sizes) * spec.element_size + bits.packed_size(spec.numel, 1)
+        return len(spec.sizes) * spec.element_size + bit_packing.packed_size(spec.numel, 1)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         scales, data = payload.sent
-        signs = bits.unpack(data, spec.numel, 1).to(spec.dtype).mul_(2).sub_(1)
+        signs = bit_packing.unpack(data, spec.numel, 1).to(spec.dtype).mul_(2).sub_(1)
         return signs.mul_(spec.expand_scales(scales))

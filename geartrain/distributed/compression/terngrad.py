@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression import bits
+from geartrain.distributed.compression import bit_packing
 from geartrain.distributed.compression.base import (
     BucketSpec,
     Codec,
@@ -45,7 +45,7 @@ class TernGradCodec(Codec):
     ) -> tuple[Payload, CodecState]:
         scales = max_abs_per_tensor(x, spec)
         codes = _ternarize(x, spec.expand_scales(scales), generators).add_(1).to(torch.uint8)
-        return Payload((scales, bits.pack(codes, 2))), state
+        return Payload((scales, bit_packing.pack(codes, 2))), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(self._dequantize(payload, spec))
@@ -54,11 +54,11 @@ class TernGradCodec(Codec):
         out.add_(self._dequantize(payload, spec), alpha=alpha)
 
     def payload_bytes(self, spec: BucketSpec) -> int:
-        return len(spec.sizes) * spec.element_size + bits.packed_size(spec.numel, 2)
+        return len(spec.sizes) * spec.element_size + bit_packing.packed_size(spec.numel, 2)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         scales, data = payload.sent
-        signs = bits.unpack(data, spec.numel, 2).to(spec.dtype).sub_(1)
+        signs = bit_packing.unpack(data, spec.numel, 2).to(spec.dtype).sub_(1)
         return signs.mul_(spec.expand_scales(scales))
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from geartrain.distributed.compression.base import BucketSpec, Codec, Payload, PayloadAggregation
 from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, ExchangeCost, PendingExchange
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost

@@ -20,7 +20,7 @@ from geartrain.common.seeding import derive_seed
 from geartrain.distributed.compression.base import BucketSpec, Codec, CodecGenerators, CodecState
 from geartrain.distributed.exchange.all_reduce import start_all_reduce, sum_traffic_by_rank
 from geartrain.distributed.exchange.base import Exchange, PendingExchange
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.perf.capture.memory_tracker import AllocationTracker
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
@@ -99,11 +99,11 @@ class CompressedGradReducer(BucketExchange):
         with self._ctx.trace.span("compress"), repeated_region(self, "agree", index):
             bucket.scales = codec.local_scales(flat, self._specs[index], self._states[index])
         if bucket.scales is None:
-            self._send(bucket)
+            self._encode_and_send(bucket)
         else:
             bucket.scales_work = start_all_reduce(bucket.scales, self._ctx.workers, dist.ReduceOp.MAX)
 
-    def _send(self, bucket: _InFlightBucket) -> None:
+    def _encode_and_send(self, bucket: _InFlightBucket) -> None:
         index, spec = bucket.index, self._specs[bucket.index]
         with self._ctx.trace.span("compress"), repeated_region(self, "encode", index):
             payload, self._states[index] = self._codec.encode(
@@ -117,20 +117,20 @@ class CompressedGradReducer(BucketExchange):
         for bucket in self._buckets:
             if bucket.scales_work is not None:
                 bucket.scales_work.wait()
-                self._send(bucket)
+                self._encode_and_send(bucket)
         for bucket in self._buckets:
             if bucket.pending is not None:
-                self._finish(bucket, bucket.pending)
+                self._wait_and_decode(bucket, bucket.pending)
         self._buckets.clear()
 
-    def _finish(self, bucket: _InFlightBucket, pending: PendingExchange) -> None:
+    def _wait_and_decode(self, bucket: _InFlightBucket, pending: PendingExchange) -> None:
         pending.wait(bucket.out)
         codec, index = self._codec, bucket.index
         undelivered = pending.undelivered() if codec.keeps_residual else None
         with self._ctx.trace.span("decompress"), repeated_region(self, "conclude", index):
             codec.finalize(bucket.out)
             if undelivered is not None:
-                self._states[index] = codec.restore(undelivered, self._specs[index], self._states[index])
+                self._states[index] = codec.restore_to_residual(undelivered, self._specs[index], self._states[index])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the bucket residuals and generator states. Call between steps."""
@@ -254,7 +254,7 @@ class _CodecProfile:
         def finalize() -> None:
             self._codec.finalize(self._x)
             if may_drop_values and self._codec.keeps_residual:
-                self._codec.restore(self.payload, self._spec, self._state)
+                self._codec.restore_to_residual(self.payload, self._spec, self._state)
 
         return record_op_costs(finalize, "conclude", self.payload, may_drop_values)
 

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch.optim import SGD, Optimizer
 
-from geartrain.common.errors import IncompatibleParts, StrategyError
+from geartrain.common.errors import IncompatibleComponents, StrategyError
 from geartrain.distributed.compression.base import BucketSpec, Codec, PayloadAggregation
 from geartrain.distributed.compression.dense import Cast, Dense
 from geartrain.distributed.compression.error_feedback import ErrorFeedback
@@ -46,7 +46,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop, bucketed_hooks
 from geartrain.training.core.strategy import OnResize, Roles, Strategy
 
-Feedback = Literal["none", "error_feedback", "momentum_correction"]
+ErrorFeedbackMode = Literal["none", "error_feedback", "momentum_correction"]
 ExchangeName = Literal["all_reduce", "gather_sum", "gtopk_tree"]
 CodecName = Literal[
     "none", "fp16", "bf16", "top_k", "random_k", "qsgd", "terngrad", "terngrad_shared", "sign", "scaled_sign"
@@ -105,17 +105,17 @@ class CompressionConfig:
 
     codec: Codec
     exchange: Exchange
-    feedback: Feedback = "none"
+    feedback: ErrorFeedbackMode = "none"
     bucket_size: int | None
     overlap: bool
 
     def check(self, strategy: object) -> None:
-        """Raise `IncompatibleParts`, naming `strategy`, if the components cannot be combined."""
+        """Raise `IncompatibleComponents`, naming `strategy`, if the components cannot be combined."""
         codec, exchange = self.codec, self.exchange
         if codec.aggregation not in exchange.accepts:
             exchanges = [name for name, other in EXCHANGES.items() if codec.aggregation in other.accepts]
             codecs = [name for name, other in CODECS.items() if other.aggregation in exchange.accepts]
-            raise IncompatibleParts(
+            raise IncompatibleComponents(
                 f"{exchange.name} {_EXCHANGE_DESCRIPTIONS[exchange.name]}, "
                 f"but {codec.name} sends {_PAYLOAD_DESCRIPTIONS[codec.aggregation]}.\n"
                 f"  given:  {strategy}\n"
@@ -125,13 +125,13 @@ class CompressionConfig:
             reason = _NO_FEEDBACK_REASONS.get(
                 codec.name, "may be off by more than the gradient itself, so that errors would grow"
             )
-            raise IncompatibleParts(
+            raise IncompatibleComponents(
                 f"error feedback needs a codec that leaves a part of the gradient out, but {codec.name} {reason}.\n"
                 f"  given:  {strategy}\n"
                 f"  fits:   codec={', '.join(_FEEDBACK_CODECS)};   or no error feedback"
             )
         if self.feedback == "momentum_correction" and codec.aggregation != "pairs":
-            raise IncompatibleParts(
+            raise IncompatibleComponents(
                 f"momentum correction clears the momentum of what was sent, but {codec.name} does not say which "
                 f"elements these are.\n  given:  {strategy}\n  fits:   codec=top_k;   or no momentum correction"
             )
@@ -170,7 +170,7 @@ def _take_over_momentum(optimizer: Optimizer, cleanup: ExitStack) -> float:
     momenta = {float(group.get("momentum") or 0.0) for group in optimizer.param_groups}
     plain = all(not group.get("nesterov") and not group.get("dampening") for group in optimizer.param_groups)
     if not isinstance(optimizer, SGD) or len(momenta) != 1 or not plain or not 0 < min(momenta) < 1:
-        raise IncompatibleParts(
+        raise IncompatibleComponents(
             "momentum correction applies the optimizer's momentum before compression, and this optimizer "
             f"({type(optimizer).__name__}) has none that can be moved there.\n"
             "  fits:   torch.optim.SGD with one momentum in (0, 1), without nesterov and dampening;   or error_feedback"

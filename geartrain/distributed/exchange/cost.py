@@ -114,7 +114,9 @@ def bucketed_step_cost(
     """
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
     if placement.num_workers == 1:
-        memory = cost_terms.worker_memory(workload, compute.samples, gradients="kept" if overlap else "moved")
+        memory = cost_terms.worker_memory(
+            workload, compute.max_local_batch_size, gradients="kept" if overlap else "moved"
+        )
         step = compute.forward_backward + compute.update
         return Cost(compute=step, sent=(Traffic(),) * placement.num_ranks, memory=memory)
     groups = [group for group, numel in zip(*cost_terms.plan_buckets(workload, bucket_size), strict=True) if numel]
@@ -133,7 +135,7 @@ def bucketed_step_cost(
 def grouped_step_cost(
     workload: Workload,
     placement: Placement,
-    compute: cost_terms.StepCompute,
+    compute: cost_terms.StepComputeTimes,
     groups: Sequence[Sequence[int]],
     overlap: bool,
     bucket_cost: BucketCostFn,
@@ -157,7 +159,7 @@ def grouped_step_cost(
         exposed_communication=times.exposed,
         hidden_communication=times.comm - times.exposed,
         sent=sum_traffic((bucket.sent for bucket in buckets), len(buckets[0].sent)),
-        memory=_estimate_memory(workload, compute.samples, buckets, overlap, optimizer_fraction),
+        memory=_estimate_memory(workload, compute.max_local_batch_size, buckets, overlap, optimizer_fraction),
         notes=(f"{len(buckets)} bucket(s), exchanged one after another",),
     )
 

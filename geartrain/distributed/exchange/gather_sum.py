@@ -19,7 +19,7 @@ from geartrain.distributed.compression.base import (
     unpack_bytes,
 )
 from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, ExchangeCost, PendingExchange
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost

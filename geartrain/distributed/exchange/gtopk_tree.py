@@ -30,7 +30,7 @@ from geartrain.distributed.compression.base import (
 )
 from geartrain.distributed.exchange.all_reduce import sum_traffic_by_rank
 from geartrain.distributed.exchange.base import Exchange, ExchangeChannel, ExchangeCost, PendingExchange
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm import p2p_collectives

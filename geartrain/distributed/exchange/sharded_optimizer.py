@@ -14,16 +14,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.capture.accounting import uncharged
-from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_unused, trainable_parameters
-from geartrain.training.core.optimizer_scope import OptimizerScope, require_scope
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_gradient_unused, trainable_parameters
+from geartrain.training.core.optimizer_shardability import OptimizerScope, require_scope
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.task.definition import Task
 
 PartitionMode = Literal["even", "tensors"]
 
 
-def assign_tensors(num_tensors: int, num_shards: int) -> list[list[int]]:
+def assign_tensors_to_shards(num_tensors: int, num_shards: int) -> list[list[int]]:
     """Assign tensor indices to shards round-robin, in registration order."""
     return [list(range(shard, num_tensors, num_shards)) for shard in range(num_shards)]
 
@@ -31,7 +31,9 @@ def assign_tensors(num_tensors: int, num_shards: int) -> list[list[int]]:
 def shard_sizes(numels: Sequence[int], num_shards: int, mode: PartitionMode) -> list[int]:
     """Return the element count of each shard, given the element count of each tensor."""
     if mode == "tensors":
-        return [sum(numels[index] for index in indices) for indices in assign_tensors(len(numels), num_shards)]
+        return [
+            sum(numels[index] for index in indices) for indices in assign_tensors_to_shards(len(numels), num_shards)
+        ]
     offsets = even_split_offsets(sum(numels), num_shards)
     return [end - begin for begin, end in itertools.pairwise(offsets)]
 
@@ -61,7 +63,7 @@ def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> Buck
         )
     sizes = shard_sizes([parameter.numel() for parameter in parameters], num_shards, mode)
     if mode == "tensors":
-        order = [index for indices in assign_tensors(len(parameters), num_shards) for index in indices]
+        order = [index for indices in assign_tensors_to_shards(len(parameters), num_shards) for index in indices]
         parameters = [parameters[index] for index in order]
     offsets = [0]
     for size in sizes:
@@ -159,7 +161,7 @@ class ShardOptimizer(OptimizerStep):
             firsts = [1] * len(slices) if gradient.is_meta else gradient[[part.offset for part in slices]].tolist()
         for part, first in zip(slices, firsts, strict=True):
             may_be_unused = first == 0 and math.copysign(1, first.real) < 0
-            part.parameter.grad = None if may_be_unused and is_unused(part.gradient) else part.gradient
+            part.parameter.grad = None if may_be_unused and is_gradient_unused(part.gradient) else part.gradient
 
     def apply(self, lr_factor: float = 1.0) -> None:
         """Clip the gradients and update all shards, with `lr_factor` times the learning rates. See also `advance`."""
@@ -170,7 +172,7 @@ class ShardOptimizer(OptimizerStep):
         self._multiply_learning_rates(1 / lr_factor)
 
     def apply_to_shard(self, shard: int) -> None:
-        """Update one shard. This is only correct if there is no `whole_gradient_reason`."""
+        """Step the optimizer on one shard. Only correct if the update does not need the other shards' gradients."""
         self._load_shard_gradients(shard)
         groups, parameters = self.optimizer.param_groups, [part.parameter for part in self._slices[shard]]
         self.optimizer.param_groups = [

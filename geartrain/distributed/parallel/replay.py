@@ -10,17 +10,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch
+from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch_modes
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.parallel.composed_cost import REPLICATE_AXES, shard_workload
+from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES, shard_workload
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.perf.capture.accounting import OpCostSequence, charge_all
+from geartrain.perf.capture.compute_accounting import OpCostSequence, charge_op_costs
 from geartrain.perf.compute.compute import OpCost
 from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.local_model import LocalModel, divide_workload
-from geartrain.perf.graph.network import stage_groups
+from geartrain.perf.graph.mesh_network import stage_groups
 from geartrain.perf.graph.nodes import (
     Allocate,
     AsyncCollective,
@@ -30,9 +29,10 @@ from geartrain.perf.graph.nodes import (
     StageSend,
     WaitEvent,
 )
-from geartrain.perf.layout import Axes, ParallelLayout
+from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
+from geartrain.perf.layout import MeshAxes, ParallelLayout
 from geartrain.training.core.context import Context
-from geartrain.training.core.replicas import replica_context
+from geartrain.training.core.sharded_replicas import replica_context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import StepResult, Worker
@@ -40,7 +40,7 @@ from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
 _DTYPES = {1: torch.uint8, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
-_GroupKey = tuple[Axes, tuple[int, ...], bool]
+_GroupKey = tuple[MeshAxes, tuple[int, ...], bool]
 """The axes and stages of a process group, and whether it serves asynchronous collectives."""
 
 
@@ -56,10 +56,10 @@ class ReplayWorker(Worker):
     """
 
     def __init__(
-        self, ctx: Context, task: Task, layout: ParallelLayout, framework: str = "eager", unreduced: Axes = ()
+        self, ctx: Context, task: Task, layout: ParallelLayout, framework: str = "eager", unreduced: MeshAxes = ()
     ) -> None:
         workload = task.workload if isinstance(task, WorkloadTask) else cached_task_workload(task)
-        self.local_model = divide_workload(workload, layout, framework, unreduced)
+        self.local_model = partition_workload(workload, layout, framework, unreduced)
         self.model, self._ctx, self._stage = nn.Module(), ctx, layout.index(ctx.rank, ("pp",))
         self._pipeline = layout.group(ctx.rank, ("pp",))
         created = [(key, ctx.group(ranks)) for key, ranks in _process_groups(self.local_model)]
@@ -85,7 +85,7 @@ class ReplayWorker(Worker):
         sends, workers = list[dist.Work](), self._ctx.workers
         for node in _program(self.local_model, self._stage, samples):
             if isinstance(node, OpCostSequence):
-                charge_all(node)
+                charge_op_costs(node)
             elif isinstance(node, MeshCollective):
                 _issue(node, self._groups[node.axes, node.stages, False])
             elif isinstance(node, AsyncCollective):
@@ -147,7 +147,7 @@ class _ShardTask(WorkloadTask):
 
 
 @lru_cache(maxsize=128)
-def _program(model: LocalModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
+def _program(model: PartitionedModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
     """Return a stage's nodes without allocations, and with consecutive operators merged."""
     program, pending, sequences = list[GraphNode | OpCostSequence](), list[OpCost](), dict[Hashable, OpCostSequence]()
     for node in (*build_step_graph(model, stage, samples).nodes, WaitEvent(None)):
@@ -162,7 +162,7 @@ def _program(model: LocalModel, stage: int, samples: int) -> list[GraphNode | Op
 
 
 @lru_cache(maxsize=4)
-def _process_groups(model: LocalModel) -> list[tuple[_GroupKey, list[int]]]:
+def _process_groups(model: PartitionedModel) -> list[tuple[_GroupKey, list[int]]]:
     """Return the process groups of all stages, since every rank must take part in creating each."""
     layout, spans = model.layout, dict[tuple[_GroupKey, tuple[int, ...]], None]()
     for stage in range(layout.pp):
@@ -175,7 +175,7 @@ def _process_groups(model: LocalModel) -> list[tuple[_GroupKey, list[int]]]:
 
 @lru_cache(maxsize=1024)
 def _buffer(nbytes: int, element_size: int) -> Tensor:
-    with without_dispatch():
+    with without_dispatch_modes():
         return torch.empty(nbytes // element_size, dtype=_DTYPES[element_size], device="meta")
 
 

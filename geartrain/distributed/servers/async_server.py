@@ -39,20 +39,20 @@ from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, sha
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.strategy import Requirements, Roles, Strategy, TrainingEffect
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
-_PUSH, _PULL, _CONTROL, _ACK, _END = 1, 2, 3, 4, 5
+_PUSH_TAG, _PULL_TAG, _CONTROL_TAG, _ACK_TAG, _SHUTDOWN_TAG = 1, 2, 3, 4, 5
 
-_PUSHED, _PAUSED, _FINISHED, _LEFT, _LOST = 0, 1, 2, 3, 4
+_WORKER_PUSHED, _WORKER_PAUSED, _WORKER_FINISHED, _WORKER_LEFT, _WORKER_LOST = 0, 1, 2, 3, 4
 """Worker events seen by the server: a gradient, one of three control codes, or a lost connection."""
 
 StalePolicy = Literal["drop", "block"]
-PostFn = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
+AsyncSendRecvFn = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,7 +110,7 @@ class ServerOptimizer(Protocol):
     def apply(self, staleness: Sequence[int]) -> None:
         """Take one step with `gradient`, the mean of gradients with the given staleness values."""
 
-    def advance(self) -> None:
+    def advance_lr_schedule(self) -> None:
         """Advance the learning rate schedule. Called once per global batch of received gradients."""
 
     def state_dict(self) -> dict[str, Any]: ...
@@ -130,7 +130,7 @@ class ModelHistory:
         self._models: deque[Tensor] = deque(maxlen=max_delay + 1)
         self._generator = generator
 
-    def rewind(self, flat: Tensor) -> int:
+    def load_random_past_model(self, flat: Tensor) -> int:
         """Copy a randomly chosen recent model into `flat` and return its age in updates."""
         delay = int(torch.randint(len(self._models), (), generator=self._generator, device=self._generator.device))
         flat.copy_(self._models[-1 - delay])
@@ -181,7 +181,7 @@ class AsyncServerStrategy(Strategy):
     def optimizer_scope(self) -> OptimizerScope | None:
         return "model"
 
-    def make_history(self, ctx: Context) -> ModelHistory | None:
+    def make_model_history(self, ctx: Context) -> ModelHistory | None:
         """Return a history of old models to compute gradients at, or None to use the latest."""
         return None
 
@@ -192,7 +192,7 @@ class AsyncServerStrategy(Strategy):
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         config = self.server_config(ctx.num_workers)
         if ctx.role == "worker":
-            return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_history(ctx))
+            return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_model_history(ctx))
         model, layout, flat = build_flat_model(ctx, task)
         optimizer = ShardOptimizer(task, model, layout, {0: (flat, torch.zeros_like(flat))}, "model")
         return AsyncServerService(config, ctx, flat, self.make_server_optimizer(optimizer, ctx.num_workers))
@@ -212,30 +212,30 @@ class AsyncServerClient:
 
     def push(self, flat: Tensor) -> None:
         """Send a gradient or other update and block until the server replies with the model."""
-        wait_all(post_send(flat, self._server, self._ctx.everyone, _PUSH))
+        wait_all(post_send(flat, self._server, self._ctx.everyone, _PUSH_TAG))
         self._pull()
 
     def pause(self) -> None:
         """Notify the server that this worker will not push until all workers have paused."""
-        self._send_control(_PAUSED)
-        wait_all(post_recv(_control_tensor(self._ctx), self._server, self._control_group, _ACK))
+        self._send_control(_WORKER_PAUSED)
+        wait_all(post_recv(_control_tensor(self._ctx), self._server, self._control_group, _ACK_TAG))
 
     def finish(self) -> None:
         """Wait for all workers to finish and receive the final model."""
-        self._send_control(_FINISHED)
+        self._send_control(_WORKER_FINISHED)
         self._pull()
         self._finished = True
 
     def close(self) -> None:
         if not self._finished:
-            self._send_control(_LEFT)
-        wait_all(post_send(_control_tensor(self._ctx), self._server, self._shutdown_group, _END))
+            self._send_control(_WORKER_LEFT)
+        wait_all(post_send(_control_tensor(self._ctx), self._server, self._shutdown_group, _SHUTDOWN_TAG))
 
     def _pull(self) -> None:
-        wait_all(post_recv(self._flat, self._server, self._ctx.everyone, _PULL))
+        wait_all(post_recv(self._flat, self._server, self._ctx.everyone, _PULL_TAG))
 
     def _send_control(self, code: int) -> None:
-        wait_all(post_send(_control_tensor(self._ctx, code), self._server, self._control_group, _CONTROL))
+        wait_all(post_send(_control_tensor(self._ctx, code), self._server, self._control_group, _CONTROL_TAG))
 
 
 class AsyncServerWorker(Worker):
@@ -258,14 +258,17 @@ class AsyncServerWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
         batch = batches.take().to(ctx.device)
-        staleness = None if self._history is None else self._history.rewind(self._flat)
+        staleness = None if self._history is None else self._history.load_random_past_model(self._flat)
         scaled = Batch(batch.data, batch.num_samples, batch.weight * self._scale)
-        loss = self._backward.run_into(self._buckets, scaled)
+        loss = self._backward.backward_into_buckets(self._buckets, scaled)
         self._server.push(self._buckets.flat_buffers[0])
         if self._history is not None:
             self._history.append(self._flat)
         return StepResult(
-            None if ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items, staleness=staleness
+            None if ctx.uses_meta_tensors else loss.mean.item(),
+            batch.num_samples,
+            items=loss.items,
+            staleness=staleness,
         )
 
     def pause(self) -> None:
@@ -325,38 +328,40 @@ class AsyncServerService(Service):
         if not self._config.blocking:
             ctx.spawn(self._send_replies, "replies", daemon=True)
         codes = [_control_tensor(ctx) for _ in range(ctx.num_workers)]
-        for end in [post_recv(code, worker, self._shutdown_group, _END) for worker, code in enumerate(codes)]:
+        for end in [post_recv(code, worker, self._shutdown_group, _SHUTDOWN_TAG) for worker, code in enumerate(codes)]:
             _try_wait(end)
 
     def _receive_pushes(self, worker: int) -> None:
         gradient, group = self._pushed[worker], self._ctx.everyone
-        while _try_wait(_try_post(post_recv, gradient, worker, group, _PUSH)):
-            self._events.put((worker, _PUSHED))
-        self._events.put((worker, _LOST))
+        while _try_wait(_try_start_transfer(post_recv, gradient, worker, group, _PUSH_TAG)):
+            self._events.put((worker, _WORKER_PUSHED))
+        self._events.put((worker, _WORKER_LOST))
 
     def _receive_control(self, worker: int) -> None:
         code = _control_tensor(self._ctx)
-        while _try_wait(_try_post(post_recv, code, worker, self._control_group, _CONTROL)):
+        while _try_wait(_try_start_transfer(post_recv, code, worker, self._control_group, _CONTROL_TAG)):
             self._events.put((worker, int(code.item())))
 
     def _serve(self) -> None:
         while True:
             worker, event = self._events.get()
-            if event == _PUSHED:
+            if event == _WORKER_PUSHED:
                 self._training.add(worker)
                 self._waiting.append(worker)
                 self._drop_stale()
             else:
                 self._mark_inactive(worker, event)
-            while group := self._next_group():
-                self._update_with(group)
+            while group := self._workers_for_next_update():
+                self._apply_worker_gradients(group)
                 self._drop_stale()
             if not self._training:
                 self._end_step()
                 all_workers = set(range(self._ctx.num_workers))
                 self._training = all_workers - self._finishing - self._gone  # Resume once all have paused.
-            if event == _PAUSED:
-                _try_wait(_try_post(post_send, _control_tensor(self._ctx), worker, self._control_group, _ACK))
+            if event == _WORKER_PAUSED:
+                _try_wait(
+                    _try_start_transfer(post_send, _control_tensor(self._ctx), worker, self._control_group, _ACK_TAG)
+                )
             if len(self._finishing | self._gone) == self._ctx.num_workers:
                 for finished in sorted(self._finishing):
                     self._reply(finished)
@@ -365,12 +370,12 @@ class AsyncServerService(Service):
     def _mark_inactive(self, worker: int, event: int) -> None:
         """Stop expecting pushes from a worker that paused, finished, left or was lost."""
         self._training.discard(worker)
-        if event == _FINISHED:
+        if event == _WORKER_FINISHED:
             self._finishing.add(worker)
-        elif event in (_LEFT, _LOST):
+        elif event in (_WORKER_LEFT, _WORKER_LOST):
             self._gone.add(worker)
             self._finishing.discard(worker)
-            if worker in self._waiting and event == _LOST:
+            if worker in self._waiting and event == _WORKER_LOST:
                 self._training.add(worker)  # Its last push is still used, but gets no reply.
 
     def _staleness(self, worker: int) -> int:
@@ -382,15 +387,15 @@ class AsyncServerService(Service):
         for worker in [] if bound is None else [w for w in self._waiting if self._staleness(w) > bound]:
             self._complete_push(worker, self._dropped, self._staleness(worker))
 
-    def _next_group(self) -> list[int]:
+    def _workers_for_next_update(self) -> list[int]:
         """Return the sorted workers whose gradients form the next update, or `[]` if it must wait."""
         size = min(self._config.grads_per_update, len(self._training))
         if not size or len(self._waiting) < size:
             return []
         oldest = sorted(self._waiting, key=lambda worker: self._versions[worker])[:size]
-        return sorted(oldest) if self._keeps_bound(oldest) else []
+        return sorted(oldest) if self._keeps_staleness_bound(oldest) else []
 
-    def _keeps_bound(self, group: Sequence[int]) -> bool:
+    def _keeps_staleness_bound(self, group: Sequence[int]) -> bool:
         """Return whether all other workers can meet the staleness bound after an update with `group`."""
         config = self._config
         all_waiting = len(self._waiting) == len(self._training)
@@ -400,7 +405,7 @@ class AsyncServerService(Service):
         in_time = [updates for updates in slack if updates >= 0]
         return all(index < config.grads_per_update * updates for index, updates in enumerate(in_time))
 
-    def _update_with(self, group: Sequence[int]) -> None:
+    def _apply_worker_gradients(self, group: Sequence[int]) -> None:
         self._begin_step()
         stalenesses = [self._staleness(worker) for worker in group]
         gradient = self._optimizer.gradient
@@ -421,7 +426,7 @@ class AsyncServerService(Service):
         self._unscheduled += 1
         if self._unscheduled >= self._ctx.num_workers - len(self._gone):
             self._unscheduled = 0
-            self._optimizer.advance()
+            self._optimizer.advance_lr_schedule()
         self._waiting.remove(worker)
         self._versions[worker] = self._version  # Set before replying, so that a checkpoint sees the new version.
         if worker in self._gone:
@@ -430,7 +435,7 @@ class AsyncServerService(Service):
             self._reply(worker)
 
     def _reply(self, worker: int) -> None:
-        """Send the model."""
+        """Reply to a worker with the current model parameters."""
         if self._config.blocking:
             self._send(worker)
         else:
@@ -443,10 +448,10 @@ class AsyncServerService(Service):
 
     def _send(self, worker: int) -> None:
         # The receiving tasks report lost workers.
-        _try_wait(_try_post(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL))
+        _try_wait(_try_start_transfer(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL_TAG))
 
     def _begin_step(self) -> None:
-        """Open a logged server step if needed, first closing one that already has W replies."""
+        """Open a step in the server's log if needed, first closing one that has as many replies as workers."""
         if len(self._used) + len(self._dropped) == self._ctx.num_workers:
             self._end_step()
         if not self._in_step:
@@ -481,7 +486,9 @@ class AsyncServerService(Service):
             self._versions = [self._version for _ in self._versions]
 
 
-def _try_post(post: PostFn, tensor: Tensor, worker: int, group: dist.ProcessGroup, tag: int) -> list[dist.Work]:
+def _try_start_transfer(
+    post: AsyncSendRecvFn, tensor: Tensor, worker: int, group: dist.ProcessGroup, tag: int
+) -> list[dist.Work]:
     """Post a send or receive. Return no work handles if the worker is already lost."""
     try:
         return post(tensor, worker, group, tag)
@@ -503,7 +510,7 @@ def _try_wait(works: Sequence[dist.Work]) -> bool:
 
 def _control_tensor(ctx: Context, code: int = 0) -> Tensor:
     """Return a one-element tensor holding `code`. It has real data even in a run on meta tensors."""
-    return torch.full((1,), float(code), device="cpu" if ctx.meta else ctx.device)
+    return torch.full((1,), float(code), device="cpu" if ctx.uses_meta_tensors else ctx.device)
 
 
 def _new_control_group(ctx: Context) -> dist.ProcessGroup:

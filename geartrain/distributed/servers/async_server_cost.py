@@ -44,7 +44,7 @@ class PushInterval:
     prepare_time: float = 0.0
 
 
-_EACH_STEP = PushInterval()
+_PUSH_EVERY_STEP = PushInterval()
 
 
 def async_server_step_cost(
@@ -57,7 +57,7 @@ def async_server_step_cost(
     *,
     state_bytes: int,
     history_size: int = 0,
-    interval: PushInterval = _EACH_STEP,
+    interval: PushInterval = _PUSH_EVERY_STEP,
 ) -> Cost:
     """Estimate the mean step cost with one asynchronous parameter server.
 
@@ -93,10 +93,10 @@ def async_server_step_cost(
             for count in [*(int(worker in pushing_ranks) for worker in range(server)), len(pushing_ranks)]
         ),
         memory=cost_terms.worker_memory(
-            workload, compute.samples, optimizer=0.0, gradients="moved", past=history_size * nbytes
+            workload, compute.max_local_batch_size, optimizer=0.0, gradients="moved", past=history_size * nbytes
         ),
         services=(_server_memory(config, workload, server, state_bytes),),
-        notes=_notes(config, server),
+        notes=_cost_notes(config, server),
     )
 
 
@@ -109,7 +109,7 @@ def _server_memory(config: AsyncServerConfig, workload: Workload, workers: int, 
     )
 
 
-def _notes(config: AsyncServerConfig, workers: int) -> tuple[str, ...]:
+def _cost_notes(config: AsyncServerConfig, workers: int) -> tuple[str, ...]:
     notes = []
     if 1 < config.grads_per_update < workers:
         notes.append("an estimate: who meets whom in an update depends on the workers' speeds")

@@ -11,13 +11,13 @@ from torch import nn
 
 from geartrain.distributed.exchange.sharded_optimizer import (
     PartitionMode,
-    assign_tensors,
+    assign_tensors_to_shards,
     overlapping_tensors,
     shard_layout,
     shard_sizes,
 )
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
-from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.optimizer_shardability import OptimizerScope
 
 PartitionFn = Callable[[Sequence[int], int], "ServerPartition"]
 """Maps the element count of each tensor and the bytes per element to a `ServerPartition`."""
@@ -74,7 +74,7 @@ class ServerPartition:
         return cls(num_servers, mode, overlap, tuple(sizes), num_racks)
 
     @property
-    def order(self) -> range:
+    def chunk_push_order(self) -> range:
         """Chunk indices in the order they are pushed and served."""
         return range(len(self.sizes))[:: -1 if self.overlap else 1]
 
@@ -82,7 +82,7 @@ class ServerPartition:
     def servers_per_rack(self) -> int:
         return self.num_servers // self.num_racks
 
-    def owner(self, chunk: int) -> int:
+    def chunk_owner(self, chunk: int) -> int:
         """Return the server that updates `chunk`."""
         return chunk % self.num_servers
 
@@ -99,13 +99,15 @@ class ServerPartition:
 
     def owned_chunks(self, server: int) -> list[int]:
         """Return the non-empty chunks that `server` updates, in serving order."""
-        return [chunk for chunk in self.order if self.sizes[chunk] and self.owner(chunk) == server]
+        return [chunk for chunk in self.chunk_push_order if self.sizes[chunk] and self.chunk_owner(chunk) == server]
 
     def relayed_chunks(self, server: int) -> list[int]:
         """Return the chunks that `server` sums for its rack and forwards to their owners, in order."""
         rack = self.rack_of(server)
-        received = [chunk for chunk in self.order if self.sizes[chunk] and self.rack_server(chunk, rack) == server]
-        return [chunk for chunk in received if self.owner(chunk) != server]
+        received = [
+            chunk for chunk in self.chunk_push_order if self.sizes[chunk] and self.rack_server(chunk, rack) == server
+        ]
+        return [chunk for chunk in received if self.chunk_owner(chunk) != server]
 
     def layout(self, model: nn.Module) -> BucketLayout:
         """Return a flat layout of the model's parameters with one bucket per chunk."""
@@ -122,5 +124,5 @@ class ServerPartition:
     def overlapping_tensors(self, numels: Sequence[int]) -> list[Sequence[int]]:
         """Return, for each chunk, the indices of the tensors that overlap it."""
         if self.mode == "tensors":
-            return list(assign_tensors(len(numels), self.num_servers))
+            return list(assign_tensors_to_shards(len(numels), self.num_servers))
         return list(overlapping_tensors(numels, self.sizes))

@@ -27,13 +27,13 @@ from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.distributed.servers.sync_server_cost import sync_server_step_cost
 from geartrain.training.authoring import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
 from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
-from geartrain.training.core.optimizer_scope import require_scope
-from geartrain.training.core.optimizer_step import lost_overlap_notes, whole_gradient_reason
+from geartrain.training.core.optimizer_shardability import require_scope
+from geartrain.training.core.optimizer_step import lost_overlap_notes, reason_update_needs_all_gradients
 from geartrain.training.core.task_backward import TaskBackward
 
 _ChunkHandler = Callable[[int], list[dist.Work]]
 
-_END = 1
+_SHUTDOWN_TAG = 1
 
 
 class SyncServerStrategy(Strategy):
@@ -92,12 +92,12 @@ class SyncServerWorker(Worker):
         self._new_params = torch.empty_like(self._flat) if partition.overlap else self._flat
         self._recv_views = [self._new_params[chunk] for chunk in layout.slices()]
         overlap = partition.overlap and self._backward.scaler is None
-        self._buckets = GradientBuckets([layout], self._exchange, overlap=overlap, in_order=False)
+        self._buckets = GradientBuckets([layout], self._push_and_pull_chunk, overlap=overlap, in_order=False)
         self._works: list[dist.Work] = []
-        _norm_group(ctx, task, partition)
+        _grad_norm_group(ctx, task, partition)
         self._control = _control_group(ctx)
 
-    def _exchange(self, chunk: Bucket) -> None:
+    def _push_and_pull_chunk(self, chunk: Bucket) -> None:
         """Start sending a chunk's gradient and receiving its new values."""
         server = self._ctx.num_workers + self._partition.rack_server(chunk.index, self._rack)
         self._works += post_send(chunk.flat, server, self._ctx.everyone, _push_tag(chunk.index))
@@ -105,12 +105,14 @@ class SyncServerWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
-        loss = self._backward.run_into(self._buckets, batch)
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
         wait_all(self._works)
         self._works.clear()
         if self._new_params is not self._flat:
             self._flat.copy_(self._new_params)
-        return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
+        )
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model.state_dict(), "backward": self._backward.state_dict()}
@@ -124,7 +126,7 @@ class SyncServerWorker(Worker):
         self._backward.close()
         end = torch.zeros(1, device=self._ctx.device)
         servers = range(self._ctx.num_workers, self._ctx.num_workers + self._partition.num_servers)
-        wait_all([work for server in servers for work in post_send(end, server, self._control, _END)])
+        wait_all([work for server in servers for work in post_send(end, server, self._control, _SHUTDOWN_TAG)])
 
 
 class SyncServerService(Service):
@@ -150,9 +152,9 @@ class SyncServerService(Service):
         # The rack's sum is accumulated in its first worker's buffer.
         self._sums = {chunk: self._rack_sums(chunk) for chunk in self._owned}
         shards = {chunk: (self._values[chunk], self._pushed[chunk][0]) for chunk in self._owned}
-        norm_group = _norm_group(ctx, task, partition)
+        norm_group = _grad_norm_group(ctx, task, partition)
         self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_scope, norm_group)
-        self._needs_all_gradients = whole_gradient_reason(task, self._optimizer.optimizer) is not None
+        self._needs_all_gradients = reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None
         self._num_summed = 0  # chunks in this step, owned or relayed
         self._events, self._control = ctx.queue(), _control_group(ctx)
 
@@ -166,8 +168,8 @@ class SyncServerService(Service):
         ctx = self._ctx
         listeners = [
             ("gradients", self._owned, self._receive_gradients, self._update),
-            ("pushes", self._relayed, self._receive_pushes, self._forward_sum),
-            ("values", self._relayed, self._receive_values, self._send_to_workers),
+            ("pushes", self._relayed, self._receive_pushes, self._relay_rack_gradient_sum),
+            ("values", self._relayed, self._receive_parameters, self._send_to_workers),
         ]
         for name, chunks, receive, handler in listeners:
             if chunks:
@@ -175,7 +177,7 @@ class SyncServerService(Service):
         if self._values:
             ctx.spawn(partial(self._serve, len(self._owned) + 2 * len(self._relayed)), "serve", daemon=True)
         ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
-        wait_all([work for w, end in enumerate(ends) for work in post_recv(end, w, self._control, _END)])
+        wait_all([work for w, end in enumerate(ends) for work in post_recv(end, w, self._control, _SHUTDOWN_TAG)])
 
     def _listen(self, chunks: Sequence[int], receive: _ChunkHandler, handler: _ChunkHandler) -> None:
         while True:
@@ -203,7 +205,7 @@ class SyncServerService(Service):
         if self._needs_all_gradients:
             return self._count_summed_chunk()
         self._optimizer.apply_to_shard(chunk)
-        return self._count_summed_chunk() + self._send_values(chunk)
+        return self._count_summed_chunk() + self._send_parameters(chunk)
 
     def _count_summed_chunk(self) -> list[dist.Work]:
         """After the step's last chunk, apply a delayed update and advance the schedule.
@@ -216,16 +218,19 @@ class SyncServerService(Service):
         delayed = self._owned if self._needs_all_gradients else []
         if delayed:
             self._optimizer.apply()
-        self._optimizer.advance()
-        return [work for chunk in delayed for work in self._send_values(chunk)]
+        self._optimizer.advance_lr_schedule()
+        return [work for chunk in delayed for work in self._send_parameters(chunk)]
 
-    def _send_values(self, chunk: int) -> list[dist.Work]:
-        remote_servers = [self._server(chunk, rack) for rack in self._other_racks]
+    def _send_parameters(self, chunk: int) -> list[dist.Work]:
+        remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
         return self._send(self._values[chunk], remote_servers, _pull_tag(chunk)) + self._send_to_workers(chunk)
 
-    def _forward_sum(self, chunk: int) -> list[dist.Work]:
+    def _relay_rack_gradient_sum(self, chunk: int) -> list[dist.Work]:
         add_in_order(self._pushed[chunk], into=0)
-        return self._send(self._pushed[chunk][0], [self._owner(chunk)], _push_tag(chunk)) + self._count_summed_chunk()
+        return (
+            self._send(self._pushed[chunk][0], [self._chunk_owner_rank(chunk)], _push_tag(chunk))
+            + self._count_summed_chunk()
+        )
 
     def _send_to_workers(self, chunk: int) -> list[dist.Work]:
         return self._send(self._values[chunk], self._workers, _pull_tag(chunk))
@@ -243,18 +248,18 @@ class SyncServerService(Service):
     def _receive_gradients(self, chunk: int) -> list[dist.Work]:
         """Post receives for this rack's gradients and the other racks' sums."""
         sums = [self._sums[chunk][rack] for rack in self._other_racks]
-        remote_servers = [self._server(chunk, rack) for rack in self._other_racks]
+        remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
         return self._receive_pushes(chunk) + self._receive(sums, remote_servers, _push_tag(chunk))
 
-    def _receive_values(self, chunk: int) -> list[dist.Work]:
-        return self._receive([self._values[chunk]], [self._owner(chunk)], _pull_tag(chunk))
+    def _receive_parameters(self, chunk: int) -> list[dist.Work]:
+        return self._receive([self._values[chunk]], [self._chunk_owner_rank(chunk)], _pull_tag(chunk))
 
-    def _server(self, chunk: int, rack: int) -> int:
+    def _rack_server_rank(self, chunk: int, rack: int) -> int:
         """Return the rank of the server that handles `chunk` for `rack`."""
         return self._ctx.num_workers + self._partition.rack_server(chunk, rack)
 
-    def _owner(self, chunk: int) -> int:
-        return self._ctx.num_workers + self._partition.owner(chunk)
+    def _chunk_owner_rank(self, chunk: int) -> int:
+        return self._ctx.num_workers + self._partition.chunk_owner(chunk)
 
     def state_dict(self) -> dict[str, Any]:
         owned = sorted(self._owned)
@@ -276,12 +281,12 @@ class SyncServerService(Service):
 
 def _push_tag(chunk: int) -> int:
     """Return the message tag for a chunk's gradients."""
-    return _END + 1 + 2 * chunk
+    return _SHUTDOWN_TAG + 1 + 2 * chunk
 
 
 def _pull_tag(chunk: int) -> int:
     """Return the message tag for a chunk's new values."""
-    return _END + 2 + 2 * chunk
+    return _SHUTDOWN_TAG + 2 + 2 * chunk
 
 
 def _control_group(ctx: Context) -> dist.ProcessGroup:
@@ -291,7 +296,9 @@ def _control_group(ctx: Context) -> dist.ProcessGroup:
     return group
 
 
-def _norm_group(ctx: Context, task: Task, partition: ServerPartition) -> dist.ProcessGroup | None:
+def _grad_norm_group(ctx: Context, task: Task, partition: ServerPartition) -> dist.ProcessGroup | None:
     """Create the group of the servers that own chunks, if the task clips gradients. Call on all ranks."""
-    owners = sorted({ctx.num_workers + partition.owner(chunk) for chunk, size in enumerate(partition.sizes) if size})
+    owners = sorted(
+        {ctx.num_workers + partition.chunk_owner(chunk) for chunk, size in enumerate(partition.sizes) if size}
+    )
     return ctx.group(owners) if task.max_grad_norm is not None and len(owners) > 1 else None

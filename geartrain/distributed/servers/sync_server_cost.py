@@ -28,7 +28,7 @@ _MAX_MODELED_CHUNKS = 256
 """Chosen limit on individually modeled chunks. More are approximated by this many larger ones."""
 
 _ChunkFlows = Mapping[tuple[int, int], Sequence[TransferSpec]]
-"""Flows keyed by `(chunk, rack)`."""
+"""Network transfers, keyed by `(parameter chunk, rack)`."""
 
 
 def sync_server_step_cost(
@@ -44,7 +44,7 @@ def sync_server_step_cost(
     partition = partition_fn([parameter.numel for parameter in workload.parameters], workload.element_size)
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
     workers, element_size, servers = placement.num_workers, workload.element_size, range(partition.num_servers)
-    sizes = [_numel(partition, partition.owned_chunks(server)) * element_size for server in servers]
+    sizes = [_chunks_numel(partition, partition.owned_chunks(server)) * element_size for server in servers]
     memory = [_server_memory(partition, server, workload, workers) for server in servers]
     end, server_time, comm_time = _exchange_times(partition, workload, placement, compute, compute_model)
     exposed = end - compute.forward_backward - server_time
@@ -62,17 +62,19 @@ def sync_server_step_cost(
             *[Traffic(nbytes=sum(sizes), messages=sum(map(bool, partition.sizes)))] * workers,
             *(_server_traffic(server, partition, workers, element_size) for server in servers),
         ),
-        memory=_worker_memory(partition, workload, compute.samples, max(map(_total, memory)) if colocated else 0),
+        memory=_worker_memory(
+            partition, workload, compute.max_local_batch_size, max(map(_total_memory_bytes, memory)) if colocated else 0
+        ),
         services=tuple(memory),
         notes=tuple(notes),
     )
 
 
-def _total(memory: Mapping[str, int]) -> int:
+def _total_memory_bytes(memory: Mapping[str, int]) -> int:
     return sum(memory.values())
 
 
-def _numel(partition: ServerPartition, chunks: Sequence[int]) -> int:
+def _chunks_numel(partition: ServerPartition, chunks: Sequence[int]) -> int:
     return sum(partition.sizes[chunk] for chunk in chunks)
 
 
@@ -82,7 +84,8 @@ def _server_traffic(server: int, partition: ServerPartition, num_workers: int, e
     owned, relayed = partition.owned_chunks(server), partition.relayed_chunks(server)
     owned_fanout, relayed_fanout = rack_size + partition.num_racks - 1, rack_size + 1
     return Traffic(
-        nbytes=(owned_fanout * _numel(partition, owned) + relayed_fanout * _numel(partition, relayed)) * element_size,
+        nbytes=(owned_fanout * _chunks_numel(partition, owned) + relayed_fanout * _chunks_numel(partition, relayed))
+        * element_size,
         messages=owned_fanout * len(owned) + relayed_fanout * len(relayed),
     )
 
@@ -91,7 +94,7 @@ def _exchange_times(
     partition: ServerPartition,
     workload: Workload,
     placement: Placement,
-    compute: cost_terms.StepCompute,
+    compute: cost_terms.StepComputeTimes,
     compute_model: ComputeModel,
 ) -> tuple[float, float, float]:
     """Estimate the timing of one push, update and pull round.
@@ -111,9 +114,11 @@ def _exchange_times(
     if partition.overlap:
         ready = cost_terms.grad_ready_times(compute, workload, partition.overlapping_tensors(numels))
     # Ranks: the owner of each part, and the server to which a rack pushes it.
-    owners = {chunk: workers + partition.owner(chunk) for chunk in partition.order}
+    owners = {chunk: workers + partition.chunk_owner(chunk) for chunk in partition.chunk_push_order}
     entries = {
-        (chunk, rack): workers + partition.rack_server(chunk, rack) for chunk in partition.order for rack in racks
+        (chunk, rack): workers + partition.rack_server(chunk, rack)
+        for chunk in partition.chunk_push_order
+        for rack in racks
     }
     relays = {key: relay for key, relay in entries.items() if relay != owners[key[0]]}
     members = [partition.workers(rack, workers) for rack in racks]
@@ -180,7 +185,7 @@ def _chunk_update_time(
     compute_model: ComputeModel,
 ) -> float:
     """Return the seconds the owner takes to sum a chunk's gradients and update it."""
-    server, numel = partition.owner(chunk), partition.sizes[chunk]
+    server, numel = partition.chunk_owner(chunk), partition.sizes[chunk]
     rank = placement.num_workers + server
     adds = len(partition.workers(partition.rack_of(server), placement.num_workers)) + partition.num_racks - 2
     add_time = adds * cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
@@ -202,7 +207,7 @@ def _server_memory(partition: ServerPartition, server: int, workload: Workload, 
     """Return a server's bytes by category, covering both owned and relayed chunks."""
     element_size, rack_size = workload.element_size, len(partition.workers(partition.rack_of(server), num_workers))
     owned, relayed = (
-        _numel(partition, chunks) * element_size
+        _chunks_numel(partition, chunks) * element_size
         for chunks in (partition.owned_chunks(server), partition.relayed_chunks(server))
     )
     gradients = rack_size * (owned + relayed) + (partition.num_racks - 1) * owned

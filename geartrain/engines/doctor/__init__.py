@@ -1,6 +1,6 @@
 """`geartrain doctor`: checks whether the machines of a launch can train together.
 
-machine       collects each machine's configuration
+machine_info  collects each machine's configuration
 connectivity  tests reachability and bandwidth
 problems      turns the results into error descriptions
 diagnose      runs all checks on all machines

@@ -12,12 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 CONNECT_TIMEOUT = 3.0  # seconds (heuristic)
-_SEND_SECONDS = 0.3  # per direction (heuristic)
+_BANDWIDTH_TEST_SECONDS = 0.3  # per direction (heuristic)
 _WARMUP_SECONDS = 0.1  # excluded because of TCP slow start (heuristic)
 _CHUNK_BYTES = 1 << 18
 _MAX_PARALLEL_PROBES = 32  # heuristic
-_SEND, _RECEIVE = b"s", b"t"
-_BANDWIDTH_FORMAT = struct.Struct("d")
+_SEND_COMMAND, _RECEIVE_COMMAND = b"s", b"t"
+_BANDWIDTH_REPLY_STRUCT = struct.Struct("d")
 
 
 @dataclass(frozen=True)
@@ -55,12 +55,12 @@ class ProbeServer:
 
     def _handle_connection(self, sock: socket.socket) -> None:
         with sock, suppress(OSError):
-            sock.settimeout(CONNECT_TIMEOUT + _SEND_SECONDS)
+            sock.settimeout(CONNECT_TIMEOUT + _BANDWIDTH_TEST_SECONDS)
             command = sock.recv(1)
-            if command == _SEND:
+            if command == _SEND_COMMAND:
                 _send_stream(sock)
-            elif command == _RECEIVE:
-                sock.sendall(_BANDWIDTH_FORMAT.pack(_receive_stream(sock)))
+            elif command == _RECEIVE_COMMAND:
+                sock.sendall(_BANDWIDTH_REPLY_STRUCT.pack(_receive_stream(sock)))
 
 
 def check_reachability(endpoints: Sequence[ProbeEndpoint]) -> list[str]:
@@ -83,13 +83,13 @@ def measure_bandwidth(endpoint: ProbeEndpoint) -> tuple[float, float]:
     """Return the (upload, download) bandwidth of one connection in bytes/s, or zeros on failure."""
     try:
         with socket.create_connection((endpoint.address, endpoint.port), timeout=CONNECT_TIMEOUT) as sock:
-            sock.settimeout(CONNECT_TIMEOUT + _SEND_SECONDS)
-            sock.sendall(_RECEIVE)
+            sock.settimeout(CONNECT_TIMEOUT + _BANDWIDTH_TEST_SECONDS)
+            sock.sendall(_RECEIVE_COMMAND)
             _send_stream(sock)
-            upload = _BANDWIDTH_FORMAT.unpack(sock.recv(_BANDWIDTH_FORMAT.size, socket.MSG_WAITALL))[0]
+            upload = _BANDWIDTH_REPLY_STRUCT.unpack(sock.recv(_BANDWIDTH_REPLY_STRUCT.size, socket.MSG_WAITALL))[0]
         with socket.create_connection((endpoint.address, endpoint.port), timeout=CONNECT_TIMEOUT) as sock:
-            sock.settimeout(CONNECT_TIMEOUT + _SEND_SECONDS)
-            sock.sendall(_SEND)
+            sock.settimeout(CONNECT_TIMEOUT + _BANDWIDTH_TEST_SECONDS)
+            sock.sendall(_SEND_COMMAND)
             return upload, _receive_stream(sock)
     except (OSError, struct.error):
         return 0.0, 0.0
@@ -97,7 +97,7 @@ def measure_bandwidth(endpoint: ProbeEndpoint) -> tuple[float, float]:
 
 def _send_stream(sock: socket.socket) -> None:
     """Send data for a fixed duration, then close the sending side."""
-    chunk, deadline = bytes(_CHUNK_BYTES), time.monotonic() + _SEND_SECONDS
+    chunk, deadline = bytes(_CHUNK_BYTES), time.monotonic() + _BANDWIDTH_TEST_SECONDS
     while time.monotonic() < deadline:
         sock.sendall(chunk)
     sock.shutdown(socket.SHUT_WR)

@@ -10,15 +10,15 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from geartrain.engines.doctor.connectivity import ProbeEndpoint, ProbeServer, check_reachability, measure_bandwidth
-from geartrain.engines.doctor.machine import MachineInfo, inspect_machine, requested_interface
+from geartrain.engines.doctor.machine_info import MachineInfo, inspect_machine, requested_interface
 from geartrain.engines.doctor.problems import find_problems
-from geartrain.engines.launch.environment import LaunchEnv
-from geartrain.engines.launch.hosts import LaunchTopology, join_launch
+from geartrain.engines.launch.host_discovery import LaunchTopology, rendezvous_processes
+from geartrain.engines.launch.launcher_env import LaunchEnv
 from geartrain.perf.cluster.round_robin import round_robin_pairs
 
 _RENDEZVOUS_TIMEOUT = 60.0  # seconds (heuristic)
-_KEY_PREFIX = "geartrain/engines/doctor"
-_CLOCK_SAMPLES = 5  # heuristic
+_STORE_KEY_PREFIX = "geartrain/engines/doctor"
+_NUM_CLOCK_OFFSET_SAMPLES = 5  # heuristic
 
 
 @dataclass(frozen=True)
@@ -56,21 +56,27 @@ class DoctorReport:
 
 
 def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
-    """Run the checks. All ranks must call this; rank 0 gets the report and the others None."""
+    """Check the configuration and connectivity of all machines of a distributed job.
+
+    All ranks must call this; rank 0 gets the report and the others None.
+    """
     requested = requested_interface()
-    store, launch_info = join_launch(launched, _RENDEZVOUS_TIMEOUT)
-    rank, machine_by_rank, report = launched.rank, launch_info.machines, None
+    store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
+    rank, machine_by_rank, report = launched.rank, launch_info.machine_by_rank, None
     if machine_by_rank.index(machine_by_rank[rank]) == rank:  # one process checks each machine
         report = _MachineCheck(store, launch_info, machine_by_rank[rank], requested).run()
     if rank:
-        store.set(f"{_KEY_PREFIX}/left/{rank}", "")
+        store.set(f"{_STORE_KEY_PREFIX}/left/{rank}", "")
     for other in range(1, 1 if rank else launched.size):
-        store.get(f"{_KEY_PREFIX}/left/{other}")  # this process may host the store, so it must exit last
+        store.get(f"{_STORE_KEY_PREFIX}/left/{other}")  # this process may host the store, so it must exit last
     return report
 
 
 class _MachineCheck:
-    """Runs one machine's checks. Results go through the store, which works when little else does."""
+    """Runs one machine's configuration and network checks.
+
+    Results go through the rendezvous store, which works when little else does.
+    """
 
     def __init__(self, store: Any, launch_info: LaunchTopology, index: int, requested: str) -> None:
         self._store, self._launch_info, self._index, self._requested_interface = store, launch_info, index, requested
@@ -94,11 +100,11 @@ class _MachineCheck:
                 for target, reason in entry.items()
                 if reason
             }
-            measured = self._measure_all_pairs(endpoints, unreachable)
+            measured = self._measure_pairwise_bandwidth(endpoints, unreachable)
             machines = tuple(_machine_from_json(entry) for entry in self._all_gather("machine", asdict(machine)))
         return None if self._index else DoctorReport(self._launch_info, machines, unreachable, measured)
 
-    def _measure_all_pairs(
+    def _measure_pairwise_bandwidth(
         self, endpoints: Sequence[ProbeEndpoint], unreachable: Mapping[tuple[int, int], str]
     ) -> dict[tuple[int, int], float]:
         """Measure the bandwidth between all pairs of machines in bytes/s, in rounds."""
@@ -117,22 +123,24 @@ class _MachineCheck:
 
     def _all_gather(self, key: str, local: Any) -> list[Any]:
         """Gather one JSON value from every machine through the store."""
-        self._store.set(f"{_KEY_PREFIX}/{key}/{self._index}", json.dumps(local))
-        return [json.loads(self._store.get(f"{_KEY_PREFIX}/{key}/{index}")) for index in range(self._num_machines)]
+        self._store.set(f"{_STORE_KEY_PREFIX}/{key}/{self._index}", json.dumps(local))
+        return [
+            json.loads(self._store.get(f"{_STORE_KEY_PREFIX}/{key}/{index}")) for index in range(self._num_machines)
+        ]
 
     def _clock_offset(self) -> float:
         """Return this clock's median offset from machine 0 in seconds, corrected by half a round trip."""
         if self._index == 0:
             for index in range(1, self._num_machines):
-                for sample in range(_CLOCK_SAMPLES):
-                    self._store.get(f"{_KEY_PREFIX}/ask/{index}/{sample}")
-                    self._store.set(f"{_KEY_PREFIX}/time/{index}/{sample}", repr(time.time()))
+                for sample in range(_NUM_CLOCK_OFFSET_SAMPLES):
+                    self._store.get(f"{_STORE_KEY_PREFIX}/ask/{index}/{sample}")
+                    self._store.set(f"{_STORE_KEY_PREFIX}/time/{index}/{sample}", repr(time.time()))
             return 0.0
         offsets = []
-        for sample in range(_CLOCK_SAMPLES):
+        for sample in range(_NUM_CLOCK_OFFSET_SAMPLES):
             begin = time.time()
-            self._store.set(f"{_KEY_PREFIX}/ask/{self._index}/{sample}", "")
-            remote_time = float(self._store.get(f"{_KEY_PREFIX}/time/{self._index}/{sample}"))
+            self._store.set(f"{_STORE_KEY_PREFIX}/ask/{self._index}/{sample}", "")
+            remote_time = float(self._store.get(f"{_STORE_KEY_PREFIX}/time/{self._index}/{sample}"))
             offsets.append((begin + time.time()) / 2 - remote_time)
         return statistics.median(offsets)
 

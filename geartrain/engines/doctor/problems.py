@@ -1,4 +1,4 @@
-"""Turns the doctor's measurements into problem descriptions with suggested fixes."""
+"""Turns the machine and network measurements of `geartrain doctor` into problem descriptions with fixes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterator, Mapping, Sequence
 
 from geartrain.common.units import format_bandwidth, format_time
-from geartrain.engines.doctor.machine import INTERFACE_ENV_VAR, MachineInfo
+from geartrain.engines.doctor.machine_info import INTERFACE_ENV_VAR, MachineInfo
 
 _SLOW_LINK_FRACTION = 0.5  # of the median bandwidth (heuristic)
 _MAX_CLOCK_SKEW = 0.5  # seconds; more than an NTP-synchronized clock is ever off (heuristic)

@@ -3,7 +3,7 @@
 Each thread of a rank tracks the time at which its device will have finished all queued work:
 
     due = max over segments of (begin + charges)      a segment begins when the thread resumes after blocking
-    wait        sleep until `due` before a result becomes visible (an operation is posted, a wait or a step begins
+    wait        sleep until `finish_time` before a result becomes visible (an op is posted, a wait or a step begins
                 or ends, or the clock is read)
     lag         if the host computed for longer than the device was charged, the device lags by the difference and
                 there is no sleep; both totals are reported
@@ -25,19 +25,24 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from geartrain.common.torch_compat import DispatchMode, FakeTensor
-from geartrain.engines.simulated.compute import OpTimeCache, SpeedSampler
-from geartrain.perf.capture import accounting
-from geartrain.perf.capture.accounting import OpCostSequence
+from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
+from geartrain.perf.capture import compute_accounting
+from geartrain.perf.capture.compute_accounting import OpCostSequence
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.compute import OpCost
 
-CHARGED_KEY, SLEPT_KEY, OVERSLEPT_KEY, LAG_KEY = "device_charged", "device_slept", "device_overslept", "device_late"
+DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY = (
+    "device_charged",
+    "device_slept",
+    "device_overslept",
+    "device_late",
+)
 """Names of the counters, in seconds, that `EmulatedAccelerator` adds to a rank's log."""
 
 
 class _DeviceDeadline(threading.local):
-    due: float = 0.0
-    charged: float = 0.0
+    finish_time: float = 0.0
+    charged_seconds: float = 0.0
 
 
 class EmulatedAccelerator:
@@ -52,68 +57,72 @@ class EmulatedAccelerator:
     """
 
     def __init__(
-        self, op_times: OpTimeCache, speed_sampler: SpeedSampler, counts: dict[str, float], now: Callable[[], float]
+        self,
+        op_times: OpTimeCache,
+        speed_sampler: ComputeSpeedSampler,
+        counts: dict[str, float],
+        now: Callable[[], float],
     ) -> None:
         self._op_times, self._speed_sampler, self._counts, self._now = op_times, speed_sampler, counts, now
         self._deadline, self._lock, self._costs = _DeviceDeadline(), threading.Lock(), OpCostCache()
-        for name in (CHARGED_KEY, SLEPT_KEY, OVERSLEPT_KEY, LAG_KEY):
+        for name in (DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY):
             counts[name] = 0.0
 
     @contextmanager
-    def timed_thread(self) -> Iterator[None]:
-        """Charge the calling thread's operators to the device within this context."""
+    def time_current_thread(self) -> Iterator[None]:
+        """Add the estimated time of this thread's operators to the emulated device within this context."""
         with _EmulatedTimingMode(self, self._costs):
-            self._begin()
+            self._start_thread_timing()
             try:
                 yield
             finally:
                 self.wait_for_device()
-                accounting.set_account(None)
+                compute_accounting.set_compute_account(None)
 
     def enter_background_task(self) -> None:
-        """Charge the calling thread's operators to the device until the thread ends."""
+        """Add the estimated time of this thread's operators to the emulated device until the thread ends."""
         mode: Any = _EmulatedTimingMode(self, self._costs)
         mode.__enter__()
-        self._begin()
+        self._start_thread_timing()
 
-    def _begin(self) -> None:
-        accounting.set_account(self)
+    def _start_thread_timing(self) -> None:
+        compute_accounting.set_compute_account(self)
         self.resume()
 
     def charge(self, op_cost: OpCost) -> None:
         """Queue the estimated time of one operator on the device."""
-        self._add(self._op_times.op_seconds(op_cost))
+        self._add_device_seconds(self._op_times.op_seconds(op_cost))
 
     def charge_all(self, op_costs: OpCostSequence) -> None:
         """Queue the estimated time of a sequence of operators on the device."""
-        self._add(sum(self._op_times.all_op_seconds(op_costs)))
+        self._add_device_seconds(sum(self._op_times.all_op_seconds(op_costs)))
 
-    def _add(self, seconds: float) -> None:
+    def _add_device_seconds(self, seconds: float) -> None:
         if self._speed_sampler.next_change_time < math.inf and self._now() >= self._speed_sampler.next_change_time:
-            self._speed_sampler.advance(self._now())
+            self._speed_sampler.apply_due_slowdowns(self._now())
         deadline, seconds = self._deadline, seconds * self._speed_sampler.slowdown
-        deadline.due += seconds
-        deadline.charged += seconds
+        deadline.finish_time += seconds
+        deadline.charged_seconds += seconds
 
     def exclude_host_time(self, seconds: float) -> None:
-        """Extend the deadline by host time that must not count as device time."""
-        self._deadline.due += seconds
+        """Postpone the emulated device's finish time by host seconds that must not count as device time."""
+        self._deadline.finish_time += seconds
 
     def wait_for_device(self) -> None:
         """Sleep until the device would have finished this thread's work."""
         deadline = self._deadline
-        charged, deadline.charged = deadline.charged, 0.0
-        remaining = deadline.due - time.monotonic()
+        charged, deadline.charged_seconds = deadline.charged_seconds, 0.0
+        remaining = deadline.finish_time - time.monotonic()
         if remaining > 0:
             time.sleep(remaining)
-            self._add_counters(charged, slept=remaining, overslept=time.monotonic() - deadline.due)
+            self._add_counters(charged, slept=remaining, overslept=time.monotonic() - deadline.finish_time)
         else:
-            deadline.due -= remaining
+            deadline.finish_time -= remaining
             self._add_counters(charged, lag=-remaining if charged else 0.0)
 
     def resume(self) -> None:
-        """Reset the device's deadline to now, after the thread has been blocked."""
-        self._deadline.due, self._deadline.charged = time.monotonic(), 0.0
+        """Mark the emulated device as idle until now, after the thread has been blocked."""
+        self._deadline.finish_time, self._deadline.charged_seconds = time.monotonic(), 0.0
 
     def new_step(self) -> None:
         """Resample the compute jitter for a new step."""
@@ -121,7 +130,12 @@ class EmulatedAccelerator:
 
     def _add_counters(self, charged: float, slept: float = 0.0, overslept: float = 0.0, lag: float = 0.0) -> None:
         with self._lock:
-            for name, value in ((CHARGED_KEY, charged), (SLEPT_KEY, slept), (OVERSLEPT_KEY, overslept), (LAG_KEY, lag)):
+            for name, value in (
+                (DEVICE_SECONDS_KEY, charged),
+                (SLEPT_SECONDS_KEY, slept),
+                (OVERSLEPT_SECONDS_KEY, overslept),
+                (LAG_SECONDS_KEY, lag),
+            ):
                 self._counts[name] += value
 
 
@@ -141,7 +155,7 @@ class _EmulatedTimingMode(DispatchMode):
                 return NotImplemented
         start_time = time.monotonic()
         result = func(*args, **kwargs) if kwargs else func(*args)
-        if accounting.is_charging_paused():
+        if compute_accounting.is_charging_paused():
             self._accelerator.exclude_host_time(time.monotonic() - start_time)
             return result
         work = self._cost(func, args, kwargs, result)

@@ -15,30 +15,51 @@ from typing import Any, ClassVar
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.usercode.main_module import MainModule
-from geartrain.engines.base import Engine, check_events
-from geartrain.engines.emulated import client, shaping
-from geartrain.engines.emulated.accelerator import CHARGED_KEY, LAG_KEY, OVERSLEPT_KEY, SLEPT_KEY
-from geartrain.engines.emulated.messages import ChildrenResult
+from geartrain.engines.base import Engine, check_faults_supported
+from geartrain.engines.emulated import supervisor_client, traffic_shaping
+from geartrain.engines.emulated.accelerator import (
+    DEVICE_SECONDS_KEY,
+    LAG_SECONDS_KEY,
+    OVERSLEPT_SECONDS_KEY,
+    SLEPT_SECONDS_KEY,
+)
 from geartrain.engines.emulated.network_plan import EmulatedLink, NetworkPlan, make_network_plan
-from geartrain.engines.emulated.rank import EmulatedProgram, EmulatedRankConfig
-from geartrain.engines.emulated.spawn import StartMethod, check_start_method, make_children, output_descriptors
-from geartrain.engines.launch.attempts import RestartTracker
-from geartrain.engines.launch.children import GRACE_PERIOD
-from geartrain.engines.launch.local import DEFAULT_TIMEOUT, FORK_SERVER, PRELOAD, TRAINING_MODULES, launch
+from geartrain.engines.emulated.rank_setup import EmulatedProgram, EmulatedRankConfig
+from geartrain.engines.emulated.spawn import (
+    StartMethod,
+    check_start_method,
+    make_child_process_specs,
+    output_descriptors,
+)
+from geartrain.engines.emulated.supervisor_messages import EmulatedRunResult
+from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS
+from geartrain.engines.launch.local_launcher import (
+    DEFAULT_TIMEOUT,
+    FORK_SERVER_MODULE,
+    PRELOADED_MODULES,
+    PRELOADED_TRAINING_MODULES,
+    launch,
+)
 from geartrain.engines.launch.outcome import LaunchOutcome
 from geartrain.engines.launch.rank_process import LaunchProgram, RankJob
+from geartrain.engines.launch.restart_tracker import RestartTracker
 from geartrain.engines.launch.signals import raise_on_signals
 from geartrain.engines.real.engine import FunctionProgram, ScriptProgram
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, list_incidents
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.cluster.topology import SWITCH
+from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.offload import host_share
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 
-_PRELOADED_MODULES = (*PRELOAD, "geartrain.engines.emulated.rank", *TRAINING_MODULES, FORK_SERVER)
+_PRELOADED_MODULES = (
+    *PRELOADED_MODULES,
+    "geartrain.engines.emulated.rank_setup",
+    *PRELOADED_TRAINING_MODULES,
+    FORK_SERVER_MODULE,
+)
 
 
 class EmulatedEngine(Engine):
@@ -84,11 +105,11 @@ class EmulatedEngine(Engine):
             )
         placement = Placement(cluster, workers, services)
         program = FunctionProgram(main, workers, seed, (None,) * placement.num_ranks, placement.nodes)
-        return _run(program, placement, self.compute, seed, self.timeout, self.start)
+        return _run_emulated(program, placement, self.compute, seed, self.timeout, self.start)
 
     def close(self) -> None:
         """Remove all networks that this process has created."""
-        client.close_all()
+        supervisor_client.close_all_supervisors()
 
 
 def emulate_script(
@@ -107,10 +128,12 @@ def emulate_script(
     """
     main = MainModule(str(script), tuple(args))
     main.check()
-    return _run(ScriptProgram(main), Placement(cluster, ranks), compute, 0, timeout, start, prefix_output=ranks > 1)
+    return _run_emulated(
+        ScriptProgram(main), Placement(cluster, ranks), compute, 0, timeout, start, prefix_output=ranks > 1
+    )
 
 
-def _run(
+def _run_emulated(
     program: LaunchProgram,
     placement: Placement,
     compute: ComputeModel | None,
@@ -119,12 +142,12 @@ def _run(
     start_method: StartMethod,
     prefix_output: bool = False,
 ) -> RunRecord:
-    check_events(placement.cluster, EmulatedEngine.name)
+    check_faults_supported(placement.cluster, EmulatedEngine.name)
     _check_speed_overrides(placement, compute)
     fault_schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
     check_start_method(placement, start_method)
     plan = make_network_plan(placement)
-    supervisor = client.get_supervisor(_PRELOADED_MODULES)
+    supervisor = supervisor_client.get_supervisor(_PRELOADED_MODULES)
     network = supervisor.get_network(plan)
     rank_configs = tuple(_rank_configs(placement, network, compute))
     roles = [placement.role(rank) for rank in range(placement.num_ranks)]
@@ -157,11 +180,11 @@ def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -
 
 
 def _rank_configs(
-    placement: Placement, network: client.NetworkHandle, compute: ComputeModel | None
+    placement: Placement, network: supervisor_client.NetworkHandle, compute: ComputeModel | None
 ) -> Iterator[EmulatedRankConfig]:
     seen: set[int] = set()
     for rank, host in enumerate(network.plan.host_by_rank):
-        emulated = compute is not None and placement.node(rank) != SWITCH
+        emulated = compute is not None and placement.node(rank) != SWITCH_NODE_INDEX
         device = placement.device(rank) if emulated else None
         share = host_share(placement, rank) if emulated else None
         first, pace, node = host not in seen, placement.device_speed(rank), placement.node(rank)
@@ -170,8 +193,8 @@ def _rank_configs(
 
 
 def _run_processes(
-    supervisor: client.SupervisorClient,
-    network: client.NetworkHandle,
+    supervisor: supervisor_client.SupervisorClient,
+    network: supervisor_client.NetworkHandle,
     placement: Placement,
     job: RankJob,
     prefix_output: bool,
@@ -186,25 +209,28 @@ def _run_processes(
         stack.enter_context(raise_on_signals())
         # Auxiliary processes go last, so that the indices of the others equal their ranks.
         children = sorted(
-            make_children(network, placement, job, prefix_output, start_method), key=lambda child: child.auxiliary
+            make_child_process_specs(network, placement, job, prefix_output, start_method),
+            key=lambda child: child.auxiliary,
         )
         result, outcome.interrupted = supervisor.run_children(
-            network, children, descriptors, GRACE_PERIOD, fault_schedule
+            network, children, descriptors, KILL_GRACE_SECONDS, fault_schedule
         )
-    outcome.failed = dict(result.failed)
+    outcome.failed_exit_codes = dict(result.failed)
     outcome.link_bytes = {link: float(nbytes) for link, (nbytes, _) in result.link_traffic.items() if nbytes}
     outcome.emulation = _emulation_report(network, supervisor.privilege, result)
 
 
-def _emulation_report(network: client.NetworkHandle, privilege: str, result: ChildrenResult) -> dict[str, Any]:
+def _emulation_report(
+    network: supervisor_client.NetworkHandle, privilege: str, result: EmulatedRunResult
+) -> dict[str, Any]:
     """Return the network's configuration and measured traffic for `RunRecord.emulation`."""
     plan, info = network.plan, network.info
     return {
         "network_by": privilege,
-        "congestion_control": info.congestion,
+        "congestion_control": info.congestion_control,
         "seconds": result.seconds,
-        "host_busy": result.host_busy,
-        "links": {link: {**rates, **_link_traffic(rates, link, result)} for link, rates in _shaped_links(plan)},
+        "host_busy": result.cpu_utilization,
+        "links": {link: {**rates, **_link_traffic(rates, link, result)} for link, rates in _rate_limited_links(plan)},
         "delay": {
             "by": info.delay_method,
             "pings": [
@@ -218,23 +244,23 @@ def _emulation_report(network: client.NetworkHandle, privilege: str, result: Chi
                 }
                 for a, b, requested, ping in info.pings
             ],
-            "relay": result.relay,
+            "relay": result.relay_stats,
         },
     }
 
 
-def _shaped_links(plan: NetworkPlan) -> Iterator[tuple[str, dict[str, float]]]:
+def _rate_limited_links(plan: NetworkPlan) -> Iterator[tuple[str, dict[str, float]]]:
     for edge in plan.edges:
-        for path in (*edge.up, *edge.down):
+        for path in (*edge.uplink_paths, *edge.downlink_paths):
             if path.link:
-                yield path.link, _shaping_params(path.bandwidth, edge)
+                yield path.link, _traffic_shaping_params(path.bandwidth, edge)
 
 
-def _shaping_params(rate: float, edge: EmulatedLink) -> dict[str, float]:
-    return {"shaped_rate": rate, "burst": shaping.burst_bytes(rate, edge.mtu), "mtu": edge.mtu}
+def _traffic_shaping_params(rate: float, edge: EmulatedLink) -> dict[str, float]:
+    return {"shaped_rate": rate, "burst": traffic_shaping.burst_bytes(rate, edge.mtu), "mtu": edge.mtu}
 
 
-def _link_traffic(rates: dict[str, float], link: str, result: ChildrenResult) -> dict[str, float]:
+def _link_traffic(rates: dict[str, float], link: str, result: EmulatedRunResult) -> dict[str, float]:
     nbytes, packets = result.link_traffic[link]
     utilization = nbytes / (rates["shaped_rate"] * result.seconds) if result.seconds > 0 else 0.0
     return {"bytes": nbytes, "packets": packets, "utilisation": utilization}
@@ -246,7 +272,12 @@ def _finalize_record(
     """Add the injected faults and the emulated device times (seconds over all ranks) to `record`."""
     record.incidents = list_incidents(fault_schedule, placement, max((log.end for log in record.logs), default=0.0))
     if compute is not None:
-        names = {CHARGED_KEY: "charged", SLEPT_KEY: "slept", OVERSLEPT_KEY: "sleeping_late", LAG_KEY: "computing_late"}
+        names = {
+            DEVICE_SECONDS_KEY: "charged",
+            SLEPT_SECONDS_KEY: "slept",
+            OVERSLEPT_SECONDS_KEY: "sleeping_late",
+            LAG_SECONDS_KEY: "computing_late",
+        }
         sums = {report_key: sum(log.counts.get(name, 0.0) for log in record.logs) for name, report_key in names.items()}
         record.emulation["compute"] = {"model": str(compute), **sums, "notes": list(compute.report())}
     return record

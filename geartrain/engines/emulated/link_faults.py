@@ -35,7 +35,7 @@ class EmulatedLinkFaults:
         if self._fault_schedule is not None:
             self._origin, self._upcoming = now, self._fault_schedule.link_faults()
             self._next = next(self._upcoming, None)
-            self.advance(now)
+            self.apply_due_faults(now)
 
     @property
     def next_change_time(self) -> float:
@@ -43,7 +43,7 @@ class EmulatedLinkFaults:
         times = [fault.until for fault in self._active] + ([self._next.time] if self._next is not None else [])
         return self._origin + min(times, default=math.inf)
 
-    def advance(self, now: float) -> None:
+    def apply_due_faults(self, now: float) -> None:
         """Start and end the faults that are due at `now`."""
         if now < self.next_change_time:
             return

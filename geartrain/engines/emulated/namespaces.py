@@ -18,7 +18,7 @@ from typing import Literal
 from pyroute2 import IPRoute
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.launch.linux import (
+from geartrain.engines.launch.linux_syscalls import (
     call_libc,
     libc,
 )

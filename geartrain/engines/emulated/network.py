@@ -15,7 +15,9 @@ from pyroute2 import IPRoute
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_time
-from geartrain.engines.emulated import shaping
+from geartrain.engines.emulated import traffic_shaping
+from geartrain.engines.emulated.delay_relay import MAX_RELAY_BANDWIDTH, DelayRelay, RelayDirection, open_tap_device
+from geartrain.engines.emulated.latency_probe import PingResult, ping
 from geartrain.engines.emulated.namespaces import (
     congestion_control,
     create_netns,
@@ -24,19 +26,27 @@ from geartrain.engines.emulated.namespaces import (
     limit_receive_buffer,
     set_hostname,
 )
-from geartrain.engines.emulated.network_plan import CORE_SWITCH, SWITCH_ADDRESS, EmulatedLink, NetworkPlan, ShapedPath
-from geartrain.engines.emulated.probe import PingResult, ping
-from geartrain.engines.emulated.relay import MAX_RELAY_BANDWIDTH, DelayRelay, RelayDirection, open_tap
-from geartrain.engines.launch.children import ChildProcess, stop_processes
+from geartrain.engines.emulated.network_plan import (
+    CORE_SWITCH,
+    SWITCH_ADDRESS,
+    EmulatedLink,
+    NetworkPlan,
+    RateLimitedPath,
+)
+from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
 from geartrain.perf.cluster.fault_schedule import LinkState
 
-PREFIX_LENGTH = 16
+SUBNET_PREFIX_LENGTH = 16
 NEGLIGIBLE_DELAY = 100e-6
 """Delay in seconds up to which none is added, since the host's own path takes as long (heuristic)."""
-_MAX_DELAY_RATIO, _MIN_DELAY_RATIO, _DELAY_SLACK = 1.25, 0.9, 200e-6  # tolerance for measured delays (heuristic)
+_MAX_DELAY_RATIO, _MIN_DELAY_RATIO, _DELAY_TOLERANCE_SECONDS = (
+    1.25,
+    0.9,
+    200e-6,
+)  # tolerance for measured delays (heuristic)
 
-RELAY_PIDS: set[int] = set()
-"""Process IDs of the running relays that this process started."""
+DELAY_RELAY_PIDS: set[int] = set()
+"""Process IDs of the running packet-delay relays that this process started."""
 
 DelayMethod = Literal["nothing", "netem", "relay"]
 
@@ -47,14 +57,14 @@ class NetworkInfo:
 
     Attributes:
         addresses, interfaces: IP address and interface name of each host.
-        congestion: TCP congestion control algorithm.
+        congestion_control: TCP congestion control algorithm.
         delay_method: The mechanism that adds delays.
         pings: (source, target, requested seconds, measurement) for each distinct delay.
     """
 
     addresses: tuple[str, ...]
     interfaces: tuple[str, ...]
-    congestion: str
+    congestion_control: str
     delay_method: DelayMethod
     pings: tuple[tuple[str, str, float, PingResult], ...]
 
@@ -75,16 +85,16 @@ class EmulatedNetwork:
         }
         self._bridges: dict[str, int] = {}
         self._relay: tuple[ChildProcess, Connection] | None = None
-        self._delay_method = self._choose_delay()
+        self._delay_method = self._choose_delay_method()
         self._interface_pairs = [(f"{tag}-{index}a", f"{tag}-{index}b") for index in range(len(plan.edges))]
         try:
             self._build()
-            self.info = self._describe()
+            self.info = self._collect_network_info()
         except BaseException:
             self.close()
             raise
 
-    def enter(self, host: int) -> None:
+    def enter_host_namespace(self, host: int) -> None:
         """Move this process into a host's namespace and make all hostnames resolvable."""
         hosts = self.plan.hosts
         enter_netns(self._host_netns[hosts[host].name])
@@ -93,15 +103,18 @@ class EmulatedNetwork:
         }
         set_hostname(hosts[host].hostname, addresses)
 
-    def set_link(self, link: str, state: LinkState) -> None:
+    def set_link_state(self, link: str, state: LinkState) -> None:
         """Apply a fault state to a link. A state without faults restores its original settings."""
         for edge, (end, bridge) in zip(self.plan.edges, self._interface_pairs, strict=True):
-            for netns, name, paths in ((self._netns_of(edge), end, edge.up), (self._switch_netns, bridge, edge.down)):
+            for netns, name, paths in (
+                (self._netns_of(edge), end, edge.uplink_paths),
+                (self._switch_netns, bridge, edge.downlink_paths),
+            ):
                 index = next((index for index, path in enumerate(paths) if path.link == link), None)
                 if index is not None:
                     with in_netns(netns) as route:
                         use_netem = self._delay_method == "netem"
-                        shaping.apply_link_state(
+                        traffic_shaping.apply_link_state(
                             route, _interface_index(route, name), paths, index, edge.mtu, state, use_netem
                         )
 
@@ -110,21 +123,21 @@ class EmulatedNetwork:
         traffic: dict[str, tuple[int, int]] = {}
         with in_netns(self._switch_netns) as core:
             for edge, (_, name) in zip(self.plan.edges, self._interface_pairs, strict=True):
-                traffic |= shaping.read_traffic(core, _interface_index(core, name), edge.down)
+                traffic |= traffic_shaping.read_traffic(core, _interface_index(core, name), edge.downlink_paths)
         for edge, (name, _) in zip(self.plan.edges, self._interface_pairs, strict=True):
             with in_netns(self._netns_of(edge)) as route:
-                traffic |= shaping.read_traffic(route, _interface_index(route, name), edge.up)
+                traffic |= traffic_shaping.read_traffic(route, _interface_index(route, name), edge.uplink_paths)
         return traffic
 
     def relay_report(self) -> dict[str, float] | None:
-        """Return the relay's statistics since the last call, or None if there is no relay."""
+        """Return the packet-delay relay's statistics since the last call, or None if there is no relay."""
         if self._relay is None:
             return None
         self._relay[1].send(("report",))
         report: dict[str, float] = self._relay[1].recv()
         return report
 
-    def descriptors(self) -> set[int]:
+    def file_descriptors(self) -> set[int]:
         """Return the file descriptors that keep the network alive, for child processes to close."""
         fds = {self._switch_netns, *self._host_netns.values()}
         return fds | ({self._relay[1].fileno()} if self._relay else set())
@@ -135,7 +148,7 @@ class EmulatedNetwork:
             relay, control = self._relay
             control.close()
             stop_processes([relay], grace=0)
-            RELAY_PIDS.discard(relay.pid)
+            DELAY_RELAY_PIDS.discard(relay.pid)
             self._relay = None
         for fd in {self._switch_netns, *self._host_netns.values()}:
             os.close(fd)
@@ -143,14 +156,14 @@ class EmulatedNetwork:
 
     # --- building ---------------------------------------------------------------------------------------------------
 
-    def _choose_delay(self) -> DelayMethod:
+    def _choose_delay_method(self) -> DelayMethod:
         if self.plan.max_latency <= NEGLIGIBLE_DELAY:
             return "nothing"
         with in_netns(self._switch_netns) as route:
-            if shaping.has_netem(route, _interface_index(route, "lo")):
+            if traffic_shaping.has_netem(route, _interface_index(route, "lo")):
                 return "netem"
         for edge in self.plan.edges:
-            for path in (*edge.up, *edge.down):
+            for path in (*edge.uplink_paths, *edge.downlink_paths):
                 if edge.latency > 0 and math.isfinite(path.bandwidth) and path.bandwidth > MAX_RELAY_BANDWIDTH:
                     raise ConfigurationError(
                         f"link {path.link} has a delay and carries {format_bandwidth(path.bandwidth)}; "
@@ -161,7 +174,7 @@ class EmulatedNetwork:
         return "relay"
 
     def _netns_of(self, edge: EmulatedLink) -> int:
-        return self._host_netns.get(edge.end, self._switch_netns)
+        return self._host_netns.get(edge.endpoint, self._switch_netns)
 
     def _build(self) -> None:
         with in_netns(self._switch_netns) as core:
@@ -171,63 +184,65 @@ class EmulatedNetwork:
                 self._bridges[bridge] = _interface_index(core, name)
                 core.link("set", index=self._bridges[bridge], state="up")
             if CORE_SWITCH in self._host_netns:
-                core.addr("add", index=self._bridges[CORE_SWITCH], address=SWITCH_ADDRESS, prefixlen=PREFIX_LENGTH)
+                core.addr(
+                    "add", index=self._bridges[CORE_SWITCH], address=SWITCH_ADDRESS, prefixlen=SUBNET_PREFIX_LENGTH
+                )
         taps = [
             tap
             for edge, names in zip(self.plan.edges, self._interface_pairs, strict=True)
             for tap in self._create_link(edge, names)
         ]
         if taps:
-            self._start_relay(taps)
-        self._limit_windows()
+            self._start_delay_relay(taps)
+        self._limit_tcp_windows()
 
-    def _limit_windows(self) -> None:
+    def _limit_tcp_windows(self) -> None:
         for host in self.plan.hosts:
             bandwidth = self.plan.ingress_bandwidth(host.name)
             if math.isfinite(bandwidth):
                 with in_netns(self._host_netns[host.name]):
-                    limit_receive_buffer(shaping.receive_buffer_bytes(bandwidth, self.plan.max_latency))
+                    limit_receive_buffer(traffic_shaping.receive_buffer_bytes(bandwidth, self.plan.max_latency))
 
     def _create_link(self, edge: EmulatedLink, names: tuple[str, str]) -> list[tuple[EmulatedLink, int, int]]:
-        """Create one link. If the relay delays it, return its two tap devices."""
+        """Create one virtual link. If its latency is added in user space, return its two tap devices."""
         netns, taps = self._netns_of(edge), []
         if self._delay_method == "relay" and edge.latency > 0:
-            taps.append((edge, _open_tap_in(netns, names[0]), _open_tap_in(self._switch_netns, names[1])))
+            taps.append((edge, _open_tap_in_netns(netns, names[0]), _open_tap_in_netns(self._switch_netns, names[1])))
         else:
             with in_netns(self._switch_netns) as core:
                 core.link("add", ifname=names[1], kind="veth", peer={"ifname": names[0], "net_ns_fd": netns})
         with in_netns(self._switch_netns) as core:
-            self._configure_interface(core, names[1], edge, edge.down, master=self._bridges[edge.bridge])
+            self._configure_interface(core, names[1], edge, edge.downlink_paths, master=self._bridges[edge.bridge])
         with in_netns(netns) as route:
-            if edge.end in self._bridges and edge.end not in self._host_netns:
-                self._configure_interface(route, names[0], edge, edge.up, master=self._bridges[edge.end])
+            if edge.endpoint in self._bridges and edge.endpoint not in self._host_netns:
+                self._configure_interface(route, names[0], edge, edge.uplink_paths, master=self._bridges[edge.endpoint])
             else:
-                self._assign_address(route, self._configure_interface(route, names[0], edge, edge.up), edge)
+                self._assign_address(route, self._configure_interface(route, names[0], edge, edge.uplink_paths), edge)
         return taps
 
     def _configure_interface(
-        self, route: IPRoute, name: str, edge: EmulatedLink, paths: tuple[ShapedPath, ...], **link_options: Any
+        self, route: IPRoute, name: str, edge: EmulatedLink, paths: tuple[RateLimitedPath, ...], **link_options: Any
     ) -> int:
         device = _interface_index(route, name)
-        gso_size = max(shaping.gso_bytes(path.bandwidth, edge.mtu) for path in paths)
-        route.link("set", index=device, mtu=edge.mtu, txqlen=shaping.QUEUE_FRAMES, gso_max_size=gso_size)
+        gso_size = max(traffic_shaping.gso_frame_bytes(path.bandwidth, edge.mtu) for path in paths)
+        route.link("set", index=device, mtu=edge.mtu, txqlen=traffic_shaping.QUEUE_FRAMES, gso_max_size=gso_size)
         route.link("set", index=device, state="up", **link_options)
         use_netem = self._delay_method == "netem"
-        shaping.limit_bandwidth(route, device, paths, edge.mtu, use_netem)
+        traffic_shaping.limit_bandwidth(route, device, paths, edge.mtu, use_netem)
         if use_netem:
-            shaping.add_netem_delay(route, device, paths)
+            traffic_shaping.add_netem_delay(route, device, paths)
         return device
 
     def _assign_address(self, route: IPRoute, device: int, edge: EmulatedLink) -> None:
-        address = next(host.address for host in self.plan.hosts if host.name == edge.end)
+        address = next(host.address for host in self.plan.hosts if host.name == edge.endpoint)
         if not edge.local_peers:
-            route.addr("add", index=device, address=address, prefixlen=PREFIX_LENGTH)
+            route.addr("add", index=device, address=address, prefixlen=SUBNET_PREFIX_LENGTH)
         for peer in edge.local_peers:
             route.route("add", dst=f"{peer}/32", oif=device, scope="link", prefsrc=address)
 
     # --- delay ------------------------------------------------------------------------------------------------------
 
-    def _start_relay(self, taps: list[tuple[EmulatedLink, int, int]]) -> None:
+    def _start_delay_relay(self, taps: list[tuple[EmulatedLink, int, int]]) -> None:
         directions = [d for _, end, bridge in taps for d in (RelayDirection(end, bridge), RelayDirection(bridge, end))]
         parent_end, relay_end = Pipe()
 
@@ -235,7 +250,7 @@ class EmulatedNetwork:
             supervisor = parent_process()
             assert supervisor is not None
             # The relay must not keep namespaces (except via its taps) or other connections open.
-            _close_all_but(
+            _close_fds_except(
                 {0, 1, 2, supervisor.sentinel, control.fileno(), *(tap for _, *ends in taps for tap in ends)}
             )
             try:
@@ -247,14 +262,14 @@ class EmulatedNetwork:
         for _, end, bridge in taps:
             os.close(end)
             os.close(bridge)
-        RELAY_PIDS.add(relay.pid)
+        DELAY_RELAY_PIDS.add(relay.pid)
         self._relay = relay, parent_end
         base_delay = self._measure_base_delay()
         parent_end.send(("hold", [delay for edge, *_ in taps for delay in _relay_delays(edge, base_delay)]))
         parent_end.recv()
 
     def _measure_base_delay(self) -> float:
-        """Measure the seconds that half a route takes, including the relay, without added delay."""
+        """Measure the host's own latency in seconds over half a route, through the relay with no delay added."""
         a, b, _ = min(self.plan.latencies, key=lambda entry: entry[2] if entry[2] > 0 else float("inf"))
         return self._ping(a, b).minimum / 2
 
@@ -263,7 +278,7 @@ class EmulatedNetwork:
         networks = self._host_netns[hosts[a].name], self._host_netns[hosts[b].name]
         return ping(*networks, hosts[b].address)
 
-    def _describe(self) -> NetworkInfo:
+    def _collect_network_info(self) -> NetworkInfo:
         hosts = self.plan.hosts
         pings = tuple(
             (hosts[a].name, hosts[b].name, requested, self._ping(a, b)) for a, b, requested in self.plan.latencies
@@ -282,7 +297,7 @@ class EmulatedNetwork:
             outward = [
                 name
                 for edge, (name, _) in zip(self.plan.edges, self._interface_pairs, strict=True)
-                if edge.end == host.name and not edge.local_peers
+                if edge.endpoint == host.name and not edge.local_peers
             ]
             yield f"{self._tag}-br{self.plan.bridges.index(CORE_SWITCH)}" if host.name == CORE_SWITCH else outward[0]
 
@@ -290,11 +305,11 @@ class EmulatedNetwork:
 def _relay_delays(edge: EmulatedLink, base_delay: float) -> list[tuple[float, dict[int, float]]]:
     """Return (default delay, delay by node) in seconds for both directions, less `base_delay`."""
     delays = []
-    for paths in (edge.up, edge.down):
+    for paths in (edge.uplink_paths, edge.downlink_paths):
         # If only one end adds delay, as in a matrix, subtract the other end's base delay too.
-        num_crossings = 2 if paths[0].nodes else 1
+        num_crossings = 2 if paths[0].destination_nodes else 1
         paths = tuple(replace(path, latency=max(0.0, path.latency - num_crossings * base_delay)) for path in paths)
-        nodes = {node: path.latency for path in paths for node in path.nodes}
+        nodes = {node: path.latency for path in paths for node in path.destination_nodes}
         delays.append((0.0 if nodes else paths[0].latency, nodes))
     return delays
 
@@ -302,9 +317,9 @@ def _relay_delays(edge: EmulatedLink, base_delay: float) -> list[tuple[float, di
 def _check_measured_delay(source: str, target: str, requested: float, measured: PingResult) -> None:
     if (
         requested > NEGLIGIBLE_DELAY
-        and not requested * _MIN_DELAY_RATIO - _DELAY_SLACK
+        and not requested * _MIN_DELAY_RATIO - _DELAY_TOLERANCE_SECONDS
         <= measured.minimum
-        <= requested * _MAX_DELAY_RATIO + _DELAY_SLACK
+        <= requested * _MAX_DELAY_RATIO + _DELAY_TOLERANCE_SECONDS
     ):
         raise ConfigurationError(
             f"from {source} to {target} a message shall take {format_time(requested)}, but the quickest of "
@@ -314,16 +329,16 @@ def _check_measured_delay(source: str, target: str, requested: float, measured: 
         )
 
 
-def _close_all_but(keep_open: set[int]) -> None:
+def _close_fds_except(keep_open: set[int]) -> None:
     for name in os.listdir("/proc/self/fd"):
         if int(name) not in keep_open:
             with suppress(OSError):
                 os.close(int(name))
 
 
-def _open_tap_in(netns: int, name: str) -> int:
+def _open_tap_in_netns(netns: int, name: str) -> int:
     with in_netns(netns):
-        return open_tap(name)
+        return open_tap_device(name)
 
 
 def _interface_index(route: IPRoute, name: str) -> int:

@@ -23,12 +23,12 @@ from dataclasses import dataclass
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_size
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, Star, Switched, TwoLevel
-from geartrain.perf.cluster.topology import SWITCH, Link
+from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, Star, SwitchedTopology, TwoLevelTopology
+from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX, Link
 
 DEFAULT_MTU = 9000  # if the cluster gives none; large packets minimize host overhead
-ETHERNET_HEADER = 14
-TCP_HEADER = 52
+ETHERNET_HEADER_BYTES = 14
+TCP_IP_HEADER_BYTES = 52
 MAX_BANDWIDTH = 10e9 / 8
 """Maximum link bandwidth in bytes/s (heuristic). Above it, the host becomes the bottleneck."""
 MIN_BANDWIDTH = 1e6 / 8
@@ -40,20 +40,20 @@ SWITCH_ADDRESS = "10.77.255.254"
 
 
 @dataclass(frozen=True)
-class ShapedPath:
+class RateLimitedPath:
     """One direction of an emulated link.
 
     Attributes:
         link: Name of the corresponding cluster link, or "" for an unshaped connection.
         bandwidth: Bytes per second as the shaper counts them; infinite for no limit.
         latency: Delay in seconds.
-        nodes: Destination nodes that it applies to; empty for all traffic.
+        destination_nodes: Destination nodes that it applies to; empty for all traffic.
     """
 
     link: str = ""
     bandwidth: float = math.inf
     latency: float = 0.0
-    nodes: tuple[int, ...] = ()
+    destination_nodes: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class EmulatedHost:
     Attributes:
         name: For example "node-0", "node-0.1" or "switch".
         hostname: Hostname that programs see, shared by all devices of a node.
-        node: Node index in the cluster, or `SWITCH`.
+        node: Node index in the cluster, or `SWITCH_NODE_INDEX`.
         address: IP address in the isolated network.
     """
 
@@ -79,23 +79,23 @@ class EmulatedLink:
     """A link from a host or bridge to a bridge.
 
     Attributes:
-        end, bridge: Names of the host or bridge, and of the bridge that it connects to.
-        up, down: Paths out of and into `end`. Multiple paths are selected by destination node.
+        endpoint, bridge: Names of the host or bridge, and of the bridge that it connects to.
+        uplink_paths, downlink_paths: Paths out of and into `endpoint`. Multiple paths are selected by destination node.
         mtu: MTU of both ends, in bytes.
         local_peers: The only addresses routed over this link; empty if it reaches all.
     """
 
-    end: str
+    endpoint: str
     bridge: str
-    up: tuple[ShapedPath, ...] = (ShapedPath(),)
-    down: tuple[ShapedPath, ...] = (ShapedPath(),)
+    uplink_paths: tuple[RateLimitedPath, ...] = (RateLimitedPath(),)
+    downlink_paths: tuple[RateLimitedPath, ...] = (RateLimitedPath(),)
     mtu: int = DEFAULT_MTU
     local_peers: tuple[str, ...] = ()
 
     @property
     def latency(self) -> float:
         """The largest delay of any of the link's paths, in seconds."""
-        return max(path.latency for path in (*self.up, *self.down))
+        return max(path.latency for path in (*self.uplink_paths, *self.downlink_paths))
 
 
 @dataclass(frozen=True)
@@ -116,20 +116,21 @@ class NetworkPlan:
 
     @property
     def links(self) -> tuple[str, ...]:
-        """The cluster's links that are shaped here, by name."""
-        paths = (path for edge in self.edges for path in (*edge.up, *edge.down))
+        """Names of the cluster links whose bandwidth the emulated network limits."""
+        paths = (path for edge in self.edges for path in (*edge.uplink_paths, *edge.downlink_paths))
         return tuple(path.link for path in paths if path.link)
 
     @property
     def max_latency(self) -> float:
-        """The longest delay of any route."""
+        """The largest latency between any two emulated hosts, in seconds."""
         return max((seconds for *_, seconds in self.latencies), default=0.0)
 
     def ingress_bandwidth(self, end: str) -> float:
         """Return the bottleneck bandwidth from the core switch to a host or bridge, in bytes/s."""
-        inter_node = [edge for edge in self.edges if edge.end == end and not edge.local_peers]
+        inter_node = [edge for edge in self.edges if edge.endpoint == end and not edge.local_peers]
         return min(
-            (min(edge.down[0].bandwidth, self.ingress_bandwidth(edge.bridge)) for edge in inter_node), default=math.inf
+            (min(edge.downlink_paths[0].bandwidth, self.ingress_bandwidth(edge.bridge)) for edge in inter_node),
+            default=math.inf,
         )
 
 
@@ -140,13 +141,13 @@ def make_network_plan(placement: Placement) -> NetworkPlan:
         raise ConfigurationError(
             f"{placement.num_nodes} nodes are too many for one machine; emulate at most {MAX_NODES}"
         )
-    if isinstance(topology, Switched):
+    if isinstance(topology, SwitchedTopology):
         _check_topology(topology)
     devices_by_node = _used_devices(placement)
-    hosts = list(_hosts(placement, devices_by_node))
+    hosts = list(_make_emulated_hosts(placement, devices_by_node))
     inter_node = LinkSpec(bandwidth=1.0, latency=0.0) if isinstance(topology, Matrix) else topology.link
     builder = _LinkBuilder(placement, devices_by_node, hosts, _mtu(inter_node, "topology.link"))
-    edges = builder.matrix_links() if isinstance(topology, Matrix) else builder.on_switch(topology)
+    edges = builder.per_destination_links() if isinstance(topology, Matrix) else builder.switch_links(topology)
     if topology.intra_node is not None:
         edges += builder.intra_node_links(topology.intra_node)
     bridges = dict.fromkeys([CORE_SWITCH, *(edge.bridge for edge in edges)])
@@ -155,11 +156,15 @@ def make_network_plan(placement: Placement) -> NetworkPlan:
         host_by_device[placement.node(rank), placement.device_index(rank)] for rank in range(placement.num_ranks)
     )
     return NetworkPlan(
-        tuple(hosts), tuple(bridges), tuple(edges), host_by_rank, tuple(_latencies(placement, host_by_rank))
+        tuple(hosts),
+        tuple(bridges),
+        tuple(edges),
+        host_by_rank,
+        tuple(_distinct_route_latencies(placement, host_by_rank)),
     )
 
 
-def _check_topology(topology: Switched) -> None:
+def _check_topology(topology: SwitchedTopology) -> None:
     if (topology.nics or 1) > 1:
         raise ConfigurationError(
             f"{topology.nics} NICs per machine cannot be emulated, only one link per machine or device.\n"
@@ -176,14 +181,14 @@ def _used_devices(placement: Placement) -> dict[int, list[int]]:
     """Return the sorted indices of the devices in use, by node. Nodes without ranks are omitted."""
     devices_by_node: dict[int, set[int]] = {}
     for rank in range(placement.num_ranks):
-        if placement.node(rank) != SWITCH:
+        if placement.node(rank) != SWITCH_NODE_INDEX:
             devices_by_node.setdefault(placement.node(rank), set()).add(placement.device_index(rank))
     return {node: sorted(devices) for node, devices in sorted(devices_by_node.items())}
 
 
-def _hosts(placement: Placement, devices_by_node: dict[int, list[int]]) -> Iterator[EmulatedHost]:
-    if SWITCH in placement.nodes:
-        yield EmulatedHost(CORE_SWITCH, CORE_SWITCH, SWITCH, 0, SWITCH_ADDRESS)
+def _make_emulated_hosts(placement: Placement, devices_by_node: dict[int, list[int]]) -> Iterator[EmulatedHost]:
+    if SWITCH_NODE_INDEX in placement.nodes:
+        yield EmulatedHost(CORE_SWITCH, CORE_SWITCH, SWITCH_NODE_INDEX, 0, SWITCH_ADDRESS)
     for node, devices in devices_by_node.items():
         name = placement.cluster.node_name(node)
         for device in devices:
@@ -191,7 +196,7 @@ def _hosts(placement: Placement, devices_by_node: dict[int, list[int]]) -> Itera
             yield EmulatedHost(full, name, node, device, f"10.77.{node}.{device + 1}")
 
 
-def _latencies(placement: Placement, host_by_rank: tuple[int, ...]) -> Iterator[tuple[int, int, float]]:
+def _distinct_route_latencies(placement: Placement, host_by_rank: tuple[int, ...]) -> Iterator[tuple[int, int, float]]:
     seen: set[float] = set()
     for a in range(placement.num_ranks):
         for b in range(placement.num_ranks):
@@ -210,26 +215,26 @@ class _LinkBuilder:
         self._devices_by_node, self._hosts, self._mtu = devices_by_node, hosts, mtu
         self._links = {link.name: link for link in placement.links}
 
-    def _path(self, link: str, mtu: int, nodes: tuple[int, ...] = ()) -> ShapedPath:
-        return _shaped_path(self._links[link], mtu, nodes)
+    def _path_for_link(self, link: str, mtu: int, nodes: tuple[int, ...] = ()) -> RateLimitedPath:
+        return _rate_limited_path(self._links[link], mtu, nodes)
 
     def _duplex_paths(
         self, name: str, mtu: int, suffixes: tuple[str, str] = ("up", "down")
-    ) -> tuple[tuple[ShapedPath], tuple[ShapedPath]]:
-        up, down = (self._path(f"{name}.{suffix}", mtu) for suffix in suffixes)
+    ) -> tuple[tuple[RateLimitedPath], tuple[RateLimitedPath]]:
+        up, down = (self._path_for_link(f"{name}.{suffix}", mtu) for suffix in suffixes)
         return (up,), (down,)
 
-    def _hosts_of(self, node: int) -> list[EmulatedHost]:
+    def _hosts_of_node(self, node: int) -> list[EmulatedHost]:
         return [host for host in self._hosts if host.node == node]
 
-    def on_switch(self, topology: Star | TwoLevel) -> list[EmulatedLink]:
+    def switch_links(self, topology: Star | TwoLevelTopology) -> list[EmulatedLink]:
         """Return the links from nodes (or devices) to leaf switches, and from leaves to the core."""
-        per_leaf = topology.nodes_per_switch if isinstance(topology, TwoLevel) else None
+        per_leaf = topology.nodes_per_switch if isinstance(topology, TwoLevelTopology) else None
         has_leaves = "switch/leaf-0.up" in self._links
         edges: list[EmulatedLink] = []
         for node in self._devices_by_node:
             leaf = f"leaf-{node // (per_leaf or 1)}" if has_leaves else CORE_SWITCH
-            name, hosts = self._cluster.node_name(node), self._hosts_of(node)
+            name, hosts = self._cluster.node_name(node), self._hosts_of_node(node)
             if topology.link_per == "device":
                 ports = [(host, f"{name}.{host.device}") for host in hosts]
                 edges += [
@@ -244,10 +249,10 @@ class _LinkBuilder:
         return edges
 
     def _node_uplink(
-        self, node: int, bridge: str, up: tuple[ShapedPath, ...], down: tuple[ShapedPath, ...]
+        self, node: int, bridge: str, up: tuple[RateLimitedPath, ...], down: tuple[RateLimitedPath, ...]
     ) -> list[EmulatedLink]:
         """Return a node's single uplink, behind a bridge if several of its devices are used."""
-        hosts = self._hosts_of(node)
+        hosts = self._hosts_of_node(node)
         if len(hosts) == 1:
             return [EmulatedLink(hosts[0].name, bridge, up, down, self._mtu)]
         port = f"{self._cluster.node_name(node)}/out"
@@ -256,21 +261,21 @@ class _LinkBuilder:
             EmulatedLink(port, bridge, up, down, self._mtu),
         ]
 
-    def matrix_links(self) -> list[EmulatedLink]:
+    def per_destination_links(self) -> list[EmulatedLink]:
         """Return one link per node, with outgoing traffic shaped by destination."""
         edges: list[EmulatedLink] = []
         for node in self._devices_by_node:
             others = [other for other in self._devices_by_node if other != node]
             names = {other: f"{self._cluster.node_name(node)}>{self._cluster.node_name(other)}" for other in others}
-            up = tuple(self._path(name, self._mtu, (other,)) for other, name in names.items())
-            edges += self._node_uplink(node, CORE_SWITCH, up or (ShapedPath(),), (ShapedPath(),))
+            up = tuple(self._path_for_link(name, self._mtu, (other,)) for other, name in names.items())
+            edges += self._node_uplink(node, CORE_SWITCH, up or (RateLimitedPath(),), (RateLimitedPath(),))
         return edges
 
     def intra_node_links(self, link_spec: LinkSpec) -> list[EmulatedLink]:
         """Return the links between the devices within each node."""
         mtu, edges = _mtu(link_spec, "topology.intra_node"), []
         for node in self._devices_by_node:
-            hosts, name = self._hosts_of(node), self._cluster.node_name(node)
+            hosts, name = self._hosts_of_node(node), self._cluster.node_name(node)
             for host in hosts if len(hosts) > 1 else ():
                 local_peers = tuple(other.address for other in hosts if other is not host)
                 paths = self._duplex_paths(f"{name}.{host.device}", mtu, ("out", "in"))
@@ -278,7 +283,7 @@ class _LinkBuilder:
         return edges
 
 
-def _shaped_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> ShapedPath:
+def _rate_limited_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> RateLimitedPath:
     if not MIN_BANDWIDTH <= link.capacity <= MAX_BANDWIDTH:
         raise ConfigurationError(
             f"link {link.name} carries {format_bandwidth(link.capacity)} of payload; "
@@ -287,7 +292,9 @@ def _shaped_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> ShapedPath:
             "which one machine carries and keeps apart.\n"
             "  take a slower cluster, or scale bandwidths and compute together; the simulated engine has no such limit"
         )
-    return ShapedPath(link.name, link.capacity * (mtu + ETHERNET_HEADER) / (mtu - TCP_HEADER), link.latency, nodes)
+    return RateLimitedPath(
+        link.name, link.capacity * (mtu + ETHERNET_HEADER_BYTES) / (mtu - TCP_IP_HEADER_BYTES), link.latency, nodes
+    )
 
 
 def _mtu(link_spec: LinkSpec, field_name: str) -> int:

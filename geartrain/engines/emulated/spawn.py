@@ -26,28 +26,28 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.run import parse_args, run
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated.client import NetworkHandle, spawn_preparation_data
-from geartrain.engines.emulated.messages import ChildSpec
-from geartrain.engines.emulated.rank import serve_store
-from geartrain.engines.launch.children import GRACE_PERIOD
-from geartrain.engines.launch.environment import make_torchrun_env
+from geartrain.engines.emulated.rank_setup import serve_rendezvous_store
+from geartrain.engines.emulated.supervisor_client import NetworkHandle, spawn_preparation_data
+from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
+from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS
+from geartrain.engines.launch.launcher_env import make_torchrun_env
 from geartrain.engines.launch.rank_process import RankJob, run_rank
 from geartrain.perf.cluster.placement import Placement
 
 StartMethod = Literal["fork", "torchrun"]
 
 _FIRST_PORT, _NUM_PORTS = 20_000, 10_000
-JOB_FILE = "job"
+PICKLED_JOB_FILE = "job"
 """Name of the file in the run folder that holds the pickled job for ranks started by torchrun."""
 
-_port = 0
+_port_counter = 0
 
 
 def _next_port() -> int:
     """Return a fresh port, since connections of the previous run may linger in a reused network."""
-    global _port
-    _port = (_port + 1) % _NUM_PORTS
-    return _FIRST_PORT + _port
+    global _port_counter
+    _port_counter = (_port_counter + 1) % _NUM_PORTS
+    return _FIRST_PORT + _port_counter
 
 
 def check_start_method(placement: Placement, start: StartMethod) -> None:
@@ -59,25 +59,27 @@ def check_start_method(placement: Placement, start: StartMethod) -> None:
         )
 
 
-def make_children(
+def make_child_process_specs(
     network: NetworkHandle, placement: Placement, job: RankJob, prefix_output: bool, start: StartMethod
-) -> Iterator[ChildSpec]:
+) -> Iterator[ChildProcessSpec]:
     """Yield the processes of a run. With `prefix_output`, each rank has its own stdout and stderr."""
     host_by_rank, port = network.plan.host_by_rank, _next_port()
     master = network.info.addresses[host_by_rank[0]]
     if start == "torchrun":
-        Path(job.folder, JOB_FILE).write_bytes(pickle.dumps((spawn_preparation_data(), job)))
+        Path(job.folder, PICKLED_JOB_FILE).write_bytes(pickle.dumps((spawn_preparation_data(), job)))
     else:
-        yield ChildSpec(host_by_rank[0], {}, pickle.dumps(partial(serve_store, master, port)), auxiliary=True)
+        yield ChildProcessSpec(
+            host_by_rank[0], {}, pickle.dumps(partial(serve_rendezvous_store, master, port)), auxiliary=True
+        )
     for rank, host in enumerate(host_by_rank):
         output = (2 * rank, 2 * rank + 1) if prefix_output else (0, 1)
         if start == "torchrun":
             address = network.info.addresses[host]
             agent = TorchrunAgent(job, rank, master, port, address, network.info.interfaces[host], tuple(sys.path))
-            yield ChildSpec(host, {}, pickle.dumps(agent.run), output)
+            yield ChildProcessSpec(host, {}, pickle.dumps(agent.run), output)
         else:
             environ = make_torchrun_env(rank, placement.nodes, address=master, port=port, run_id=Path(job.folder).name)
-            yield ChildSpec(host, environ, pickle.dumps(partial(run_rank, job)), output)
+            yield ChildProcessSpec(host, environ, pickle.dumps(partial(run_rank, job)), output)
 
 
 @dataclass(frozen=True)
@@ -85,30 +87,30 @@ class TorchrunAgent:
     """Runs torchrun with a single rank on one node.
 
     Attributes:
-        master, port: The rendezvous endpoint.
+        master_address, port: The rendezvous endpoint.
         address, interface: This node's IP address and network interface.
-        path: The parent's `sys.path`.
+        sys_path: The parent's `sys.path`.
     """
 
     job: RankJob
     rank: int
-    master: str
+    master_address: str
     port: int
     address: str
     interface: str
-    path: tuple[str, ...]
+    sys_path: tuple[str, ...]
 
     def run(self) -> NoReturn:
         """Run torchrun and exit with the rank's exit status."""
         logging.disable(logging.CRITICAL)  # `RankFailed` already reports a failed rank
         # The run ID is in the environment inherited from the supervisor.
-        overrides = {"PYTHONPATH": os.pathsep.join(filter(None, self.path)), "GLOO_SOCKET_IFNAME": self.interface}
+        overrides = {"PYTHONPATH": os.pathsep.join(filter(None, self.sys_path)), "GLOO_SOCKET_IFNAME": self.interface}
         os.environ.update({**self.job.environ, **overrides})
         options = {
             "nnodes": len(self.job.roles),
             "node-rank": self.rank,
             "nproc-per-node": 1,
-            "master-addr": self.master,
+            "master-addr": self.master_address,
             "master-port": self.port,
             "local-addr": self.address,
             "rdzv-id": Path(self.job.folder).name,
@@ -117,7 +119,11 @@ class TorchrunAgent:
         }
         argv = [f"--{name}={value}" for name, value in options.items()]
         try:
-            run(parse_args([*argv, "-m", "geartrain.engines.launch.rank_main", str(Path(self.job.folder, JOB_FILE))]))
+            run(
+                parse_args(
+                    [*argv, "-m", "geartrain.engines.launch.rank_main", str(Path(self.job.folder, PICKLED_JOB_FILE))]
+                )
+            )
         except ChildFailedError as error:
             _exit_with_status(error.failures[self.rank].exitcode if self.rank in error.failures else 1)
         except SignalException as error:
@@ -145,7 +151,9 @@ def output_descriptors(num_ranks: int, prefix: bool) -> Iterator[list[int]]:
         for stream in (1, 2):
             read, write = os.pipe()
             threads.append(
-                threading.Thread(target=_copy_lines, args=(read, stream, f"[{rank}] ".encode()), daemon=True)
+                threading.Thread(
+                    target=_copy_lines_with_prefix, args=(read, stream, f"[{rank}] ".encode()), daemon=True
+                )
             )
             writers.append(write)
     for thread in threads:
@@ -156,10 +164,10 @@ def output_descriptors(num_ranks: int, prefix: bool) -> Iterator[list[int]]:
         for writer in writers:
             os.close(writer)
         for thread in threads:
-            thread.join(GRACE_PERIOD)
+            thread.join(KILL_GRACE_SECONDS)
 
 
-def _copy_lines(read: int, stream: int, prefix: bytes) -> None:
+def _copy_lines_with_prefix(read: int, stream: int, prefix: bytes) -> None:
     with open(read, "rb") as lines:
         for line in lines:
             os.write(stream, prefix + (line if line.endswith(b"\n") else line + b"\n"))

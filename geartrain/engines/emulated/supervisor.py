@@ -1,9 +1,9 @@
 """A single-threaded supervisor process that owns the emulated networks and forks ranks into them.
 
-Each emulating program starts it once (see `client`). It preloads the modules that ranks need, caches its networks and
-forks every rank, so a run on eight nodes starts in under a second. When its parent exits for any reason, the supervisor
-kills its children and exits. If the supervisor is killed, the kernel kills its children. Networks disappear with the
-processes that hold them.
+Each emulating program starts it once (see `supervisor_client`). It preloads the modules that ranks need, caches its
+networks and forks every rank, so a run on eight nodes starts in under a second. When its parent exits for any reason,
+the supervisor kills its children and exits. If the supervisor is killed, the kernel kills its children. Networks
+disappear with the processes that hold them.
 
 Run as `python -m geartrain.engines.emulated.supervisor DESCRIPTOR PARENT RUN`.
 """
@@ -31,23 +31,23 @@ import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated import start_signal
-from geartrain.engines.emulated.counters import CpuUsageCounter
 from geartrain.engines.emulated.link_faults import EmulatedLinkFaults
-from geartrain.engines.emulated.messages import (
+from geartrain.engines.emulated.namespaces import configure_current_netns, unshare_netns
+from geartrain.engines.emulated.network import DELAY_RELAY_PIDS, EmulatedNetwork
+from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.engines.emulated.nic_cpu_counters import CpuUsageCounter
+from geartrain.engines.emulated.supervisor_messages import (
     BuildNetworkRequest,
-    ChildrenResult,
-    ChildSpec,
+    ChildProcessSpec,
+    EmulatedRunResult,
     ErrorReply,
     PreloadRequest,
     RunChildrenRequest,
     StopChildrenRequest,
 )
-from geartrain.engines.emulated.namespaces import configure_current_netns, unshare_netns
-from geartrain.engines.emulated.network import RELAY_PIDS, EmulatedNetwork
-from geartrain.engines.emulated.network_plan import NetworkPlan
-from geartrain.engines.launch.children import ChildProcess, stop_processes
+from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
 from geartrain.engines.launch.cleanup import ProcessIdentity, kill_run_processes, register_run, remove_run_folders
-from geartrain.engines.launch.linux import adopt_orphans
+from geartrain.engines.launch.linux_syscalls import adopt_orphans
 
 _MAX_CACHED_NETWORKS = 8  # heuristic
 
@@ -136,9 +136,9 @@ class _SupervisedRun:
         self._kill_at: float | None = None
         self._helpers: list[ChildProcess] = []
         self._ranks: dict[int, tuple[int, ChildProcess]] = {}  # pidfd -> (index, process)
-        self._link_faults = EmulatedLinkFaults(request.fault_schedule, network.set_link, request.plan.links)
+        self._link_faults = EmulatedLinkFaults(request.fault_schedule, network.set_link_state, request.plan.links)
 
-    def run(self) -> ChildrenResult:
+    def run(self) -> EmulatedRunResult:
         """Run all processes to completion and return their statuses and traffic."""
         descriptors = self._receive_descriptors()
         self._network.relay_report()
@@ -155,7 +155,7 @@ class _SupervisedRun:
             for descriptor in descriptors:
                 os.close(descriptor)
             while self._ranks:
-                self._wait(start_socket)
+                self._wait_for_event(start_socket)
             (seconds, busy), after = self._cpu_usage.read(), self._network.link_traffic()
         finally:
             start_socket.close()
@@ -165,29 +165,29 @@ class _SupervisedRun:
             link: (count - self._start_traffic[link][0], packets - self._start_traffic[link][1])
             for link, (count, packets) in after.items()
         }
-        return ChildrenResult(self._failed, traffic, self._network.relay_report(), seconds, busy)
+        return EmulatedRunResult(self._failed, traffic, self._network.relay_report(), seconds, busy)
 
     def _receive_descriptors(self) -> list[int]:
         with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
             _, descriptors, _, _ = socket.recv_fds(channel, 1, self._request.num_descriptors)
         return list(descriptors)
 
-    def _run_child(self, child: ChildSpec, descriptors: list[int], start_socket: socket.socket) -> NoReturn:
-        self._network.enter(child.host)
-        for target_fd, index in enumerate(child.output, 1):
+    def _run_child(self, child: ChildProcessSpec, descriptors: list[int], start_socket: socket.socket) -> NoReturn:
+        self._network.enter_host_namespace(child.host)
+        for target_fd, index in enumerate(child.output_fd_indices, 1):
             os.dup2(descriptors[index], target_fd)
-        for fd in {*descriptors, *self._network.descriptors(), self._control.fileno(), self._parent, *self._ranks}:
+        for fd in {*descriptors, *self._network.file_descriptors(), self._control.fileno(), self._parent, *self._ranks}:
             os.close(fd)
         os.environ.update(child.environ)
-        start_signal.channel = start_socket
+        start_signal.supervisor_socket = start_socket
         spawn.prepare(dict(self._request.preparation_data))
-        call: Callable[[], object] = pickle.loads(child.call)
+        call: Callable[[], object] = pickle.loads(child.pickled_callable)
         call()
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
         os._exit(0)
 
-    def _wait(self, start_socket: socket.socket) -> None:
+    def _wait_for_event(self, start_socket: socket.socket) -> None:
         until = min(self._link_faults.next_change_time, math.inf if self._kill_at is None else self._kill_at)
         timeout = None if until == math.inf else max(0.0, until - time.monotonic())
         watched: list[Any] = [*self._ranks, self._parent, self._control]
@@ -202,13 +202,13 @@ class _SupervisedRun:
             self._handle_stop_request()
         for descriptor in ready:
             if isinstance(descriptor, int) and descriptor in self._ranks:
-                self._reap(descriptor)
-        self._link_faults.advance(time.monotonic())
+                self._reap_rank(descriptor)
+        self._link_faults.apply_due_faults(time.monotonic())
         if self._failed and self._kill_at is None:
-            self._stop()
+            self._terminate_ranks()
         if self._kill_at is not None and time.monotonic() >= self._kill_at:
-            self._signal(signal.SIGKILL)
-            self._kill_at = time.monotonic() + self._request.grace
+            self._signal_ranks(signal.SIGKILL)
+            self._kill_at = time.monotonic() + self._request.grace_seconds
 
     def _on_program_start(self, start_socket: socket.socket) -> None:
         """Start the fault schedule and reset the counters, so that setup traffic is excluded."""
@@ -225,20 +225,20 @@ class _SupervisedRun:
         except (EOFError, OSError):
             raise _ParentExited from None
         if self._kill_at is None:
-            self._stop()
+            self._terminate_ranks()
 
-    def _reap(self, descriptor: int) -> None:
+    def _reap_rank(self, descriptor: int) -> None:
         index, process = self._ranks.pop(descriptor)
         os.close(descriptor)
         status = process.wait(math.inf)
         if status and self._kill_at is None:
             self._failed[index] = status
 
-    def _stop(self) -> None:
-        self._signal(signal.SIGTERM)
-        self._kill_at = time.monotonic() + self._request.grace
+    def _terminate_ranks(self) -> None:
+        self._signal_ranks(signal.SIGTERM)
+        self._kill_at = time.monotonic() + self._request.grace_seconds
 
-    def _signal(self, signum: signal.Signals) -> None:
+    def _signal_ranks(self, signum: signal.Signals) -> None:
         for _, process in self._ranks.values():
             process.send_signal(signum)
 
@@ -248,7 +248,7 @@ class _SupervisedRun:
         for descriptor in self._ranks:
             os.close(descriptor)
         self._ranks.clear()
-        while orphans := _child_pids() - RELAY_PIDS:  # killing an orphan reparents its children here
+        while orphans := _child_pids() - DELAY_RELAY_PIDS:  # killing an orphan reparents its children here
             for pid in orphans:
                 with suppress(ProcessLookupError, ChildProcessError):
                     os.kill(pid, signal.SIGKILL)

@@ -29,14 +29,14 @@ from typing import Any
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.platforms import require_posix
 
-SECRET_ENV = "GEARTRAIN_SECRET"
+SECRET_ENV_VAR = "GEARTRAIN_SECRET"
 _MIN_SECRET_BYTES = 16
-_NONCE_BYTES, _TAG_BYTES, _INT_BYTES = 32, 32, 8
-_HELLO_BYTES = _NONCE_BYTES + _INT_BYTES + _TAG_BYTES
+_NONCE_BYTES, _HMAC_BYTES, _INT_BYTES = 32, 32, 8
+_CLIENT_HELLO_BYTES = _NONCE_BYTES + _INT_BYTES + _HMAC_BYTES
 _MAX_EXTRA_CONNECTIONS = 64  # Beyond this, the oldest unauthenticated connection is closed.
 _KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
 """Socket options that detect a dead peer in about half a minute."""
-_ADVICE = f"  set {SECRET_ENV} to the same value on all machines, e.g. one from `openssl rand -hex 32`"
+_SET_SECRET_HINT = f"  set {SECRET_ENV_VAR} to the same value on all machines, e.g. one from `openssl rand -hex 32`"
 
 
 def load_secret() -> bytes:
@@ -45,17 +45,19 @@ def load_secret() -> bytes:
     Raises:
         ConfigurationError: If the secret is too short, or the file is unreadable or accessible to other users.
     """
-    if SECRET_ENV in os.environ:
-        source, secret = SECRET_ENV, os.fsencode(os.environ[SECRET_ENV]).strip()
+    if SECRET_ENV_VAR in os.environ:
+        source, secret = SECRET_ENV_VAR, os.fsencode(os.environ[SECRET_ENV_VAR]).strip()
     else:
         source = os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "geartrain/secret")
         try:
             secret = _read_secret_file(Path(source))
         except OSError as error:
-            raise ConfigurationError(f"cannot use {source} as the secret: {error.strerror}.\n{_ADVICE}") from error
+            raise ConfigurationError(
+                f"cannot use {source} as the secret: {error.strerror}.\n{_SET_SECRET_HINT}"
+            ) from error
     if len(secret) < _MIN_SECRET_BYTES:
         raise ConfigurationError(
-            f"{source} has {len(secret)} characters; a secret needs at least {_MIN_SECRET_BYTES}.\n{_ADVICE}"
+            f"{source} has {len(secret)} characters; a secret needs at least {_MIN_SECRET_BYTES}.\n{_SET_SECRET_HINT}"
         )
     return secret
 
@@ -74,7 +76,7 @@ def _read_secret_file(path: Path) -> bytes:
         if status.st_uid != os.geteuid() or status.st_mode & 0o077:
             raise ConfigurationError(
                 f"other users can access the secret in {path}; it must belong to you and have mode 600.\n"
-                f"  delete it to get a new one, or set {SECRET_ENV}"
+                f"  delete it to get a new one, or set {SECRET_ENV_VAR}"
             )
         return file.read().strip()
 
@@ -109,7 +111,7 @@ class SignedConnection:
         return data + derive_key(self._send_key, str(next(self._sent)), data)
 
     def _receive_verified(self, size: int) -> bytes:
-        data, tag = _receive_exactly(self._sock, size), _receive_exactly(self._sock, _TAG_BYTES)
+        data, tag = _receive_exactly(self._sock, size), _receive_exactly(self._sock, _HMAC_BYTES)
         if not hmac.compare_digest(tag, derive_key(self._receive_key, str(next(self._received)), data)):
             raise ConnectionError("a message has no valid signature")
         return data
@@ -123,7 +125,10 @@ def connection_pair() -> tuple[SignedConnection, SignedConnection]:
 
 
 def connect(address: tuple[str, int], secret: bytes, rank: int, timeout: float) -> SignedConnection:
-    """Connect to `accept_ranks`. Raises `ConfigurationError` unless both sides have the same secret."""
+    """Open an authenticated connection to a server that runs `accept_ranks`.
+
+    Raises `ConfigurationError` unless both sides have the same secret.
+    """
     failure = f"process {rank} cannot join the first process at {address[0]}, port {address[1]}"
     try:
         sock = socket.create_connection(address, timeout)
@@ -133,12 +138,12 @@ def connect(address: tuple[str, int], secret: bytes, rank: int, timeout: float) 
         hello = secrets.token_bytes(_NONCE_BYTES) + rank.to_bytes(_INT_BYTES)
         session = derive_key(secret, "session", _receive_exactly(sock, _NONCE_BYTES) + hello)
         sock.sendall(hello + derive_key(session, "client proof"))
-        if not hmac.compare_digest(_receive_exactly(sock, _TAG_BYTES), derive_key(session, "server proof")):
+        if not hmac.compare_digest(_receive_exactly(sock, _HMAC_BYTES), derive_key(session, "server proof")):
             raise ConnectionError("wrong secret")
     except OSError as error:
         sock.close()
-        raise ConfigurationError(f"{failure}: authentication failed ({error}).\n{_ADVICE}") from error
-    return _open_session(sock, session, "client", "server")
+        raise ConfigurationError(f"{failure}: authentication failed ({error}).\n{_SET_SECRET_HINT}") from error
+    return _open_signed_connection(sock, session, "client", "server")
 
 
 def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: float) -> list[SignedConnection]:
@@ -147,7 +152,7 @@ def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: fl
     Raises:
         ConfigurationError: If a rank has not authenticated within `timeout` seconds.
     """
-    handshakes, deadline = _Handshakes(server, secret, ranks), time.monotonic() + timeout
+    handshakes, deadline = _HandshakeServer(server, secret, ranks), time.monotonic() + timeout
     while len(handshakes.joined) < len(ranks) and (remaining := deadline - time.monotonic()) > 0:
         handshakes.poll(remaining)
     for sock in handshakes.pending:
@@ -157,12 +162,12 @@ def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: fl
             connection.close()
         raise ConfigurationError(
             f"process {', '.join(map(str, missing))} of the launch did not authenticate within {timeout:g} s; "
-            f"its output may say why.\n{_ADVICE}"
+            f"its output may say why.\n{_SET_SECRET_HINT}"
         )
     return [handshakes.joined[rank] for rank in ranks]
 
 
-class _Handshakes:
+class _HandshakeServer:
     """The server side of concurrent handshakes.
 
     Attributes:
@@ -180,29 +185,29 @@ class _Handshakes:
         ready = wait([self._server, *self.pending], timeout)
         for sock in [sock for sock in self.pending if sock in ready]:
             try:
-                self._read(sock)
+                self._read_client_hello(sock)
             except OSError:
-                self._drop(sock)
+                self._drop_connection(sock)
         if self._server in ready:
             with suppress(OSError):
                 self._accept()
 
     def _accept(self) -> None:
         if len(self.pending) >= len(self._ranks) + _MAX_EXTRA_CONNECTIONS:
-            self._drop(next(iter(self.pending)))
+            self._drop_connection(next(iter(self.pending)))
         sock, _ = self._server.accept()
         sock.setblocking(False)
         self.pending[sock] = secrets.token_bytes(_NONCE_BYTES)
         sock.sendall(self.pending[sock])
 
-    def _read(self, sock: socket.socket) -> None:
-        missing = _NONCE_BYTES + _HELLO_BYTES - len(self.pending[sock])
+    def _read_client_hello(self, sock: socket.socket) -> None:
+        missing = _NONCE_BYTES + _CLIENT_HELLO_BYTES - len(self.pending[sock])
         if not (data := sock.recv(missing)):
             raise ConnectionError
         self.pending[sock] += data
         if len(data) < missing:
             return
-        transcript, proof = self.pending[sock][:-_TAG_BYTES], self.pending[sock][-_TAG_BYTES:]
+        transcript, proof = self.pending[sock][:-_HMAC_BYTES], self.pending[sock][-_HMAC_BYTES:]
         session = derive_key(self._secret, "session", transcript)
         if not hmac.compare_digest(proof, derive_key(session, "client proof")):
             raise ConnectionError
@@ -210,15 +215,15 @@ class _Handshakes:
         if rank not in self._ranks or rank in self.joined:
             raise ConnectionError
         sock.sendall(derive_key(session, "server proof"))
-        self.joined[rank] = _open_session(sock, session, "server", "client")
+        self.joined[rank] = _open_signed_connection(sock, session, "server", "client")
         del self.pending[sock]
 
-    def _drop(self, sock: socket.socket) -> None:
+    def _drop_connection(self, sock: socket.socket) -> None:
         del self.pending[sock]
         sock.close()
 
 
-def _open_session(sock: socket.socket, session: bytes, role: str, peer_role: str) -> SignedConnection:
+def _open_signed_connection(sock: socket.socket, session: bytes, role: str, peer_role: str) -> SignedConnection:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE_OPTIONS.items():
         if hasattr(socket, option):

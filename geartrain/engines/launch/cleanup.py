@@ -23,7 +23,7 @@ from geartrain.common.platforms import require_network_namespaces
 RUN_ID_ENV = "GEARTRAIN_EMULATED_RUN"
 """Environment variable that holds the run's id in every process of a run."""
 
-_GRACE = 5.0  # seconds that killed processes get to be gone; chosen
+_KILL_WAIT_SECONDS = 5.0  # seconds that killed processes get to be gone; chosen
 
 
 @dataclass(frozen=True)
@@ -53,13 +53,13 @@ class ProcessIdentity:
 
 @dataclass(frozen=True)
 class RemovedRun:
-    """A stale run and how many processes of it were ended."""
+    """The ID of a crashed run that was cleaned up, and the number of its processes that were killed."""
 
-    run: str
-    processes: int
+    run_id: str
+    num_killed_processes: int
 
 
-def registry_dir() -> Path:
+def run_registry_dir() -> Path:
     """Return the directory of this user's run registry, creating it if needed."""
     path = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir(), f"geartrain-emulated-{os.getuid()}")
     path.mkdir(mode=0o700, exist_ok=True)
@@ -70,22 +70,22 @@ def registry_dir() -> Path:
 
 def new_run_folder() -> str:
     """Create a temporary run folder whose name includes this process's PID."""
-    return tempfile.mkdtemp(prefix=_folder_prefix(os.getpid()))
+    return tempfile.mkdtemp(prefix=_run_folder_prefix(os.getpid()))
 
 
 def remove_run_folders(parent: int) -> None:
-    """Remove the folders of a process that was killed before it could."""
-    for path in Path(tempfile.gettempdir()).glob(f"{_folder_prefix(parent)}*"):
+    """Remove the temporary run folders left by the killed process with PID `parent`."""
+    for path in Path(tempfile.gettempdir()).glob(f"{_run_folder_prefix(parent)}*"):
         shutil.rmtree(path, ignore_errors=True)
 
 
-def _folder_prefix(pid: int) -> str:
+def _run_folder_prefix(pid: int) -> str:
     return f"geartrain-{pid}-"
 
 
 def register_run(run: str, parent: int) -> Path:
     """Register `run` as owned by process `parent` and return the path of its registry file."""
-    path = registry_dir() / f"{run}.json"
+    path = run_registry_dir() / f"{run}.json"
     process = ProcessIdentity.from_pid(parent)
     assert process is not None, "a run has a parent"
     temp_path = path.with_suffix(".part")
@@ -94,11 +94,11 @@ def register_run(run: str, parent: int) -> Path:
     return path
 
 
-def remove_stale() -> list[RemovedRun]:
+def remove_stale_runs() -> list[RemovedRun]:
     """Kill the leftover processes of runs whose parent has died. Live runs are not touched."""
     require_network_namespaces()
     removed = []
-    for path in sorted(registry_dir().glob("*.json")):
+    for path in sorted(run_registry_dir().glob("*.json")):
         try:
             parent = ProcessIdentity(**json.loads(path.read_text()))
         except (OSError, ValueError, TypeError):
@@ -112,7 +112,7 @@ def remove_stale() -> list[RemovedRun]:
 def kill_run_processes(run: str, except_pid: int | None = None) -> int:
     """Kill a run's processes other than `except_pid`, wait for them and return their number."""
     killed: set[int] = set()
-    deadline = time.monotonic() + _GRACE
+    deadline = time.monotonic() + _KILL_WAIT_SECONDS
     while (remaining := [p for p in find_run_processes(run) if p.pid != except_pid]) and time.monotonic() < deadline:
         for process in remaining:
             with suppress(ProcessLookupError, PermissionError):

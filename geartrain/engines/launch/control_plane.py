@@ -1,4 +1,4 @@
-"""Control plane for real processes, backed by the launcher's store."""
+"""Coordination of real processes outside their process groups, through the launcher's key-value store."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.torch_compat import ForwardingGroup
-from geartrain.engines.launch.recorder import Recorder
-from geartrain.perf.trace.log import RankLog
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import ControlEntry, ControlLog, ControlPlane
 
@@ -24,7 +24,7 @@ def control_log_prefix(name: str) -> str:
     return f"ledger-{name}"
 
 
-def post_entry(store: Any, entry: ControlEntry) -> None:
+def append_control_log_entry(store: Any, entry: ControlEntry) -> None:
     """Append `entry` to the control log held in the prefixed `store`."""
     store.set(str(store.add("count", 1)), json.dumps(entry))
 
@@ -38,11 +38,11 @@ class StoreControlLog(ControlLog):
         name: Label for that time.
     """
 
-    def __init__(self, store: Any, recorder: Recorder, name: str) -> None:
+    def __init__(self, store: Any, recorder: RankLogRecorder, name: str) -> None:
         self._store, self._recorder, self._name, self._num_read = store, recorder, name, 0
 
     def post(self, entry: ControlEntry) -> None:
-        post_entry(self._store, entry)
+        append_control_log_entry(self._store, entry)
 
     def read(self) -> list[ControlEntry]:
         last = self._store.add("count", 0)
@@ -52,7 +52,7 @@ class StoreControlLog(ControlLog):
         return entries
 
     def wait(self) -> list[ControlEntry]:
-        with self._recorder.blocked(self._name):
+        with self._recorder.record_blocked_time(self._name):
             self._store.wait([str(self._num_read + 1)], _NO_TIMEOUT)
         self._recorder.arrivals += 1
         return self.read()
@@ -73,7 +73,7 @@ class RealControlPlane(ControlPlane):
     def __init__(
         self,
         ctx: Context,
-        recorder: Recorder,
+        recorder: RankLogRecorder,
         generators: dict[str, torch.Generator],
         make_store: Callable[[str], Any],
         elastic: bool = False,
@@ -100,11 +100,11 @@ class RealControlPlane(ControlPlane):
             while num_ready < self._ctx.world_size:
                 num_ready += len(ready.wait())
             time_log.post([self._recorder.now()])
-        self._recorder.set_clock(self._recorder.origin + time_log.wait()[0][0] - timestamp)
+        self._recorder.set_time_origin(self._recorder.origin + time_log.wait()[0][0] - timestamp)
 
     def abort_group(self, group: dist.ProcessGroup) -> None:
         if isinstance(group, ForwardingGroup):
             group.close()
 
-    def written(self) -> RankLog:
+    def current_rank_log(self) -> RankLog:
         return self._recorder.snapshot()

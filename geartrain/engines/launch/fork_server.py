@@ -8,14 +8,14 @@ import os
 
 from geartrain.engines.launch.cleanup import remove_run_folders
 
-_SERVER, _PARENT = os.getpid(), os.getppid()
+_SERVER_PID, _PARENT_PID = os.getpid(), os.getppid()
 
 
 def _exit_immediately() -> None:
     """Exit the fork server without teardown, which takes seconds and holds the output pipes open."""
-    if os.getpid() == _SERVER:
-        if os.getppid() != _PARENT:
-            remove_run_folders(_PARENT)
+    if os.getpid() == _SERVER_PID:
+        if os.getppid() != _PARENT_PID:
+            remove_run_folders(_PARENT_PID)
         os._exit(0)
 
 

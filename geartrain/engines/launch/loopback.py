@@ -41,7 +41,7 @@ LOOPBACK_ENV = {name: LOOPBACK_INTERFACE for name in ("GLOO_SOCKET_IFNAME", "NCC
 
 
 def default_to_loopback() -> None:
-    """Let the groups of this process listen on the loopback device, unless the environment names another."""
+    """Make this process's gloo, NCCL and TensorPipe sockets use loopback, unless the environment overrides it."""
     for name, device in LOOPBACK_ENV.items():
         os.environ.setdefault(name, device)
 

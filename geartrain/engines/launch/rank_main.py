@@ -8,7 +8,7 @@ import sys
 from multiprocessing import spawn
 from pathlib import Path
 
-from geartrain.engines.launch.children import child_main
+from geartrain.engines.launch.child_processes import child_main
 from geartrain.engines.launch.rank_process import run_rank
 
 if __name__ == "__main__":

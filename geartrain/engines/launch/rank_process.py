@@ -31,21 +31,23 @@ import cloudpickle
 import torch
 
 from geartrain.common.errors import GeartrainError, RunError
-from geartrain.engines.launch.recorder import Recorder
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
-from geartrain.perf.trace.log import RankLog
+from geartrain.perf.trace.rank_log import RankLog
 
-NO_STEP = -1  # In the steps file: the rank is running but has not begun a step.
+BEFORE_FIRST_STEP = -1  # In the steps file: the rank is running but has not begun a step.
 NOT_STARTED = -2  # In the steps file: the rank's process has not started.
-CLOCK_FILE = "clock"  # Holds rank 0's time origin on the monotonic clock.
-_STEP = struct.Struct("q")
-_GRACE = 1.0  # Seconds a rank waits after losing a peer, so that the peer's exit is seen first; chosen.
-IN_RANK_ENV = "GEARTRAIN_RANK"  # Set in ranks and their children, which must ignore an enclosing launch.
+TIME_ORIGIN_FILE = "clock"  # Holds rank 0's time origin on the monotonic clock.
+_STEP_NUMBER_STRUCT = struct.Struct("q")
+_PEER_LOST_GRACE_SECONDS = (
+    1.0  # Seconds a rank waits after losing a peer, so that the peer's exit is seen first; chosen.
+)
+INSIDE_RANK_ENV_VAR = "GEARTRAIN_RANK"  # Set in ranks and their children, which must ignore an enclosing launch.
 EARLY_EXIT_CODE = 70  # Replaces exit code 0 if the program has not finished; chosen.
 
 # What torchrun's launcher tells each rank; all else in the environment is the parent's.
-_LAUNCHER_NAMES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-_LAUNCHER_PREFIXES = ("GROUP_", "ROLE_", "TORCHELASTIC_", "TORCH_NCCL_")
+_LAUNCHER_ENV_VARS = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+_LAUNCHER_ENV_PREFIXES = ("GROUP_", "ROLE_", "TORCHELASTIC_", "TORCH_NCCL_")
 
 
 @dataclass(frozen=True)
@@ -53,17 +55,17 @@ class RankFailure:
     """A rank's exception, serialized for the parent process.
 
     Attributes:
-        kind, message, trace: type, text and traceback of the error.
-        error: the error itself, pickled, if geartrain raised it on purpose and it can be pickled.
+        exception_type, message, traceback: type, text and traceback of the error.
+        pickled_error: the error itself, pickled, if geartrain raised it on purpose and it can be pickled.
         timestamp: Time on the parent's monotonic clock.
         task_name: Background task that raised, or "" for the main thread.
         peer_lost: Whether it came from communication, making another rank the likelier cause.
     """
 
-    kind: str
+    exception_type: str
     message: str
-    trace: str
-    error: bytes | None
+    traceback: str
+    pickled_error: bytes | None
     timestamp: float
     task_name: str
     peer_lost: bool
@@ -93,7 +95,7 @@ class RankJob:
     Attributes:
         folder: Run folder, where ranks write their reports.
         roles: role of each rank.
-        origin: the moment from which seconds count, on the monotonic clock of the rank's machine.
+        time_origin: the moment from which seconds count, on the monotonic clock of the rank's machine.
         clock_offset: Seconds by which that clock is ahead of the parent's, which may be on another node.
         environ: The parent's environment. The fork server may have started with a different one.
         program: A pickled `LaunchProgram`.
@@ -102,7 +104,7 @@ class RankJob:
 
     folder: str
     roles: tuple[str, ...]
-    origin: float
+    time_origin: float
     environ: Mapping[str, str] = field(repr=False)
     program: bytes = field(repr=False)
     clock_offset: float = 0.0
@@ -114,7 +116,7 @@ def run_rank(job: RankJob) -> None:
     multiprocessing.set_start_method(None, force=True)  # Data loaders must not inherit "forkserver".
     launcher_env = {name: value for name, value in os.environ.items() if _is_launcher_var(name)}
     os.environ.clear()
-    os.environ.update({**job.environ, **launcher_env, IN_RANK_ENV: "1"})
+    os.environ.update({**job.environ, **launcher_env, INSIDE_RANK_ENV_VAR: "1"})
     torch.set_num_threads(1)
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
@@ -129,7 +131,7 @@ def run_rank(job: RankJob) -> None:
 
 
 def _is_launcher_var(name: str) -> bool:
-    return name in _LAUNCHER_NAMES or name.startswith(_LAUNCHER_PREFIXES)
+    return name in _LAUNCHER_ENV_VARS or name.startswith(_LAUNCHER_ENV_PREFIXES)
 
 
 class RankProcess:
@@ -137,22 +139,24 @@ class RankProcess:
 
     def __init__(self, job: RankJob, rank: int) -> None:
         self.job, self.rank, self.role = job, rank, job.roles[rank]
-        clock = Path(job.folder, CLOCK_FILE)
-        origin = float(clock.read_text()) if clock.exists() else job.origin
-        self.recorder = Recorder(RankLog(rank, self.role), origin)
+        clock = Path(job.folder, TIME_ORIGIN_FILE)
+        origin = float(clock.read_text()) if clock.exists() else job.time_origin
+        self.recorder = RankLogRecorder(RankLog(rank, self.role), origin)
         if rank == 0:
-            self.recorder.on_clock = lambda origin: self.write_run_file(CLOCK_FILE, repr(origin - job.clock_offset))
+            self.recorder.on_clock = lambda origin: self.write_run_file(
+                TIME_ORIGIN_FILE, repr(origin - job.clock_offset)
+            )
         self._lock, self._ended = threading.Lock(), False
         with open(Path(job.folder, "steps"), "r+b") as file:
             self._steps = mmap.mmap(file.fileno(), 0)
-        self.on_step(NO_STEP)
+        self.on_step(BEFORE_FIRST_STEP)
         self.heartbeat = HeartbeatWriter(job.folder, rank, self.recorder)
-        watch_signals(self._stop)
+        watch_signals(self._exit_on_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_fork_server`
         self._forbid_silent_exit()
 
     @property
-    def attempt(self) -> int:
+    def restart_count(self) -> int:
         """Number of restarts before this attempt."""
         return int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
 
@@ -164,7 +168,7 @@ class RankProcess:
 
     def on_step(self, step: int) -> None:
         """Publish the current step, so that it can be read even if this process is killed."""
-        _STEP.pack_into(self._steps, self.rank * _STEP.size, step)
+        _STEP_NUMBER_STRUCT.pack_into(self._steps, self.rank * _STEP_NUMBER_STRUCT.size, step)
 
     def report_result(self, result: Any) -> None:
         """Write the exit report of a program that returned. Raise `TypeError` if `result` is unpicklable."""
@@ -194,10 +198,10 @@ class RankProcess:
         )
         self._write_exit_report(pickle.dumps(ExitReport("raised", self.recorder.snapshot(), failure=failure)))
         if peer_lost:
-            time.sleep(_GRACE)
+            time.sleep(_PEER_LOST_GRACE_SECONDS)
         _exit_now(1)
 
-    def _stop(self, signum: int) -> None:
+    def _exit_on_signal(self, signum: int) -> None:
         self._write_exit_report(pickle.dumps(ExitReport("stopped", self.recorder.snapshot(), signal=signum)))
         _exit_now(128 + signum)
 
@@ -212,7 +216,7 @@ class RankProcess:
             self._ended = True
 
     def _forbid_silent_exit(self) -> None:
-        """`os._exit(0)` in the middle of a run would look like success to the launcher, which then waits for ever."""
+        """Make `os._exit(0)` during a run count as a failure, since the launcher would otherwise wait forever."""
         real_exit, process = os._exit, os.getpid()
 
         def checked_exit(status: int) -> NoReturn:
@@ -234,20 +238,20 @@ def read_exit_reports(folder: str, num_ranks: int) -> list[ExitReport | None]:
 
 
 def create_steps_file(folder: str, num_ranks: int) -> None:
-    """Make the file in which ranks keep the number of their step."""
-    Path(folder, "steps").write_bytes(_STEP.pack(NOT_STARTED) * num_ranks)
+    """Create the file in which each rank publishes its current training step."""
+    Path(folder, "steps").write_bytes(_STEP_NUMBER_STRUCT.pack(NOT_STARTED) * num_ranks)
 
 
-def write_step(folder: str, rank: int, step: int) -> None:
+def write_current_step(folder: str, rank: int, step: int) -> None:
     """Publish the current step of a rank that runs on another node."""
     with open(Path(folder, "steps"), "r+b") as file:
-        file.seek(rank * _STEP.size)
-        file.write(_STEP.pack(step))
+        file.seek(rank * _STEP_NUMBER_STRUCT.size)
+        file.write(_STEP_NUMBER_STRUCT.pack(step))
 
 
-def read_steps(folder: str) -> list[int]:
-    """The step each rank was in, or `NO_STEP`, or `NOT_STARTED`."""
-    return [step for (step,) in _STEP.iter_unpack(Path(folder, "steps").read_bytes())]
+def read_current_steps(folder: str) -> list[int]:
+    """Return each rank's current training step, or `BEFORE_FIRST_STEP` or `NOT_STARTED`."""
+    return [step for (step,) in _STEP_NUMBER_STRUCT.iter_unpack(Path(folder, "steps").read_bytes())]
 
 
 def run_exit_functions() -> None:

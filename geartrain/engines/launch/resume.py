@@ -24,7 +24,7 @@ ATTEMPT_START_FILE, LAST_SAVE_FILE = "begun", "saved"
 
 @dataclass(frozen=True)
 class AttemptStart:
-    """The point from which an attempt started.
+    """The time and training step at which a run started or restarted.
 
     Attributes:
         start_time: Seconds on the run's clock.
@@ -42,10 +42,10 @@ class AttemptStart:
 def resume_program(main: Callable[..., Any], rank: RankProcess, store: Any) -> Callable[..., Any]:
     """Return `main`, set to resume from its last valid checkpoint after a restart. Call on all ranks."""
     if not isinstance(main, Trainer) or main.checkpoints is None:
-        _report_start(rank, AttemptStart(rank.recorder.now()))
+        _report_attempt_start(rank, AttemptStart(rank.recorder.now()))
         return main
     config = main.checkpoints
-    if rank.attempt:
+    if rank.restart_count:
         if rank.rank == 0:
             latest = find_last_valid_checkpoint(config.folder)[0] or config.resume
             store.set("go on", json.dumps([str(latest) if latest else None, rank.recorder.now()]))
@@ -54,13 +54,15 @@ def resume_program(main: Callable[..., Any], rank: RankProcess, store: Any) -> C
     checkpoint = read_checkpoint_metadata(config.resume) if config.resume and rank.rank == 0 else None
     checkpoint_time = checkpoint.moment if checkpoint else 0.0
     start = checkpoint_time if config.resume_time is None else config.resume_time
-    _report_start(rank, AttemptStart(start, checkpoint.step if checkpoint else 0, checkpoint_time, str(config.folder)))
+    _report_attempt_start(
+        rank, AttemptStart(start, checkpoint.step if checkpoint else 0, checkpoint_time, str(config.folder))
+    )
     return replace(main, checkpoints=config)
 
 
 def track_script_saves(rank: RankProcess) -> None:
     """Report a script's start and patch `torch.save` to report the time of each save."""
-    _report_start(rank, AttemptStart(rank.recorder.now()))
+    _report_attempt_start(rank, AttemptStart(rank.recorder.now()))
     save = torch.save
 
     def save_and_report(*args: Any, **options: Any) -> None:
@@ -70,6 +72,6 @@ def track_script_saves(rank: RankProcess) -> None:
     torch.save = save_and_report
 
 
-def _report_start(rank: RankProcess, start: AttemptStart) -> None:
+def _report_attempt_start(rank: RankProcess, start: AttemptStart) -> None:
     if rank.rank == 0:
         rank.write_run_file(ATTEMPT_START_FILE, json.dumps(asdict(start)))

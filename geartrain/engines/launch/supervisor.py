@@ -18,23 +18,23 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from geartrain.common.torch_compat import make_prefix_store
-from geartrain.engines.launch.attempts import RestartTracker, exited_for_restart
-from geartrain.engines.launch.children import ChildProcess, ProcessHandle, stop_processes
-from geartrain.engines.launch.control_plane import control_log_prefix, post_entry
-from geartrain.engines.launch.environment import make_torchrun_env
-from geartrain.engines.launch.local import CanLoseRank, RankStarter, start_fork_server
+from geartrain.engines.launch.child_processes import ChildProcess, ProcessHandle, stop_processes
+from geartrain.engines.launch.control_plane import append_control_log_entry, control_log_prefix
+from geartrain.engines.launch.launcher_env import make_torchrun_env
+from geartrain.engines.launch.local_launcher import RankLossPolicy, StartRanksFn, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
 from geartrain.engines.launch.outcome import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     RankJob,
     exit_report_path,
+    read_current_steps,
     read_exit_reports,
-    read_steps,
     run_rank,
 )
+from geartrain.engines.launch.restart_tracker import RestartTracker, exited_for_restart
 from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
-from geartrain.engines.launch.watchdog.heartbeat import mark_lost
-from geartrain.training.core.control_plane import CONTROL_LOG_NAMES, MEMBERSHIP_CHANGE, PROGRESS, WORKER_LOST
+from geartrain.engines.launch.watchdog.heartbeat import mark_rank_lost
+from geartrain.training.core.control_plane import CONTROL_LOG_NAMES, MEMBERSHIP_CHANGE, PROGRESS_LOG_NAME, WORKER_LOST
 
 
 def rank_done_key(rank: int) -> str:
@@ -51,14 +51,14 @@ class HostBackend(Protocol):
 
     address: str
 
-    def store(self) -> Any:
+    def create_store(self) -> Any:
         """Create a rendezvous store whose server lives as long as the returned object."""
 
-    def start(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> ProcessHandle:
+    def start_rank(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> ProcessHandle:
         """Start a rank with the environment variables `rank_env`."""
 
-    def machines(self, job: RankJob) -> tuple[int, ...]:
-        """The machine of each rank."""
+    def machine_by_rank(self, job: RankJob) -> tuple[int, ...]:
+        """Return the machine index of each rank."""
 
 
 class LocalHostBackend:
@@ -66,15 +66,15 @@ class LocalHostBackend:
 
     address = LOOPBACK_ADDRESS
 
-    def store(self) -> Any:
+    def create_store(self) -> Any:
         return create_server_store()
 
-    def start(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> ProcessHandle:
+    def start_rank(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> ProcessHandle:
         assert not prefix_output, "only scripts have their output prefixed, and torchrun's launcher starts them here"
         start_fork_server()
         return ChildProcess("forkserver", partial(run_rank_with_env, job, rank_env))
 
-    def machines(self, job: RankJob) -> tuple[int, ...]:
+    def machine_by_rank(self, job: RankJob) -> tuple[int, ...]:
         return (0,) * len(job.roles)
 
 
@@ -84,14 +84,14 @@ def run_rank_with_env(job: RankJob, rank_env: dict[str, str]) -> None:
     run_rank(job)
 
 
-def make_supervised_starter(hosts: HostBackend, can_lose: CanLoseRank) -> RankStarter:
-    """Return a starter that runs ranks on `hosts` and tolerates the losses that `can_lose` allows."""
-    return partial(_supervise, hosts, can_lose)
+def make_supervised_rank_starter(hosts: HostBackend, can_lose: RankLossPolicy) -> StartRanksFn:
+    """Return a function that runs ranks on `hosts` and tolerates the dead workers that `can_lose` allows."""
+    return partial(_run_ranks_with_restarts, hosts, can_lose)
 
 
-def _supervise(
+def _run_ranks_with_restarts(
     hosts: HostBackend,
-    can_lose: CanLoseRank,
+    can_lose: RankLossPolicy,
     job: RankJob,
     prefix_output: bool,
     outcome: LaunchOutcome,
@@ -100,10 +100,12 @@ def _supervise(
     run = _AttemptRunner(hosts, can_lose, job, prefix_output, outcome, attempts)
     try:
         with raise_on_signals():
-            run.attempt()
-            while attempts.restarts < attempts.max_restarts and (outcome.failed or _exited_for_restart(job)):
-                attempts.prepare_restart(outcome.failed)
-                run.attempt()
+            run.run_attempt()
+            while attempts.num_restarts < attempts.max_restarts and (
+                outcome.failed_exit_codes or _exited_for_restart(job)
+            ):
+                attempts.prepare_restart(outcome.failed_exit_codes)
+                run.run_attempt()
     except SignalReceived as received:
         outcome.interrupted = str(received)
     except KeyboardInterrupt:
@@ -120,7 +122,7 @@ class _AttemptRunner:
     def __init__(
         self,
         hosts: HostBackend,
-        can_lose: CanLoseRank,
+        can_lose: RankLossPolicy,
         job: RankJob,
         prefix_output: bool,
         outcome: LaunchOutcome,
@@ -129,18 +131,20 @@ class _AttemptRunner:
         self._hosts, self._can_lose, self._job, self._prefix = hosts, can_lose, job, prefix_output
         self._outcome, self._attempts = outcome, attempts
 
-    def attempt(self) -> None:
+    def run_attempt(self) -> None:
         """Start all ranks and wait until they exit or the run cannot continue."""
-        store = self._hosts.store()
+        store = self._hosts.create_store()
         processes: dict[int, ProcessHandle] = {}
         try:
             for rank in range(len(self._job.roles)):
-                processes[rank] = self._hosts.start(self._job, rank, self._torchrun_env(rank, store.port), self._prefix)
-            self._monitor(dict(processes), store)
+                processes[rank] = self._hosts.start_rank(
+                    self._job, rank, self._torchrun_env(rank, store.port), self._prefix
+                )
+            self._monitor_ranks(dict(processes), store)
         finally:
             stop_processes(processes.values())
 
-    def _monitor(self, running: dict[int, ProcessHandle], store: Any) -> None:
+    def _monitor_ranks(self, running: dict[int, ProcessHandle], store: Any) -> None:
         """Wait until all ranks have exited or a required one has failed."""
         job, outcome, attempts = self._job, self._outcome, self._attempts
         while running:
@@ -152,24 +156,26 @@ class _AttemptRunner:
                 if not status:
                     continue
                 if not self._can_lose(job, rank, outcome):
-                    outcome.failed[rank] = status
+                    outcome.failed_exit_codes[rank] = status
                     return
-                outcome.lost[rank] = status
-                mark_lost(job.folder, rank)
+                outcome.lost_worker_exit_codes[rank] = status
+                mark_rank_lost(job.folder, rank)
                 for name in CONTROL_LOG_NAMES:
-                    post_entry(make_prefix_store(store, control_log_prefix(name)), [WORKER_LOST, rank])
-                if attempts.restarts < attempts.max_restarts:
-                    post_entry(make_prefix_store(store, control_log_prefix(PROGRESS)), [MEMBERSHIP_CHANGE])
+                    append_control_log_entry(make_prefix_store(store, control_log_prefix(name)), [WORKER_LOST, rank])
+                if attempts.num_restarts < attempts.max_restarts:
+                    append_control_log_entry(
+                        make_prefix_store(store, control_log_prefix(PROGRESS_LOG_NAME)), [MEMBERSHIP_CHANGE]
+                    )
                 store.set(rank_done_key(rank), "")
 
     def _torchrun_env(self, rank: int, port: int) -> dict[str, str]:
         return make_torchrun_env(
             rank,
-            self._hosts.machines(self._job),
+            self._hosts.machine_by_rank(self._job),
             address=self._hosts.address,
             port=port,
             run_id=Path(self._job.folder).name,
-            restarts=self._attempts.restarts,
+            restarts=self._attempts.num_restarts,
             max_restarts=self._attempts.max_restarts,
         )
 
@@ -177,7 +183,11 @@ class _AttemptRunner:
 def can_lose_worker(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
     """Return whether the run survives losing `rank`: a worker that is training and is not the last."""
     workers = job.roles.count("worker")
-    if job.roles[rank] != "worker" or len(outcome.lost) + 1 == workers or read_steps(job.folder)[rank] < 0:
+    if (
+        job.roles[rank] != "worker"
+        or len(outcome.lost_worker_exit_codes) + 1 == workers
+        or read_current_steps(job.folder)[rank] < 0
+    ):
         return False
     report = (
         read_exit_reports(job.folder, len(job.roles))[rank] if exit_report_path(job.folder, rank).exists() else None

@@ -17,12 +17,12 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.seeding import derive_seed
 from geartrain.engines.launch.control_plane import RealControlPlane
-from geartrain.engines.launch.recorder import Recorder
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.real.datagrams import RealDatagrams
 from geartrain.engines.real.shared_memory import create_shared_tensor
-from geartrain.perf.trace.log import Span, StepMark
+from geartrain.perf.trace.rank_log import Span, StepLogEntry
 from geartrain.training.core.context import BackgroundTask, Context, Queue, Receiver, Waitable
-from geartrain.training.core.datagrams import Datagrams
+from geartrain.training.core.datagrams import DatagramEndpoint
 
 _POLL_INTERVAL = 0.0005  # Seconds between polls of objects that cannot notify; chosen.
 
@@ -30,7 +30,7 @@ _POLL_INTERVAL = 0.0005  # Seconds between polls of objects that cannot notify; 
 class RealClock:
     """Wall-clock time in seconds since all ranks were ready."""
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: RankLogRecorder) -> None:
         self._recorder = recorder
 
     def now(self) -> float:
@@ -39,14 +39,14 @@ class RealClock:
         return self._recorder.now() if times is None else times.now()
 
     def sleep(self, seconds: float) -> None:
-        with self._recorder.blocked("sleep"):
+        with self._recorder.record_blocked_time("sleep"):
             time.sleep(max(0.0, seconds))
 
 
 class RealTrace:
     """Writes spans and counters directly to the rank's log."""
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: RankLogRecorder) -> None:
         self._recorder, self._lock = recorder, threading.Lock()
 
     @contextmanager
@@ -100,7 +100,7 @@ class RealBackgroundTask(BackgroundTask):
 
     def _run(self) -> None:
         ctx = self._ctx
-        ctx.recorder.enter_task(self.name)
+        ctx.recorder.enter_background_task(self.name)
         torch.set_num_threads(1)  # a new thread starts with the default of the host
         if ctx.device.type == "cuda":
             torch.cuda.set_device(ctx.device)
@@ -123,7 +123,7 @@ class RealBackgroundTask(BackgroundTask):
         return self._ended
 
 
-def _no_store(name: str) -> Any:
+def _raise_store_unavailable(name: str) -> Any:
     raise ConfigurationError("a script's own loop has no store for ledgers and datagrams; only a `Training` has one")
 
 
@@ -135,7 +135,7 @@ class RankConfig:
         rank, world_size, num_workers, role, device, seed, nodes: see `Context`.
         make_group: Creates and registers a group from `(name, global ranks)`. Returns None on non-members.
         make_store: Returns the run's store under a prefix, on a new connection. Required by `Trainer` and datagrams.
-        fail: Terminates the rank with an error from any thread. Does not return.
+        exit_with_error: Terminates the rank with an error from any thread. Does not return.
         on_step: Called with the index of each step as it begins.
         elastic: Whether the run continues when a worker is lost.
     """
@@ -148,9 +148,9 @@ class RankConfig:
     seed: int
     nodes: tuple[int, ...]
     make_group: Callable[[str, Sequence[int]], dist.ProcessGroup | None]
-    fail: Callable[[BaseException], None]
+    exit_with_error: Callable[[BaseException], None]
     on_step: Callable[[int], None]
-    make_store: Callable[[str], Any] = _no_store
+    make_store: Callable[[str], Any] = _raise_store_unavailable
     elastic: bool = False
 
 
@@ -163,17 +163,21 @@ class RealContext(Context):
     """
 
     def __init__(
-        self, config: RankConfig, recorder: Recorder, workers: dist.ProcessGroup | None, everyone: dist.ProcessGroup
+        self,
+        config: RankConfig,
+        recorder: RankLogRecorder,
+        workers: dist.ProcessGroup | None,
+        everyone: dist.ProcessGroup,
     ) -> None:
         self.rank, self.world_size, self.num_workers = config.rank, config.world_size, config.num_workers
-        self.role, self.device, self.seed, self.meta = config.role, config.device, config.seed, False
+        self.role, self.device, self.seed, self.uses_meta_tensors = config.role, config.device, config.seed, False
         self.nodes = config.nodes
         if workers is not None:
             self.workers = workers
         self.everyone = everyone
         self.recorder = recorder
         self.clock, self.trace = RealClock(recorder), RealTrace(recorder)
-        self.fail, self.changed, self.shutting_down = config.fail, threading.Condition(), False
+        self.fail, self.changed, self.shutting_down = config.exit_with_error, threading.Condition(), False
         self._config = config
         self._rngs: dict[str, torch.Generator] = {}
         self.control_plane = RealControlPlane(self, recorder, self._rngs, config.make_store, config.elastic)
@@ -220,12 +224,12 @@ class RealContext(Context):
         source = dist.recv(buffer, group=group, tag=tag)
         return dist.get_group_rank(group, source)
 
-    def datagrams(self, size: int) -> Datagrams:
+    def datagrams(self, size: int) -> DatagramEndpoint:
         name = f"datagrams-{self._num_datagrams}"
         self._num_datagrams += 1
         return RealDatagrams(name, self._config.make_store(name), self.recorder, self.rank, self.world_size, size)
 
-    def shared(self, name: str, like: Tensor) -> Tensor:
+    def thread_shared_tensor(self, name: str, like: Tensor) -> Tensor:
         with self._lock:
             if name not in self._shared:
                 self._shared[name] = like.detach().clone()
@@ -247,13 +251,13 @@ class RealContext(Context):
             self._config.on_step(step)
             if hooks is not None:
                 hooks.begin_step()
-            steps.append(StepMark(step, self.recorder.now(), values=dict(values)))
-            self.recorder.stamp(steps[-1], "begin")
+            steps.append(StepLogEntry(step, self.recorder.now(), values=dict(values)))
+            self.recorder.set_timestamp(steps[-1], "begin")
             return
         mark = next((mark for mark in reversed(steps) if mark.step == step and mark.end < 0), None)
         if mark is None:
             raise ValueError(f"step {step} ends without having begun; mark its begin first")
-        self.recorder.stamp(mark, "end")
+        self.recorder.set_timestamp(mark, "end")
         mark.values.update(values, **(hooks.end_step() if hooks is not None else {}))
 
     def wait_until(
@@ -262,7 +266,7 @@ class RealContext(Context):
         """Block until `condition()` holds, or return False at `deadline`. The caller must hold `changed`."""
         if condition():
             return True
-        with self.recorder.blocked(reason):
+        with self.recorder.record_blocked_time(reason):
             while not condition():
                 remaining = None if deadline is None else deadline - self.clock.now()
                 if remaining is not None and remaining <= 0:

@@ -23,25 +23,27 @@ import numpy as np
 
 from geartrain.common.platforms import IS_LINUX, has_netlink, require_posix
 from geartrain.engines.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
-from geartrain.engines.launch.recorder import Recorder
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.real.udp import MAX_PACKETS_PER_CALL, make_packet_socket
-from geartrain.perf.trace.log import CommOp
-from geartrain.training.core.datagrams import Datagrams, Packets
+from geartrain.perf.trace.rank_log import CommOp
+from geartrain.training.core.datagrams import DatagramEndpoint, Packets
 
-_BUFFER_BYTES = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
-_FORCE_OPTIONS = {
+_SOCKET_BUFFER_BYTES = 32 << 20  # bytes asked for; chosen: jumbo packets of 32 workers, 64 each
+_FORCE_BUFFER_SIZE_OPTIONS = {
     socket.SO_RCVBUF: 33,
     socket.SO_SNDBUF: 32,
 }  # SO_RCVBUFFORCE, SO_SNDBUFFORCE: beyond the system's limit
-_OVERHEAD = 512  # bytes that the kernel counts for a packet besides; it rounds its memory up to a power of two, too
+_KERNEL_BYTES_PER_PACKET = (
+    512  # bytes that the kernel counts for a packet besides; it rounds its memory up to a power of two, too
+)
 _SEND_TIMEOUT, _RETRY_DELAY = 1.0, 1e-4  # seconds; chosen
-_IP_UDP = 28
+_IP_UDP_HEADER_BYTES = 28
 _MAX_COALESCE_DELAY = 2e-3  # seconds; chosen
 _LOG_MERGE_WINDOW = 0.05  # seconds within which sends outside operations are one entry of the log; chosen
 
 
-class RealDatagrams(Datagrams):
-    """`Datagrams` implementation over a UDP socket.
+class RealDatagrams(DatagramEndpoint):
+    """`DatagramEndpoint` implementation over a UDP socket.
 
     Args:
         name: Endpoint name, the same on all ranks.
@@ -53,15 +55,17 @@ class RealDatagrams(Datagrams):
 
     reliable = False
 
-    def __init__(self, name: str, store: Any, recorder: Recorder, rank: int, world_size: int, size: int) -> None:
+    def __init__(self, name: str, store: Any, recorder: RankLogRecorder, rank: int, world_size: int, size: int) -> None:
         require_posix("a strategy that sends datagrams")
         self._name, self._recorder, self._rank = name, recorder, rank
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._sock.setblocking(False)
         interface = os.environ.get("GLOO_SOCKET_IFNAME", LOOPBACK_INTERFACE).split(",")[0]
         self._sock.bind((ipv4_interfaces()[interface], 0))
-        _enlarge_buffer(self._sock, socket.SO_SNDBUF)
-        capacity = _enlarge_buffer(self._sock, socket.SO_RCVBUF) * size // (2 * (size + _OVERHEAD))
+        _enlarge_socket_buffer(self._sock, socket.SO_SNDBUF)
+        capacity = (
+            _enlarge_socket_buffer(self._sock, socket.SO_RCVBUF) * size // (2 * (size + _KERNEL_BYTES_PER_PACKET))
+        )
         store.set(str(rank), json.dumps([*self._sock.getsockname(), capacity, _max_gso_size(interface, size)]))
         endpoints = [json.loads(store.get(str(other))) for other in range(world_size)]
         self.receive_buffer_bytes = min(capacity for _, _, capacity, _ in endpoints)
@@ -108,18 +112,18 @@ class RealDatagrams(Datagrams):
             key = (self._name, "d", self._rank, self._num_sends)
             op = self._last = CommOp(key, "send", 0, 0, now, self._recorder.task_name, (self._rank,), size, done=now)
             self._num_sends += 1
-            self._write(op)
+            self._log_op(op)
         op.done = now
         return op
 
-    def _write(self, op: CommOp) -> None:
+    def _log_op(self, op: CommOp) -> None:
         if self._recorder.recording:
             self._recorder.log.ops.append(op)
 
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
         num_received = self._drain_socket(0)
         if not num_received:
-            self._wait(deadline)
+            self._wait_for_packets(deadline)
             num_received = self._drain_socket(0)
         if 0 < num_received < preferred_count and self._rate * _MAX_COALESCE_DELAY > 1:
             time.sleep(min(_MAX_COALESCE_DELAY, (preferred_count - num_received) / self._rate))
@@ -147,7 +151,7 @@ class RealDatagrams(Datagrams):
         self._rate += (num_received / max(now - self._rate_updated_at, 1e-6) - self._rate) / 4
         self._rate_updated_at = now
 
-    def _wait(self, deadline: float | None) -> None:
+    def _wait_for_packets(self, deadline: float | None) -> None:
         recorder = self._recorder
         remaining = None if deadline is None else max(0.0, deadline - recorder.now())
         timeout = None if remaining is None or remaining == float("inf") else 1000 * remaining
@@ -156,7 +160,7 @@ class RealDatagrams(Datagrams):
             self._readable.poll(timeout)
             recorder.resume()
             return
-        with recorder.blocked("datagrams", self._operation.key if self._operation is not None else None):
+        with recorder.record_blocked_time("datagrams", self._operation.key if self._operation is not None else None):
             self._readable.poll(timeout)
 
     @contextmanager
@@ -166,7 +170,7 @@ class RealDatagrams(Datagrams):
         key = (self._name, "c", self._num_operations)
         self._num_operations += 1
         self._operation = op = CommOp(key, kind, 0, 0, recorder.now(), recorder.task_name, tuple(ranks), size)
-        self._write(op)
+        self._log_op(op)
         yield
         self._operation = None
         op.done = recorder.now()
@@ -184,16 +188,16 @@ def _max_gso_size(interface: str, size: int) -> int:
     with IPRoute() as route:
         (link,) = route.get_links(ifname=interface)
     gso_size, mtu = link.get_attr("IFLA_GSO_MAX_SIZE"), link.get_attr("IFLA_MTU")
-    return int(gso_size) if gso_size and size + _IP_UDP <= mtu else 0
+    return int(gso_size) if gso_size and size + _IP_UDP_HEADER_BYTES <= mtu else 0
 
 
-def _enlarge_buffer(sock: socket.socket, option: int) -> int:
+def _enlarge_socket_buffer(sock: socket.socket, option: int) -> int:
     """Request a larger socket buffer and return its size in bytes, including kernel overhead."""
     for halvings in range(8):  # Linux caps an oversized request, but macOS rejects it.
         with suppress(OSError):
-            sock.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES >> halvings)
+            sock.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BUFFER_BYTES >> halvings)
             break
     if IS_LINUX:
         with suppress(PermissionError):
-            sock.setsockopt(socket.SOL_SOCKET, _FORCE_OPTIONS[option], _BUFFER_BYTES)
+            sock.setsockopt(socket.SOL_SOCKET, _FORCE_BUFFER_SIZE_OPTIONS[option], _SOCKET_BUFFER_BYTES)
     return sock.getsockopt(socket.SOL_SOCKET, option)

@@ -23,20 +23,20 @@ from geartrain.common.resource_limits import check_int_range
 from geartrain.common.torch_compat import add_group_to_world, make_gloo_group, make_nccl_group, make_prefix_store
 from geartrain.common.torch_compat.object_collectives import signed_object_collectives
 from geartrain.common.usercode.main_module import MainModule
-from geartrain.engines.base import Engine, HasLostWorkerPolicy, check_events
+from geartrain.engines.base import Engine, HasLostWorkerPolicy, check_faults_supported
 from geartrain.engines.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoints
-from geartrain.engines.launch.device_times import DeviceTimestamps
-from geartrain.engines.launch.local import DEFAULT_TIMEOUT, launch, requires_all_ranks
+from geartrain.engines.launch.cuda_timestamps import DeviceTimestamps
+from geartrain.engines.launch.local_launcher import DEFAULT_TIMEOUT, launch, requires_all_ranks
 from geartrain.engines.launch.loopback import patch_tcp_store
-from geartrain.engines.launch.multinode.assignment import assign_devices
-from geartrain.engines.launch.multinode.command import current_coordinator
-from geartrain.engines.launch.multinode.coordinator import SlotHosts
+from geartrain.engines.launch.multinode.coordinator import MultiNodeHostBackend
+from geartrain.engines.launch.multinode.rank_assignment import assign_devices
+from geartrain.engines.launch.multinode.run_command import current_coordinator
 from geartrain.engines.launch.rank_process import RankProcess, run_exit_functions
 from geartrain.engines.launch.resume import resume_program, track_script_saves
 from geartrain.engines.launch.supervisor import (
     LocalHostBackend,
     can_lose_worker,
-    make_supervised_starter,
+    make_supervised_rank_starter,
     rank_done_key,
 )
 from geartrain.engines.real.context import RankConfig, RealContext
@@ -44,7 +44,7 @@ from geartrain.engines.real.recording_group import RecordingGroup, record_all_gr
 from geartrain.engines.real.script_context import set_rank_process, set_script_context
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 from geartrain.training.trainer import Trainer
 
@@ -92,7 +92,7 @@ class RealEngine(Engine):
             raise ConfigurationError(
                 "the real engine needs real tensors and cannot run with meta=True; use the simulated engine for that"
             )
-        check_events(cluster, self.name)
+        check_faults_supported(cluster, self.name)
         if self.max_restarts and isinstance(main, Trainer):
             with with_checkpoints(main, DEFAULT_CHECKPOINT_INTERVAL) as main:
                 return self._run(main, Placement(cluster, workers, services), seed)
@@ -103,10 +103,14 @@ class RealEngine(Engine):
         roles = [placement.role(rank) for rank in range(size)]
         survives = isinstance(main, HasLostWorkerPolicy) and main.on_lost_worker == "survives"
         leader = current_coordinator()
-        hosts: SlotHosts | None = None
+        hosts: MultiNodeHostBackend | None = None
         if leader is not None:
-            assignment = leader.assign(workers, placement.services)
-            hosts, nodes, devices = leader.hosts(assignment), assignment.machines, assignment.devices
+            assignment = leader.assign_ranks(workers, placement.services)
+            hosts, nodes, devices = (
+                leader.make_host_backend(assignment),
+                assignment.machine_by_rank,
+                assignment.cuda_index_by_rank,
+            )
         else:
             nodes, devices = placement.nodes, assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         program = FunctionProgram(main, workers, seed, self._select_devices(devices, workers), nodes, survives)
@@ -125,7 +129,7 @@ class RealEngine(Engine):
 def has_gpu_per_worker(num_workers: int) -> bool:
     """Return whether this host, or the enclosing launch, has a CUDA device for each of `num_workers`."""
     if (leader := current_coordinator()) is not None:
-        return None not in leader.assign(num_workers, ()).devices
+        return None not in leader.assign_ranks(num_workers, ()).cuda_index_by_rank
     return len(_visible_devices()) >= num_workers
 
 
@@ -134,12 +138,14 @@ def _visible_devices() -> tuple[str, ...]:
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
 
 
-def launch_kwargs(hosts: SlotHosts | None, survives: bool) -> dict[str, Any]:
+def launch_kwargs(hosts: MultiNodeHostBackend | None, survives: bool) -> dict[str, Any]:
     """Return the `launch` arguments that start ranks on `hosts`, or locally if it is None."""
     can_lose = can_lose_worker if survives else requires_all_ranks
     if hosts is not None:
-        return {"start": make_supervised_starter(hosts, can_lose), "can_lose": can_lose, "send": hosts.send}
-    return {"start": make_supervised_starter(LocalHostBackend(), can_lose), "can_lose": can_lose} if survives else {}
+        return {"start": make_supervised_rank_starter(hosts, can_lose), "can_lose": can_lose, "send": hosts.signal_rank}
+    return (
+        {"start": make_supervised_rank_starter(LocalHostBackend(), can_lose), "can_lose": can_lose} if survives else {}
+    )
 
 
 def launch_script(
@@ -170,7 +176,7 @@ def launch_script(
         raise ConfigurationError(f"{ranks} ranks cannot run a script; give a number of ranks of at least 1")
     check_int_range("max_restarts", max_restarts, minimum=0)
     leader = current_coordinator()
-    kwargs = launch_kwargs(leader.hosts(leader.assign(ranks, ())) if leader else None, survives=False)
+    kwargs = launch_kwargs(leader.make_host_backend(leader.assign_ranks(ranks, ())) if leader else None, survives=False)
     return launch(
         ScriptProgram(main),
         ["worker"] * ranks,
@@ -212,7 +218,7 @@ def _reset_inherited_state() -> None:
 
 
 def _connect_store(rank: RankProcess) -> Any:
-    """The launcher's store."""
+    """Connect to the launcher's rendezvous store."""
     store, _, _ = next(iter(rendezvous("env://", rank.rank, len(rank.job.roles))))
     return store
 
@@ -235,7 +241,7 @@ class FunctionProgram:
     Attributes:
         devices: Local CUDA index of each rank, or None for the CPU.
         nodes: Node of each rank.
-        survives: Whether the run continues when a worker is lost.
+        survives_lost_worker: Whether the run continues when a worker is lost.
     """
 
     main: Callable[[Context], Any]
@@ -243,7 +249,7 @@ class FunctionProgram:
     seed: int
     devices: tuple[int | None, ...]
     nodes: tuple[int, ...]
-    survives: bool = False
+    survives_lost_worker: bool = False
 
     def run(self, rank: RankProcess) -> Any:
         ctx = self._make_context(rank)
@@ -282,7 +288,7 @@ class FunctionProgram:
             add_group_to_world(group, name, "nccl" if cuda else "gloo", ranks)
             return group
 
-        workers = self._init_workers(rank, make_prefix_store(store, "workers"))
+        workers = self._init_worker_group(rank, make_prefix_store(store, "workers"))
         everyone = make_group("everyone", range(size))
         assert everyone is not None, "every rank is in it"
         config = RankConfig(
@@ -295,9 +301,9 @@ class FunctionProgram:
             nodes=self.nodes,
             make_group=make_group,
             make_store=lambda name: make_prefix_store(_connect_store(rank), name),
-            fail=rank.fail,
+            exit_with_error=rank.fail,
             on_step=rank.on_step,
-            elastic=self.survives,
+            elastic=self.survives_lost_worker,
         )
         ctx = RealContext(config, recorder, workers, everyone)
         set_script_context(ctx)
@@ -305,13 +311,13 @@ class FunctionProgram:
         if rank.rank == 0:
             if recorder.engine_hooks is not None:
                 recorder.engine_hooks.begin_program()
-            origin = recorder.origin if rank.attempt else time.monotonic()
+            origin = recorder.origin if rank.restart_count else time.monotonic()
             store.set("origin", repr(origin - rank.job.clock_offset))
-        recorder.set_clock(float(store.get("origin")) + rank.job.clock_offset)
+        recorder.set_time_origin(float(store.get("origin")) + rank.job.clock_offset)
         recorder.recording = True
         return ctx
 
-    def _init_workers(self, rank: RankProcess, store: Any) -> dist.ProcessGroup | None:
+    def _init_worker_group(self, rank: RankProcess, store: Any) -> dist.ProcessGroup | None:
         if rank.rank >= self.num_workers:
             return None
         # On a single host, `nodes` comes from the cluster description and may name several.

@@ -14,8 +14,8 @@ During backward, C++ waits on a work's future, which cannot be observed. An auto
 therefore waits on the work first and records the time. Python waits on a future are not recorded.
 
 For gloo receives, `is_completed()` is False until `wait()` is called. With NCCL, `wait()` only orders streams, so times
-come from CUDA events (see `geartrain.engines.launch.device_times`). Any-source and fixed-source receives must not share
-a tag, or messages cannot be numbered.
+come from CUDA events (see `geartrain.engines.launch.cuda_timestamps`). Any-source and fixed-source receives must not
+share a tag, or messages cannot be numbered.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from torch import Tensor
 
 from geartrain.common.torch_compat import (
     CollectiveCall,
-    ForwardCall,
+    ForwardCollectiveFn,
     ForwardingGroup,
-    GroupRequest,
+    ProcessGroupArgs,
     at_end_of_backward,
     in_backward,
     make_gloo_group,
@@ -44,9 +44,9 @@ from geartrain.common.torch_compat import (
     register_backend,
     wrap_new_groups,
 )
-from geartrain.engines.launch.recorder import Recorder
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.perf.comm.collectives import plan_collective
-from geartrain.perf.trace.log import BlockedInterval, CommOp, RankLog
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog
 
 BACKEND = "geartrain-gloo"
 
@@ -120,7 +120,7 @@ class RecordingGroup(ForwardingGroup):
     def __init__(
         self,
         inner: dist.ProcessGroup,
-        recorder: Recorder,
+        recorder: RankLogRecorder,
         label: str,
         ranks: Sequence[int],
         through_host: bool = False,
@@ -133,7 +133,7 @@ class RecordingGroup(ForwardingGroup):
         self._in_flight: list[RecordedWork] = []
         recorder.before_snapshot.append(self.poll_completed)
 
-    def launch(self, call: CollectiveCall, forward: ForwardCall) -> dist.Work:
+    def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> dist.Work:
         recorder = self.recorder
         if not recorder.recording:
             return forward(self.inner)
@@ -148,7 +148,7 @@ class RecordingGroup(ForwardingGroup):
         if self._in_flight:
             self.poll_completed()
         op = CommOp(key, call.kind, nbytes, messages, recorder.now(), recorder.task_name, self.ranks, size)
-        recorder.stamp(op, "posted")
+        recorder.set_timestamp(op, "posted")
         recorder.log.ops.append(op)
         # All book-keeping is done before: the threads of gloo need the core as soon as the operation begins.
         work = RecordedWork(self, op)
@@ -157,12 +157,12 @@ class RecordingGroup(ForwardingGroup):
         return work
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
-        return self._post("send", tensor, self.group_rank, destination, tag)
+        return self._post_p2p("send", tensor, self.group_rank, destination, tag)
 
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
-        return self._post("recv", tensor, source, self.group_rank, tag)
+        return self._post_p2p("recv", tensor, source, self.group_rank, tag)
 
-    def _post(self, kind: str, tensor: Tensor, source: int | None, destination: int, tag: int) -> dist.Work:
+    def _post_p2p(self, kind: str, tensor: Tensor, source: int | None, destination: int, tag: int) -> dist.Work:
         recorder, is_send = self.recorder, kind == "send"
         recorder.wait_for_device()
         op = CommOp((), kind, 0, int(is_send), recorder.now(), recorder.task_name, (), tensor.nbytes)
@@ -176,7 +176,7 @@ class RecordingGroup(ForwardingGroup):
         work, buffer = RecordedWork(self, op, any_source=tag if source is None else None), tensor
         if self._through_host and needs_host_staging(tensor):
             buffer = tensor.cpu() if is_send else torch.empty_like(tensor, device="cpu")
-            work.stage(buffer, None if is_send else tensor)
+            work.set_staging_buffer(buffer, None if is_send else tensor)
         if is_send:
             work.set_inner_work(self.inner.send([buffer], destination, tag))
         elif source is None:
@@ -218,10 +218,10 @@ class RecordedWork(dist.Work):
         self._target: Tensor | None = None
 
     def set_inner_work(self, work: dist.Work) -> None:
-        """Attach the inner group's work handle."""
+        """Attach the `dist.Work` returned by the wrapped process group."""
         self._work = work
 
-    def stage(self, host: Tensor, target: Tensor | None) -> None:
+    def set_staging_buffer(self, host: Tensor, target: Tensor | None) -> None:
         """Keep the `host` staging buffer alive, and copy it to `target`, if given, on completion."""
         self._host, self._target = host, target
 
@@ -231,7 +231,7 @@ class RecordedWork(dist.Work):
             return self._wait(timeout)
         recorder.wait_for_device()
         entry = BlockedInterval(recorder.now(), -1.0, op.key, recorder.task_name, op.kind)
-        recorder.stamp(entry, "begin")
+        recorder.set_timestamp(entry, "begin")
         recorder.log.blocked.append(entry)
         recorder.waits[entry.task_name] = entry
         try:
@@ -247,8 +247,8 @@ class RecordedWork(dist.Work):
         if self._any_source is not None:
             self._group.assign_message_key(op, recv_source_rank(self._work), self._group.group_rank, self._any_source)
             entry.key = op.key
-        recorder.stamp(entry, "end")
-        recorder.stamp(op, "done")
+        recorder.set_timestamp(entry, "end")
+        recorder.set_timestamp(op, "done")
         return done
 
     def _wait(self, timeout: timedelta | None) -> bool:
@@ -302,28 +302,28 @@ class RecordedWork(dist.Work):
     _source_rank = source_rank
 
 
-_recorder: Recorder | None = None
+_recorder: RankLogRecorder | None = None
 
 
-def use_recorder(recorder: Recorder) -> None:
+def set_process_recorder(recorder: RankLogRecorder) -> None:
     """Set the process's recorder, and make `init_process_group("geartrain-gloo")` give recording groups."""
     global _recorder
     _recorder = recorder
     register_backend(BACKEND, _create_group)
 
 
-def _create_group(request: GroupRequest) -> dist.ProcessGroup:
-    recorder = _recorder or Recorder(RankLog(request.ranks[request.group_rank], "worker"))
-    use_recorder(recorder)
+def _create_group(request: ProcessGroupArgs) -> dist.ProcessGroup:
+    recorder = _recorder or RankLogRecorder(RankLog(request.ranks[request.group_rank], "worker"))
+    set_process_recorder(recorder)
     inner = make_gloo_group(request.store, request.group_rank, request.group_size, request.timeout)
     return RecordingGroup(inner, recorder, request.name, request.ranks)
 
 
-def record_all_groups(recorder: Recorder, through_host: bool = False) -> None:
+def record_all_groups(recorder: RankLogRecorder, through_host: bool = False) -> None:
     """From now on every group made in this process, by whatever backend, writes into this recorder's log.
 
     Args:
         through_host: see `RecordingGroup`.
     """
-    use_recorder(recorder)
+    set_process_recorder(recorder)
     wrap_new_groups(lambda group, name, ranks: RecordingGroup(group, recorder, name, ranks, through_host))

@@ -17,13 +17,13 @@ import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
-from geartrain.engines.launch.environment import detect_launcher
-from geartrain.engines.launch.hosts import configure_interfaces, join_launch, local_host_info
+from geartrain.engines.launch.host_discovery import configure_network_interfaces, local_host_info, rendezvous_processes
+from geartrain.engines.launch.launcher_env import detect_launcher
 from geartrain.engines.launch.loopback import default_to_loopback
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.rank_process import RankProcess
-from geartrain.engines.launch.recorder import Recorder
 from geartrain.engines.real.context import RankConfig, RealContext
-from geartrain.perf.trace.log import RankLog
+from geartrain.perf.trace.rank_log import RankLog
 
 
 @dataclass
@@ -32,41 +32,43 @@ class _ScriptState:
 
     process: RankProcess | None = None
     context: RealContext | None = None
-    world: Any = None
+    default_group: Any = None
 
 
-_state = _ScriptState()
+_script_state = _ScriptState()
 
 
 def set_rank_process(process: RankProcess) -> None:
     """Register this process as a rank started by an engine."""
-    _state.process = process
+    _script_state.process = process
 
 
 def set_script_context(ctx: RealContext) -> None:
     """Make `script_context` return `ctx` until the default process group changes."""
-    _state.context, _state.world = ctx, dist.group.WORLD
+    _script_state.context, _script_state.default_group = ctx, dist.group.WORLD
 
 
 def script_context() -> RealContext:
     """Return this process's context, recreating it if the default process group has changed."""
-    if _state.context is None or _state.world is not dist.group.WORLD:
+    if _script_state.context is None or _script_state.default_group is not dist.group.WORLD:
         set_script_context(_create_context())
-    assert _state.context is not None
-    return _state.context
+    assert _script_state.context is not None
+    return _script_state.context
 
 
 def _create_context() -> RealContext:
-    process = _state.process
+    process = _script_state.process
     if process is None:
-        recorder = Recorder(RankLog(0, "worker"))
+        recorder = RankLogRecorder(RankLog(0, "worker"))
         recorder.recording = False  # Without an engine, the log would grow and never be read.
     else:
         recorder = process.recorder
     recording, recorder.recording = recorder.recording, False  # Keep setup traffic out of the log.
     try:
         _init_default_group()
-        ctx = RealContext(_make_rank_config(process), recorder, dist.group.WORLD, _group("everyone", range(_size())))
+        ctx = RealContext(
+            _make_rank_config(process), recorder, dist.group.WORLD, _new_process_group("everyone", range(_world_size()))
+        )
     finally:
         recorder.recording = recording
     atexit.register(_on_exit, ctx)
@@ -74,7 +76,7 @@ def _create_context() -> RealContext:
 
 
 def _init_default_group() -> None:
-    """Make the default group, unless the script has done so."""
+    """Initialize the default process group, unless the user's script already has."""
     if dist.is_initialized():
         return
     launch_env = detect_launcher()
@@ -82,11 +84,11 @@ def _init_default_group() -> None:
         default_to_loopback()
         dist.init_process_group("gloo", store=make_local_store(), rank=0, world_size=1)
         return
-    store, topology = join_launch(launch_env)
-    configure_interfaces(topology)
-    if launch_env.rank == 0 and _state.process is None:
+    store, topology = rendezvous_processes(launch_env)
+    configure_network_interfaces(topology)
+    if launch_env.rank == 0 and _script_state.process is None:
         print(f"geartrain: {topology}", file=sys.stderr)
-    device = topology.devices[launch_env.rank] if topology.all_on_cuda else None
+    device = topology.cuda_index_by_rank[launch_env.rank] if topology.all_on_cuda else None
     if device is not None:
         torch.cuda.set_device(device)
     backend = "gloo" if device is None else "cpu:gloo,cuda:nccl"
@@ -95,12 +97,12 @@ def _init_default_group() -> None:
     )
 
 
-def _size() -> int:
+def _world_size() -> int:
     return dist.get_world_size()
 
 
 def _make_rank_config(process: RankProcess | None) -> RankConfig:
-    size = _size()
+    size = _world_size()
     hosts = _all_gather_host_ids()
     names = list(dict.fromkeys(hosts))
     return RankConfig(
@@ -108,45 +110,45 @@ def _make_rank_config(process: RankProcess | None) -> RankConfig:
         world_size=size,
         num_workers=size,
         role="worker",
-        device=_device(),
+        device=_default_device(),
         seed=0,
         nodes=tuple(names.index(host) for host in hosts),
-        make_group=_group,
-        fail=_fail if process is None else process.fail,
-        on_step=_ignore if process is None else process.on_step,
+        make_group=_new_process_group,
+        exit_with_error=_exit_with_error if process is None else process.fail,
+        on_step=_ignore_step if process is None else process.on_step,
     )
 
 
 def _all_gather_host_ids() -> list[int]:
     """Return a hash of each rank's host. This sends tensors, since object collectives unpickle what peers send."""
     digest = hashlib.sha256(local_host_info().machine.encode()).digest()
-    host_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_device())
-    host_ids = [torch.empty_like(host_id) for _ in range(_size())]
+    host_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_default_device())
+    host_ids = [torch.empty_like(host_id) for _ in range(_world_size())]
     dist.all_gather(host_ids, host_id)
     return torch.cat(host_ids).tolist()
 
 
-def _device() -> torch.device:
+def _default_device() -> torch.device:
     """The current CUDA device where the default group is NCCL's, else the CPU."""
     if torch.cuda.is_available() and "nccl" in dist.get_backend_config():
         return torch.device("cuda", torch.cuda.current_device())
     return torch.device("cpu")
 
 
-def _group(name: str, ranks: Sequence[int]) -> Any:
+def _new_process_group(name: str, ranks: Sequence[int]) -> Any:
     if list(ranks) != sorted(ranks):
         raise ConfigurationError(f"a group of a script's ranks is in ascending order; {tuple(ranks)} is not")
     group = dist.new_group(list(ranks))
     return None if group is dist.GroupMember.NON_GROUP_MEMBER else group
 
 
-def _fail(error: BaseException) -> None:
+def _exit_with_error(error: BaseException) -> None:
     """Exit the process after an error in a background task. torchrun stops the other ranks."""
     traceback.print_exception(error)
     os._exit(1)
 
 
-def _ignore(step: int) -> None:
+def _ignore_step(step: int) -> None:
     return
 
 
@@ -157,6 +159,6 @@ def _on_exit(ctx: RealContext) -> None:
     """
     ctx.shutting_down = True
     if not dist.is_initialized():
-        _state.context = _state.world = None
+        _script_state.context = _script_state.default_group = None
         del ctx.workers, ctx.everyone
         gc.collect()

@@ -15,7 +15,7 @@ from torch import Tensor
 from geartrain.common.errors import RunError, StrategyError
 
 _SHM_DIR = Path("/dev/shm")
-_PREFIX = "geartrain-tensor-"
+_FILE_NAME_PREFIX = "geartrain-tensor-"
 
 
 def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like: Tensor) -> Tensor:
@@ -53,7 +53,7 @@ def _shared_folder() -> Path:
 
 def _is_shared_file(path: Path) -> bool:
     """Return whether `_allocate_file` made `path`. Anyone can write a path to the store, and ranks overwrite it."""
-    if path.parent != _shared_folder() or not path.name.startswith(_PREFIX) or not path.exists():
+    if path.parent != _shared_folder() or not path.name.startswith(_FILE_NAME_PREFIX) or not path.exists():
         return False
     status = path.lstat()
     return stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1
@@ -61,7 +61,7 @@ def _is_shared_file(path: Path) -> bool:
 
 def _allocate_file(nbytes: int) -> str:
     """Create a file with `nbytes` preallocated and return its path."""
-    descriptor, path = tempfile.mkstemp(prefix=_PREFIX, dir=_shared_folder())
+    descriptor, path = tempfile.mkstemp(prefix=_FILE_NAME_PREFIX, dir=_shared_folder())
     try:
         os.ftruncate(descriptor, nbytes)
         if hasattr(os, "posix_fallocate"):

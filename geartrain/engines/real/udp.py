@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.platforms import IS_LINUX
-from geartrain.engines.launch.linux import libc
+from geartrain.engines.launch.linux_syscalls import libc
 
 Address = tuple[str, int]
 
@@ -33,7 +33,7 @@ MAX_PACKETS_PER_CALL = 256
 """Packets per system call, chosen so that the call overhead is negligible."""
 _UDP_SEGMENT, _UDP_GRO = 103, 104
 _MAX_SEGMENTS, _MAX_GSO_BYTES, _HEADER_BYTES = 64, 65_535, 42  # limits of one offloaded send
-_INT = struct.Struct("=i")
+_INT32_STRUCT = struct.Struct("=i")
 _RETRY_ERRNOS = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS})
 _IOVEC = np.dtype([("base", np.uint64), ("length", np.uint64)])
 _MMSGHDR = np.dtype(
@@ -120,12 +120,14 @@ class OffloadPacketSocket:
         num_received, coalesced = 0, self._coalesced
         while len(buffer) - num_received >= _MAX_SEGMENTS:
             try:
-                size, ancillary, *_ = self._sock.recvmsg_into([coalesced.data], socket.CMSG_SPACE(_INT.size))
+                size, ancillary, *_ = self._sock.recvmsg_into([coalesced.data], socket.CMSG_SPACE(_INT32_STRUCT.size))
             except OSError as error:
                 if error.errno in _RETRY_ERRNOS:
                     break
                 raise
-            packet_size = next((_INT.unpack(data[:4])[0] for _, kind, data in ancillary if kind == _UDP_GRO), size)
+            packet_size = next(
+                (_INT32_STRUCT.unpack(data[:4])[0] for _, kind, data in ancillary if kind == _UDP_GRO), size
+            )
             num_full, rest = divmod(size, packet_size)
             buffer[num_received : num_received + num_full, :packet_size] = coalesced[: num_full * packet_size].reshape(
                 num_full, packet_size
@@ -188,8 +190,8 @@ class MmsgPacketSocket:
         buffers, done = self._out, 0
         buffers.headers["name"] = self._names.ctypes.data + target * self._names.shape[1]
         while done < len(packets):
-            count = buffers.set_rows(packets[done : done + MAX_PACKETS_PER_CALL])
-            sent = self._checked(libc.sendmmsg(self._sock.fileno(), buffers.pointer, count, 0))
+            count = buffers.set_packet_buffers(packets[done : done + MAX_PACKETS_PER_CALL])
+            sent = self._check_syscall_result(libc.sendmmsg(self._sock.fileno(), buffers.pointer, count, 0))
             done += sent
             if sent < count:
                 break
@@ -197,14 +199,14 @@ class MmsgPacketSocket:
 
     def receive(self, buffer: NDArray[np.uint8], lengths: NDArray[np.uint32]) -> int:
         buffers = self._in
-        count = buffers.set_rows(buffer[:MAX_PACKETS_PER_CALL])
-        num_received = self._checked(
+        count = buffers.set_packet_buffers(buffer[:MAX_PACKETS_PER_CALL])
+        num_received = self._check_syscall_result(
             libc.recvmmsg(self._sock.fileno(), buffers.pointer, count, socket.MSG_DONTWAIT, None)
         )
         lengths[:num_received] = buffers.headers["length"][:num_received]
         return num_received
 
-    def _checked(self, result: int) -> int:
+    def _check_syscall_result(self, result: int) -> int:
         if result >= 0:
             return result
         number = ctypes.get_errno()
@@ -226,7 +228,7 @@ class _MmsgBuffers:
         self.pointer = ctypes.c_void_p(self.headers.ctypes.data)
         self._numbers = np.arange(MAX_PACKETS_PER_CALL, dtype=np.uint64)
 
-    def set_rows(self, rows: NDArray[np.uint8]) -> int:
+    def set_packet_buffers(self, rows: NDArray[np.uint8]) -> int:
         """Point the iovecs at `rows` and return their count."""
         count = len(rows)
         self._vectors["base"][:count] = self._numbers[:count] * rows.strides[0] + rows.ctypes.data

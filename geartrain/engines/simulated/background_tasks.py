@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from geartrain.engines.simulated.core.scheduler import SimEvent, SimThread
-from geartrain.engines.simulated.fabric import Fabric
+from geartrain.engines.simulated.simulation_state import Fabric
 from geartrain.training.core.context import BackgroundTask, Queue, Waitable
 
 
@@ -30,7 +30,7 @@ class ReadyNotifier:
         """Wake all threads that are blocked in `wait`."""
         self.count += 1
         changed, self._changed = self._changed, SimEvent("anything to become ready")
-        self.scheduler.fire(changed)
+        self.scheduler.fire_event(changed)
 
     def wait(self, deadline: float | None, reason: str) -> bool:
         """Block until `notify` is called. Return False if `deadline` passes first."""
@@ -46,7 +46,7 @@ class ReadyNotifier:
                 return self._first_ready(pending)
 
     def _first_ready(self, pending: Sequence[Waitable]) -> int | None:
-        thread = self.scheduler.sync()
+        thread = self.scheduler.run_earlier_events()
         num_polls = thread.polls
         ready_index = next((position for position, item in enumerate(pending) if item.ready()), None)
         thread.polls = num_polls  # not a busy loop: the caller blocks next
@@ -61,12 +61,12 @@ class SimulatedQueue(Queue):
         self._items: deque[Any] = deque()
 
     def put(self, item: Any) -> None:
-        self._notifier.scheduler.sync()
+        self._notifier.scheduler.run_earlier_events()
         self._items.append(item)
         self._notifier.notify()
 
     def get(self, deadline: float | None = None) -> Any:
-        self._notifier.scheduler.sync()
+        self._notifier.scheduler.run_earlier_events()
         while not self._items:
             if not self._notifier.wait(deadline, "a queue"):
                 if self._items:
@@ -75,7 +75,7 @@ class SimulatedQueue(Queue):
         return self._items.popleft()
 
     def ready(self) -> bool:
-        self._notifier.scheduler.sync()
+        self._notifier.scheduler.run_earlier_events()
         if not self._items:
             self._notifier.scheduler.count_failed_poll("polling an empty queue")
         return bool(self._items)
@@ -98,7 +98,7 @@ class SimulatedBackgroundTask(BackgroundTask):
 
     def ready(self) -> bool:
         scheduler = self._notifier.scheduler
-        scheduler.sync()
+        scheduler.run_earlier_events()
         if not self._thread.ended.done:
             scheduler.count_failed_poll(f"polling for the end of background task {self.name}")
         return self._thread.ended.done

@@ -1,4 +1,4 @@
-"""The control plane of simulated ranks, and its log: a shared list ordered by virtual time."""
+"""Coordination of simulated ranks outside their process groups, through a shared log in virtual time order."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from geartrain.engines.simulated.compute import SpeedSampler
 from geartrain.engines.simulated.core.scheduler import Scheduler, SimEvent
-from geartrain.engines.simulated.fabric import Fabric, RankState
-from geartrain.perf.trace.log import RankLog
+from geartrain.engines.simulated.op_timing import ComputeSpeedSampler
+from geartrain.engines.simulated.simulation_state import Fabric, RankState
+from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import WORKER_LOST, ControlEntry, ControlLog, ControlPlane
 
@@ -34,7 +34,7 @@ class SimulatedControlPlane(ControlPlane):
         fabric: Fabric,
         state: RankState,
         generators: dict[str, torch.Generator],
-        speed_sampler: SpeedSampler,
+        speed_sampler: ComputeSpeedSampler,
     ) -> None:
         self._ctx, self._fabric, self._state, self._generators, self._speed_sampler = (
             ctx,
@@ -65,7 +65,7 @@ class SimulatedControlPlane(ControlPlane):
         if timestamp > scheduler.current_thread().now:
             scheduler.wait(SimEvent("the moment at which the saved run continues"), timestamp)
 
-    def written(self) -> RankLog:
+    def current_rank_log(self) -> RankLog:
         return self._state.log
 
     def link_bytes(self) -> dict[str, float]:
@@ -87,7 +87,7 @@ class ControlLogBuffer:
         """Append an entry and wake the waiting readers."""
         self.entries.append(entry)
         event, self.appended = self.appended, _new_append_event()
-        scheduler.fire(event)
+        scheduler.fire_event(event)
 
 
 def get_log_buffer(fabric: Fabric, name: str) -> ControlLogBuffer:
@@ -108,11 +108,11 @@ class SimulatedControlLog(ControlLog):
 
     def post(self, entry: ControlEntry) -> None:
         scheduler = self._fabric.scheduler
-        scheduler.sync()
+        scheduler.run_earlier_events()
         self._buffer.add(scheduler, entry)
 
     def read(self) -> list[ControlEntry]:
-        self._fabric.scheduler.sync()
+        self._fabric.scheduler.run_earlier_events()
         entries = self._buffer.entries[self._num_read :]
         self._num_read += len(entries)
         return entries

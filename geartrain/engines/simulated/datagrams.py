@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from geartrain.engines.simulated.core.scheduler import SimEvent
-from geartrain.engines.simulated.fabric import Fabric
-from geartrain.perf.trace.log import CommOp
-from geartrain.training.core.datagrams import Datagrams, Packets
+from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.perf.trace.rank_log import CommOp
+from geartrain.training.core.datagrams import DatagramEndpoint, Packets
 
 _INBOX_CAPACITY = 1 << 62  # inboxes are unbounded
 
@@ -42,7 +42,7 @@ class DatagramHub:
     send_queues: dict[tuple[int, int], deque[_PacketBatch]] = field(default_factory=dict)
 
 
-class SimulatedDatagrams(Datagrams):
+class SimulatedDatagrams(DatagramEndpoint):
     """A rank's datagram endpoint on the simulated network.
 
     Args:
@@ -56,7 +56,7 @@ class SimulatedDatagrams(Datagrams):
     def __init__(self, fabric: Fabric, name: str, rank: int) -> None:
         self._fabric, self._name, self._rank = fabric, name, rank
         self.reliable = not fabric.loses_datagrams
-        self._hub = fabric.registry(DatagramHub).setdefault(name, DatagramHub())
+        self._hub = fabric.shared_objects(DatagramHub).setdefault(name, DatagramHub())
         self._hub.inboxes.setdefault(rank, deque())
         self._operation: CommOp | None = None
         self._num_operations = self._num_sends = 0
@@ -64,7 +64,7 @@ class SimulatedDatagrams(Datagrams):
     def send(self, targets: Sequence[int], packets: Packets) -> None:
         if not len(packets) or not targets:
             return
-        thread = self._fabric.scheduler.sync()
+        thread = self._fabric.scheduler.run_earlier_events()
         op = self._operation
         if op is None:
             key = (self._name, "d", self._rank, self._num_sends)
@@ -103,11 +103,11 @@ class SimulatedDatagrams(Datagrams):
         self._hub.inboxes.setdefault(target, deque()).append(packets)
         event = self._hub.arrival_events.pop(target, None)
         if event is not None:
-            self._fabric.scheduler.fire(event)
+            self._fabric.scheduler.fire_event(event)
 
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
         fabric, inbox = self._fabric, self._hub.inboxes[self._rank]
-        fabric.scheduler.sync()
+        fabric.scheduler.run_earlier_events()
         while not inbox:
             event = self._hub.arrival_events.setdefault(self._rank, SimEvent(f"packets of {self._name}"))
             key = self._operation.key if self._operation is not None else None
@@ -121,7 +121,7 @@ class SimulatedDatagrams(Datagrams):
 
     @contextmanager
     def operation(self, kind: str, size: int, ranks: Sequence[int]) -> Iterator[None]:
-        thread = self._fabric.scheduler.sync()
+        thread = self._fabric.scheduler.run_earlier_events()
         key = (self._name, "c", self._num_operations)
         self._num_operations += 1
         op = CommOp(key, kind, 0, 0, thread.now, thread.name, tuple(ranks), size)

@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, GeartrainError, RankFailed, RunError, ScriptError
 from geartrain.common.units import format_size, format_time
 from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location, user_stack, user_traceback
-from geartrain.engines.simulated.core.scheduler import SimThread
-from geartrain.engines.simulated.desync import format_findings
-from geartrain.engines.simulated.fabric import Fabric, format_ranks
-from geartrain.engines.simulated.fake_cuda import unsupported
-from geartrain.engines.simulated.rendezvous import (
+from geartrain.engines.simulated.comm_matching import (
     PendingCollective,
     PendingMessage,
     SimulatedGroupState,
     describe_mismatch,
 )
+from geartrain.engines.simulated.core.scheduler import SimThread
+from geartrain.engines.simulated.desync_detector import format_findings
+from geartrain.engines.simulated.fake_cuda import unsupported
+from geartrain.engines.simulated.simulation_state import Fabric, format_ranks
 
 
 class RankProcessError(Exception):
@@ -188,7 +188,7 @@ class FailureExplainer:
     def _likely_mismatch_cause(self, thread: SimThread) -> str:
         """Return the likely cause of a collective mismatch, or "" for a point-to-point mismatch."""
         actual = thread.state.rank.log.ops[-1]
-        channel = self.fabric.registry(SimulatedGroupState).get((actual.key[0], actual.peers))
+        channel = self.fabric.shared_objects(SimulatedGroupState).get((actual.key[0], actual.peers))
         collective = (
             channel.pending_collectives.get(actual.key[2]) if channel is not None and actual.key[1] == "c" else None
         )
@@ -208,7 +208,7 @@ class FailureExplainer:
                 f"{format_size(expected.size)}): a smaller last batch, or another shape of the model"
             )
         history = [(op.kind, op.size) for op in thread.state.rank.log.ops if op.key[:2] == actual.key[:2]][:-1]
-        predicted = _predict_next_calls(history)
+        predicted = _predict_next_collectives(history)
         actual_call, expected_call = (actual.kind, actual.size), (expected.kind, expected.size)
         if predicted[:1] == [expected_call]:
             if actual_call in predicted:
@@ -317,8 +317,8 @@ def _pluralize(ranks: Sequence[int], singular: str, plural: str) -> str:
     return singular if len(ranks) == 1 else plural
 
 
-def _predict_next_calls(past: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
-    """Return the next period of calls if the history ends in a repeated pattern, otherwise []."""
+def _predict_next_collectives(past: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
+    """Return the collectives expected next if a rank's call history ends in a repeating cycle, otherwise []."""
     for period in range(1, len(past) // 2 + 1):
         if past[-period:] == past[-2 * period : -period]:
             return list(past[-period:])

@@ -21,7 +21,6 @@ from geartrain.engines.simulated.control_plane import SimulatedControlPlane, get
 from geartrain.engines.simulated.core.scheduler import SimThread, current_sim_thread
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
 from geartrain.engines.simulated.diagnostics import FailureExplainer
-from geartrain.engines.simulated.fabric import Fabric, RankState
 from geartrain.engines.simulated.hang_detector import SimulatedHangDetector
 from geartrain.engines.simulated.node_faults import (
     abort_on_node_loss,
@@ -30,18 +29,24 @@ from geartrain.engines.simulated.node_faults import (
     schedule_node_changes,
 )
 from geartrain.engines.simulated.process_group import BACKEND, SimulatedGroup, make_group
-from geartrain.engines.simulated.ranks import HostRngState, RankThreads, run_ranks, simulated_process
+from geartrain.engines.simulated.rank_threads import (
+    HostRngState,
+    RankThreads,
+    configure_process_for_simulation,
+    run_ranks,
+)
+from geartrain.engines.simulated.simulation_state import Fabric, RankState
 from geartrain.engines.simulated.store import SimulatedStore
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.compute.contention import with_contention
-from geartrain.perf.trace.log import RunRecord, Span, StepMark
+from geartrain.perf.trace.rank_log import RunRecord, Span, StepLogEntry
 from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
-from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, PROGRESS
-from geartrain.training.core.datagrams import Datagrams
+from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, PROGRESS_LOG_NAME
+from geartrain.training.core.datagrams import DatagramEndpoint
 from geartrain.training.trainer import Trainer
 
 
@@ -122,7 +127,7 @@ class SimulatedEngine(Engine):
 
             return run_main
 
-        with simulated_process(), intercept_os_exit(lambda: current_sim_thread() is not None):
+        with configure_process_for_simulation(), intercept_os_exit(lambda: current_sim_thread() is not None):
             for rank in range(fabric.placement.num_ranks):
                 ranks.start(rank, fabric.placement.role(rank), body(rank))
             return run_ranks(ranks)
@@ -144,7 +149,7 @@ def _handle_membership_change(
         lost.append(change)
         fabric.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
     elif bool(ranks) == (change.kind == "leaves") and (ranks or main.strategy.on_resize != "refused"):
-        get_log_buffer(fabric, PROGRESS).add(fabric.scheduler, [MEMBERSHIP_CHANGE])
+        get_log_buffer(fabric, PROGRESS_LOG_NAME).add(fabric.scheduler, [MEMBERSHIP_CHANGE])
 
 
 def _can_survive_loss(fabric: Fabric, main: Trainer, ranks: Sequence[int]) -> bool:
@@ -176,7 +181,7 @@ class SimulatedContext(Context):
         placement = self._fabric.placement
         self._state: RankState = self._fabric.ranks[rank]
         self.rank, self.world_size, self.num_workers = rank, placement.num_ranks, placement.num_workers
-        self.role, self.seed, self.meta = placement.role(rank), seed, meta
+        self.role, self.seed, self.uses_meta_tensors = placement.role(rank), seed, meta
         self.nodes = placement.nodes
         self.device = torch.device("meta" if meta else "cpu")
         self.clock = _SimulatedClock(self)
@@ -222,14 +227,14 @@ class SimulatedContext(Context):
         return self._register_group(name, tuple(ranks)) if self.rank in ranks else None
 
     def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
-        now = self._scheduler.sync().now
+        now = self._scheduler.run_earlier_events().now
 
         def start(on_end: Callable[[], None]) -> SimThread:
             def body() -> None:
                 fn()
                 on_end()
 
-            return self._ranks.spawn(self._state, name, body, daemon, now)
+            return self._ranks.spawn_background_task(self._state, name, body, daemon, now)
 
         return SimulatedBackgroundTask(self._notifier, name, start)
 
@@ -244,11 +249,11 @@ class SimulatedContext(Context):
         work.wait()
         return int(work.source_rank())
 
-    def datagrams(self, size: int) -> Datagrams:
+    def datagrams(self, size: int) -> DatagramEndpoint:
         self._num_datagrams += 1
         return SimulatedDatagrams(self._fabric, f"{self._scope}datagrams-{self._num_datagrams}", self.rank)
 
-    def shared(self, name: str, like: torch.Tensor) -> torch.Tensor:
+    def thread_shared_tensor(self, name: str, like: torch.Tensor) -> torch.Tensor:
         if name not in self._shared:
             self._shared[name] = like.detach().clone()
         return self._shared[name]
@@ -270,7 +275,7 @@ class SimulatedContext(Context):
         if phase == "begin":
             self._ranks.new_step(self.rank)
             self._state.step = step
-            steps.append(StepMark(step, now, values=dict(values)))
+            steps.append(StepLogEntry(step, now, values=dict(values)))
         else:
             thread.host_time = now
             steps[-1].end = now
@@ -282,7 +287,7 @@ class _SimulatedClock:
         self._fabric = ctx._fabric
 
     def now(self) -> float:
-        return self._fabric.scheduler.local_time()
+        return self._fabric.scheduler.thread_time()
 
     def sleep(self, seconds: float) -> None:
         self._fabric.sleep(seconds)

@@ -7,9 +7,9 @@ import time
 
 from geartrain.common.errors import RankFailed
 from geartrain.common.usercode.stack_frames import innermost_user_location
-from geartrain.engines.launch.watchdog.liveness import LivenessProbe, is_polling_value
+from geartrain.engines.launch.watchdog.liveness import LivenessProbe, is_polling_tensor_value
 from geartrain.engines.simulated.core.scheduler import SimThread as Running
-from geartrain.engines.simulated.fabric import Fabric
+from geartrain.engines.simulated.simulation_state import Fabric
 
 IDLE_TIMEOUT = 6.0
 """Wall-clock seconds for which a rank may be idle (heuristic).
@@ -70,5 +70,5 @@ class SimulatedHangDetector:
         clock_advanced, self._now = now != self._now, now
         return clock_advanced and not (
             time.monotonic() - self._last_call_time > BUSY_WAIT_THRESHOLD
-            and is_polling_value(running.os_thread.ident or 0)
+            and is_polling_tensor_value(running.os_thread.ident or 0)
         )

@@ -17,7 +17,7 @@ import random
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.seeding import derive_seed
-from geartrain.engines.simulated.fabric import Fabric
+from geartrain.engines.simulated.simulation_state import Fabric
 from geartrain.perf.cluster.fault_schedule import FaultOccurrence, FaultSchedule, link_state
 from geartrain.perf.cluster.spec import Matrix
 
@@ -40,15 +40,15 @@ class SimulatedLinkFaults:
         self._active: dict[int, list[FaultOccurrence]] = {}
         self._rng = random.Random(derive_seed(seed, 0, "lost datagrams"))
         fabric.loses_datagrams = any(event.action.kind == "loses" for event in placement.cluster.events)
-        fabric.sample_delivery = self.sample_delivery
-        self._schedule_next()
+        fabric.sample_delivery = self.sample_packet_delivery
+        self._schedule_next_fault()
 
-    def _schedule_next(self) -> None:
+    def _schedule_next_fault(self) -> None:
         fault = next(self._upcoming, None)
         if fault is not None:
-            self._fabric.scheduler.call_at_passive(fault.time, lambda: self._begin(fault))
+            self._fabric.scheduler.call_at_passive(fault.time, lambda: self._begin_fault(fault))
 
-    def _begin(self, fault: FaultOccurrence) -> None:
+    def _begin_fault(self, fault: FaultOccurrence) -> None:
         scheduler, links = self._fabric.scheduler, list(self._affected_links(fault))
         for link in links:
             self._active.setdefault(link, []).append(fault)
@@ -56,10 +56,10 @@ class SimulatedLinkFaults:
         if fault.until < math.inf:
             # The end of an outage unblocks ranks, so it rules out a deadlock. The end of any other fault does not.
             schedule = scheduler.call_at if fault.action.kind == "down" else scheduler.call_at_passive
-            schedule(fault.until, lambda: self._end(fault, links))
-        self._schedule_next()
+            schedule(fault.until, lambda: self._end_fault(fault, links))
+        self._schedule_next_fault()
 
-    def _end(self, fault: FaultOccurrence, links: Sequence[int]) -> None:
+    def _end_fault(self, fault: FaultOccurrence, links: Sequence[int]) -> None:
         for link in links:
             self._active[link].remove(fault)
             self._update_capacity(link)
@@ -90,7 +90,7 @@ class SimulatedLinkFaults:
             )
         return payload / round_trip * math.sqrt(1.5 / loss) if round_trip else math.inf
 
-    def sample_delivery(self, links: Sequence[int]) -> bool:
+    def sample_packet_delivery(self, links: Sequence[int]) -> bool:
         """Sample whether a datagram sent over `links` is delivered."""
         delivery_probability = math.prod(1 - link_state(self._active.get(link, ())).loss for link in links)
         return delivery_probability == 1 or self._rng.random() < delivery_probability

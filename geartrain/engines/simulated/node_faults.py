@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 
 from geartrain.common.errors import RankFailed
 from geartrain.common.units import format_time
-from geartrain.engines.simulated.fabric import Fabric
-from geartrain.engines.simulated.rendezvous import SimulatedGroupState
+from geartrain.engines.simulated.comm_matching import SimulatedGroupState
+from geartrain.engines.simulated.simulation_state import Fabric
 from geartrain.perf.cluster.fault_schedule import MembershipChange
-from geartrain.perf.trace.log import RankLog
+from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.control_plane import WORKER_LOST
 
 
@@ -65,9 +65,9 @@ def kill_ranks(fabric: Fabric, change: MembershipChange, ranks: Sequence[int], d
     scheduler.call_at(fabric.loss_detected_at, announce_loss)
     for rank in ranks:
         fabric.lost_ranks[rank] = f"was lost with {name} at t = {format_time(change.time)}"
-        scheduler.kill(rank)
+        scheduler.kill_rank(rank)
         _truncate_log(fabric.ranks[rank].log, scheduler.now)
-        for channel in fabric.registry(SimulatedGroupState).values():
+        for channel in fabric.shared_objects(SimulatedGroupState).values():
             channel.on_rank_lost(rank)
 
 

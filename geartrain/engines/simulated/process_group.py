@@ -1,6 +1,6 @@
 """A process group for ranks that are threads, with real tensors and simulated time.
 
-This module posts, awaits and logs operations. See `rendezvous` for how they are matched and timed.
+This module posts, awaits and logs operations. See `comm_matching` for how they are matched and timed.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from torch.futures import Future
 from geartrain.common.errors import CollectiveMismatch, RunError
 from geartrain.common.torch_compat import (
     CollectiveCall,
-    ForwardCall,
-    GroupRequest,
+    ForwardCollectiveFn,
+    ProcessGroupArgs,
     PythonProcessGroup,
     RepeatedMetaChunks,
     at_end_of_backward,
@@ -24,11 +24,11 @@ from geartrain.common.torch_compat import (
     reduce_op_name,
     register_backend,
 )
-from geartrain.engines.simulated import numerics
+from geartrain.engines.simulated import collective_results
+from geartrain.engines.simulated.comm_matching import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
 from geartrain.engines.simulated.core.scheduler import SimEvent, current_sim_thread
-from geartrain.engines.simulated.fabric import Fabric, SimThreadState
-from geartrain.engines.simulated.rendezvous import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
-from geartrain.perf.trace.log import CommOp
+from geartrain.engines.simulated.simulation_state import Fabric, SimThreadState
+from geartrain.perf.trace.rank_log import CommOp
 
 BACKEND = "geartrain-simulated"
 
@@ -102,12 +102,12 @@ class SimulatedWork(dist.Work):
         if self._future is None:
             self._future = Future()
             if in_backward():
-                at_end_of_backward(self._resolve)
+                at_end_of_backward(self._resolve_future)
             else:
-                self._resolve()
+                self._resolve_future()
         return self._future
 
-    def _resolve(self) -> None:
+    def _resolve_future(self) -> None:
         self.wait()
         self._future.set_result(self._result)
 
@@ -128,12 +128,12 @@ class SimulatedGroup(PythonProcessGroup):
         self.group_state = group_state
         self.sequence = 0
 
-    def launch(self, call: CollectiveCall, forward: ForwardCall) -> SimulatedWork:
+    def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> SimulatedWork:
         group_state = self.group_state
         fabric = group_state.fabric
         if call.op is not None:
             call.op = reduce_op_name(call.op)
-            if call.op not in numerics.REDUCTIONS:
+            if call.op not in collective_results.SUPPORTED_REDUCE_OPS:
                 raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not simulated, nor is it in gloo")
         thread = (
             fabric.scheduler.current_thread()
@@ -144,18 +144,18 @@ class SimulatedGroup(PythonProcessGroup):
             (group_state.name, "c", sequence), call.kind, 0, 0, thread.now, thread.name, group_state.ranks, size
         )
         thread.state.rank.log.ops.append(op)
-        collective = group_state.enter(self.group_rank, sequence, call, op)
-        op.nbytes, op.messages = collective.load.sent[self.group_rank]
+        collective = group_state.enter_collective(self.group_rank, sequence, call, op)
+        op.nbytes, op.messages = collective.load.traffic_by_rank[self.group_rank]
         outputs = call.items[0].outputs if len(call.items) == 1 else [t for item in call.items for t in item.outputs]
         return SimulatedWork(fabric, collective.done, op, outputs, None)
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
-        return self.post(tensor, True, destination, tag)
+        return self.post_p2p(tensor, True, destination, tag)
 
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
-        return self.post(tensor, False, source, tag)
+        return self.post_p2p(tensor, False, source, tag)
 
-    def post(
+    def post_p2p(
         self,
         tensor: Tensor,
         is_send: bool,
@@ -172,7 +172,7 @@ class SimulatedGroup(PythonProcessGroup):
                 "  a strategy with servers needs them: engine.run(..., services=strategy.roles(workers).services)"
             )
         fabric = group_state.fabric
-        thread = fabric.scheduler.sync()
+        thread = fabric.scheduler.run_earlier_events()
         global_rank = group_state.ranks[self.group_rank]
         size = tensor.numel() * tensor.element_size()
         sent = (size, 1) if is_send and (peer is None or peer != self.group_rank) else (0, 0)
@@ -181,7 +181,7 @@ class SimulatedGroup(PythonProcessGroup):
         op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
         thread.state.rank.log.ops.append(op)
         message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
-        group_state.post(message)
+        group_state.post_message(message)
         return SimulatedWork(fabric, message.done, op, [tensor], message)
 
 
@@ -208,7 +208,7 @@ def _total_bytes(tensors: Sequence[Tensor]) -> int:
     return sum(map(nbytes, tensors))
 
 
-def create_group(request: GroupRequest) -> SimulatedGroup:
+def create_group(request: ProcessGroupArgs) -> SimulatedGroup:
     """Create the calling rank's process group. Requests with equal name and ranks share one group."""
     thread = current_sim_thread()
     if thread is None:
@@ -219,9 +219,9 @@ def create_group(request: GroupRequest) -> SimulatedGroup:
 
 def make_group(fabric: Fabric, name: str, ranks: tuple[int, ...], group_rank: int) -> SimulatedGroup:
     """Return one rank's handle to the group with this name and these global ranks."""
-    group_state = fabric.registry(SimulatedGroupState).get((name, ranks))
+    group_state = fabric.shared_objects(SimulatedGroupState).get((name, ranks))
     if group_state is None:
-        group_state = fabric.registry(SimulatedGroupState)[name, ranks] = SimulatedGroupState(fabric, name, ranks)
+        group_state = fabric.shared_objects(SimulatedGroupState)[name, ranks] = SimulatedGroupState(fabric, name, ranks)
     return SimulatedGroup(group_state, group_rank)
 
 

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from geartrain.common.torch_compat import Store
 from geartrain.engines.simulated.core.scheduler import SimEvent
-from geartrain.engines.simulated.fabric import Fabric
+from geartrain.engines.simulated.simulation_state import Fabric
 
 _DEFAULT_TIMEOUT = timedelta(minutes=5)
 
@@ -30,18 +30,18 @@ class SimulatedStore(Store):
         self._timeout = _DEFAULT_TIMEOUT
 
     def set(self, key: str, value: Any) -> None:
-        self._fabric.scheduler.sync()
+        self._fabric.scheduler.run_earlier_events()
         self._values[key] = _to_bytes(value)
         write_event = self._write_events.pop(key, None)
         if write_event is not None:
-            self._fabric.scheduler.fire(write_event)
+            self._fabric.scheduler.fire_event(write_event)
 
     def get(self, key: str, timeout: timedelta | None = None) -> bytes:
         self.wait([key], timeout)
         return self._values[key]
 
     def add(self, key: str, amount: int) -> int:
-        self._fabric.scheduler.sync()
+        self._fabric.scheduler.run_earlier_events()
         if not amount:
             self._fabric.scheduler.count_failed_poll(f"polling the counter {key!r} of the store")
         total = int(self._values.get(key, b"0")) + amount
@@ -49,7 +49,7 @@ class SimulatedStore(Store):
         return total
 
     def compare_set(self, key: str, expected: Any, desired: Any) -> bytes:
-        self._fabric.scheduler.sync()
+        self._fabric.scheduler.run_earlier_events()
         current = self._values.get(key)
         if current == _to_bytes(expected) or (current is None and not _to_bytes(expected)):
             self.set(key, desired)
@@ -62,16 +62,16 @@ class SimulatedStore(Store):
 
     def check(self, keys: Sequence[str]) -> bool:
         scheduler = self._fabric.scheduler
-        scheduler.sync()
+        scheduler.run_earlier_events()
         missing = [key for key in keys if key not in self._values]
         if missing:
-            scheduler.back_off(f"checks the store for {missing[0]!r}")
+            scheduler.back_off_polling(f"checks the store for {missing[0]!r}")
             return all(key in self._values for key in keys)
         return True
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         scheduler = self._fabric.scheduler
-        deadline = scheduler.sync().now + (timeout or self._timeout).total_seconds()
+        deadline = scheduler.run_earlier_events().now + (timeout or self._timeout).total_seconds()
         for key in keys:
             while key not in self._values:
                 write_event = self._write_events.setdefault(key, SimEvent(f"key {key!r} of the store"))
@@ -79,11 +79,11 @@ class SimulatedStore(Store):
                     raise dist.DistStoreError(f"waited {timeout or self._timeout} of virtual time for key {key!r}")
 
     def delete_key(self, key: str) -> bool:
-        self._fabric.scheduler.sync()
+        self._fabric.scheduler.run_earlier_events()
         return self._values.pop(key, None) is not None
 
     def num_keys(self, prefix: str = "") -> int:
-        self._fabric.scheduler.sync()
+        self._fabric.scheduler.run_earlier_events()
         self._fabric.scheduler.count_failed_poll("polling the store's key count")
         return sum(key.startswith(prefix) for key in self._values)
 

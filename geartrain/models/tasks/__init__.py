@@ -15,12 +15,12 @@ from geartrain.common.resource_limits import check_int_range
 from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
 from geartrain.common.usercode.loader import import_user_file
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.common.usercode.trust import check_may_run
+from geartrain.common.usercode.trust_policy import check_code_trusted
 from geartrain.models import WORKLOADS, get_workload
 from geartrain.models.tasks.causal_lm import CausalLM
-from geartrain.models.tasks.characters import Characters
+from geartrain.models.tasks.character_lm import Characters
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.packages_text import PackagesText
+from geartrain.models.tasks.package_text_classification import PackagesText
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -77,7 +77,7 @@ def get_task(name: str) -> Task:
 def check_task_named_by_data(name: str) -> None:
     """Raise `ConfigurationError` if a task that a data file names can download a model, unless the user trusts it."""
     if name.partition(":")[0].strip() == CausalLM.name:
-        check_may_run(f"the task {name!r} (it can download a model)")
+        check_code_trusted(f"the task {name!r} (it can download a model)")
 
 
 def _parse_task_options(name: str, text: str) -> dict[str, Any]:

@@ -19,8 +19,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat import DispatchMode, without_dispatch
-from geartrain.perf.capture.accounting import OpCostSequence, charged_to, is_charging_paused
+from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
+from geartrain.perf.capture.compute_accounting import OpCostSequence, charged_to, is_charging_paused
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.compute import OpCost
 
@@ -34,15 +34,18 @@ class RecordedBackward:
 
     Attributes:
         grad_events: Operator costs, each with the index of the parameter whose gradient is ready afterwards.
-        trailing_costs: Operator costs after the last gradient.
+        costs_after_last_grad: Operator costs after the last gradient.
     """
 
     grad_events: tuple[tuple[OpCostSequence, int], ...]
-    trailing_costs: OpCostSequence
+    costs_after_last_grad: OpCostSequence
 
 
 class BackwardRecorder(DispatchMode):
-    """Records operator costs, explicit charges and ready gradients, hiding them from other modes."""
+    """Dispatch mode that records a backward pass as operator costs and the points at which gradients are ready.
+
+    Costs added with `charge` are recorded too. Other dispatch modes do not see the operators.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,7 +54,7 @@ class BackwardRecorder(DispatchMode):
         self._pending: list[OpCost] = []
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        with without_dispatch():
+        with without_dispatch_modes():
             result = func(*args, **(kwargs or {}))
         op_cost = self._costs(func, args, kwargs, result)
         if op_cost is not ZERO_COST and not is_charging_paused():
@@ -66,13 +69,13 @@ class BackwardRecorder(DispatchMode):
 
     def on_grad_ready(self, position: int) -> None:
         """Record that the gradient of parameter `position` is ready."""
-        self._grad_events.append((self._flush(), position))
+        self._grad_events.append((self._take_pending_costs(), position))
 
     def finish(self) -> RecordedBackward:
         """Return the recorded backward pass."""
-        return RecordedBackward(tuple(self._grad_events), self._flush())
+        return RecordedBackward(tuple(self._grad_events), self._take_pending_costs())
 
-    def _flush(self) -> OpCostSequence:
+    def _take_pending_costs(self) -> OpCostSequence:
         op_costs, self._pending = OpCostSequence(tuple(self._pending)), []
         return op_costs
 

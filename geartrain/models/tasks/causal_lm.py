@@ -16,13 +16,13 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
-from geartrain.common.read import read_text, record_input_file
+from geartrain.common.input_files import read_text, record_input_file
 from geartrain.common.resource_limits import check_int_range
 from geartrain.models.hf_config_file import load_transformers_config
 from geartrain.training.task.definition import Task
 
 _MAX_TEXT_BYTES = 2**30
-_CHARS_PER_CALL = 2**20  # a tokenizer needs over 100 bytes of memory per character
+_CHARS_PER_TOKENIZER_CALL = 2**20  # a tokenizer needs over 100 bytes of memory per character
 _EVAL_FRACTION, _MAX_EVAL_SEQUENCES = 0.05, 512
 
 
@@ -138,7 +138,10 @@ class CausalLM(Task):
         """Return the file's token IDs with shape `(sequences, seq_len)`, dropping the incomplete last sequence."""
         text = read_text(file, "text file", TaskError, _MAX_TEXT_BYTES)
         record_input_file(file)
-        parts = (text[start : start + _CHARS_PER_CALL] for start in range(0, len(text) + 1, _CHARS_PER_CALL))
+        parts = (
+            text[start : start + _CHARS_PER_TOKENIZER_CALL]
+            for start in range(0, len(text) + 1, _CHARS_PER_TOKENIZER_CALL)
+        )
         encoded = (tokenizer(part, add_special_tokens=False, verbose=False)["input_ids"] for part in parts)
         tokens = torch.cat([torch.tensor(ids, dtype=torch.int32) for ids in encoded])
         count = len(tokens) // self.seq_len

@@ -16,13 +16,13 @@ from geartrain.common.errors import TaskError
 from geartrain.models.tasks.classification import classification_loss, classification_metrics
 from geartrain.training.task.definition import Task
 
-_FILE = Path(__file__).with_name("images") / "digits.npz"
+_DATASET_FILE = Path(__file__).with_name("images") / "digits.npz"
 
 
 @cache
 def _load_images() -> tuple[Tensor, Tensor]:
     """Return float32 images of shape `(1797, 1, 8, 8)` in [0, 1], and their int64 labels."""
-    with np.load(_FILE) as data:
+    with np.load(_DATASET_FILE) as data:
         pixels = torch.from_numpy((data["images"] / 16).astype(np.float32)).reshape(-1, 1, 8, 8)
         return pixels, torch.from_numpy(data["labels"].astype(np.int64))
 

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
-from geartrain.common.torch_compat import gradient_hooks, without_dispatch
+from geartrain.common.torch_compat import gradient_hooks, without_dispatch_modes
 from geartrain.models.tasks.backward_recording import GradState, RecordedBackward, record_backward
-from geartrain.perf.capture.accounting import OpCostSequence, charge, charge_all
+from geartrain.perf.capture.compute_accounting import OpCostSequence, charge_op_cost, charge_op_costs
 from geartrain.perf.compute.compute import OpCost, backward_op_cost, forward_op_cost, update_op_cost
-from geartrain.perf.workload.spec import UNUSED, Block, Layer, Workload
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Block, Layer, Workload
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.definition import Task
 
@@ -39,14 +39,14 @@ class _LayerGroup:
     layers: tuple[Layer, ...]
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def parameter_names(self) -> tuple[str, ...]:
         return tuple(p.name for layer in self.layers for p in layer.parameters)
 
 
 def _group_layers(workload: Workload) -> list[_LayerGroup]:
     groups: list[list[Layer]] = []
     for layer in workload.layers:
-        if layer.name == UNUSED:
+        if layer.name == UNUSED_PARAMS_LAYER:
             continue
         if layer.parameters or not groups:
             groups.append([])
@@ -55,8 +55,8 @@ def _group_layers(workload: Workload) -> list[_LayerGroup]:
 
 
 @dataclass(frozen=True)
-class _GroupCosts:
-    """A layer group's operator costs at one batch size, in order. `first` marks the first group."""
+class _LayerGroupCosts:
+    """Operator costs of a group of consecutive layers at one batch size, in execution order."""
 
     first: bool
     forward: tuple[OpCost, ...]
@@ -73,13 +73,13 @@ class _SharedProxyState:
         if dtype is None:
             raise TaskError(f"workload {workload.name!r} has type {kind}; known are {', '.join(_DTYPES)}")
         self.dtype = dtype
-        self._group_costs: dict[int, tuple[_GroupCosts, ...]] = {}
+        self._group_costs: dict[int, tuple[_LayerGroupCosts, ...]] = {}
         self._forwards: dict[int, OpCostSequence] = {}
         self._forward_by_group: dict[int, tuple[OpCostSequence, ...]] = {}
         self._recordings: dict[tuple[int, tuple[GradState, ...]], RecordedBackward] = {}
         self._checked = False
 
-    def check_order(self, model: nn.Module) -> None:
+    def check_parameter_order(self, model: nn.Module) -> None:
         """Raise `TaskError` unless `model` has the workload's parameter order. Checked only once."""
         if self._checked:
             return
@@ -91,12 +91,12 @@ class _SharedProxyState:
                 )
         self._checked = True
 
-    def group_costs(self, samples: int) -> tuple[_GroupCosts, ...]:
+    def group_costs(self, samples: int) -> tuple[_LayerGroupCosts, ...]:
         """Return the operator costs of each layer group at batch size `samples`."""
         if samples not in self._group_costs:
             workload = self.workload
             self._group_costs[samples] = tuple(
-                _GroupCosts(
+                _LayerGroupCosts(
                     first=group is self.groups[0],
                     forward=tuple(forward_op_cost(workload, layer, samples) for layer in group.layers),
                     backward=tuple(backward_op_cost(workload, layer, samples) for layer in reversed(group.layers)),
@@ -105,7 +105,7 @@ class _SharedProxyState:
             )
         return self._group_costs[samples]
 
-    def forward(self, samples: int) -> OpCostSequence:
+    def forward_costs(self, samples: int) -> OpCostSequence:
         """Return the operator costs of the entire forward pass."""
         if samples not in self._forwards:
             self._forwards[samples] = OpCostSequence(
@@ -113,7 +113,7 @@ class _SharedProxyState:
             )
         return self._forwards[samples]
 
-    def forward_by_group(self, samples: int) -> tuple[OpCostSequence, ...]:
+    def forward_costs_by_group(self, samples: int) -> tuple[OpCostSequence, ...]:
         """Return the forward operator costs of each layer group."""
         if samples not in self._forward_by_group:
             self._forward_by_group[samples] = tuple(
@@ -131,22 +131,25 @@ class _SharedProxyState:
         return recording
 
 
-class _Charge(torch.autograd.Function):
-    """Charges a layer group's costs and creates its gradients. `signal` only chains the groups."""
+class _SimulatedLayerFunction(torch.autograd.Function):
+    """Autograd function that adds a layer group's compute time to the simulated clock and creates its gradients.
+
+    `signal` is a dummy tensor that links consecutive groups in the autograd graph.
+    """
 
     @staticmethod
-    def forward(ctx: Any, costs: _GroupCosts, signal: Tensor, *parameters: Tensor) -> Tensor:
+    def forward(ctx: Any, costs: _LayerGroupCosts, signal: Tensor, *parameters: Tensor) -> Tensor:
         ctx.costs = costs
         # Only their shapes are used, so they need not be saved for backward.
         ctx.shapes = [p.shape if p.requires_grad else None for p in parameters]
         for op_cost in costs.forward:
-            charge(op_cost)
+            charge_op_cost(op_cost)
         return torch.empty((), dtype=signal.dtype, device=signal.device)
 
     @staticmethod
     def backward(ctx: Any, *outputs: Any) -> tuple[Tensor | None, ...]:
         for op_cost in ctx.costs.backward:
-            charge(op_cost)
+            charge_op_cost(op_cost)
         output: Tensor = outputs[0]
         input_grad = None if ctx.costs.first else output  # a gradient of the start would cost an addition per step
         # `torch.empty` because `empty_like` takes twenty times as long on the meta device.
@@ -154,7 +157,7 @@ class _Charge(torch.autograd.Function):
         return (None, input_grad, *grads)
 
 
-class _Replay(torch.autograd.Function):
+class _ReplayBackwardFunction(torch.autograd.Function):
     """Runs an entire proxy model as one autograd node, assigning gradients directly."""
 
     @staticmethod
@@ -176,7 +179,7 @@ class _ProxyModule(nn.Module):
 
 
 class ProxyModel(nn.Module):
-    """A meta-tensor model that has a workload's parameters and charges its costs.
+    """A meta-tensor model that has a workload's parameters and advances the simulated clock instead of computing.
 
     `forward` takes any tensor with the batch along dim 0, ignores its values and returns a scalar loss. A layer's
     modules are called before its cost is charged, so forward hooks fire in order.
@@ -191,14 +194,14 @@ class ProxyModel(nn.Module):
         self.shape, self._recorded = shape, recorded
         workload, self._proxy_parameters = shape.workload, list[nn.Parameter]()
         modules: dict[str, nn.Module] = {"": self}
-        with without_dispatch():  # allocations cost nothing, and intercepting them is slow
+        with without_dispatch_modes():  # allocations cost nothing, and intercepting them is slow
             for p in workload.parameters:
                 path, _, name = p.name.rpartition(".")
                 parameter = nn.Parameter(torch.empty(p.shape, dtype=shape.dtype, device="meta"))
                 _get_or_create_module(modules, path).register_parameter(name, parameter)
                 self._proxy_parameters.append(parameter)
-        shape.check_order(self)
-        owners = (dict.fromkeys(name.rpartition(".")[0] for name in group.names) for group in shape.groups)
+        shape.check_parameter_order(self)
+        owners = (dict.fromkeys(name.rpartition(".")[0] for name in group.parameter_names) for group in shape.groups)
         self._group_modules = [[modules[path] for path in paths if path] for paths in owners]
         # Without an input that requires grad, a first group without parameters would have no backward.
         self._start = torch.empty((), dtype=shape.dtype, device="meta", requires_grad=True)
@@ -207,37 +210,37 @@ class ProxyModel(nn.Module):
         samples = len(inputs)
         if self._recorded and all(_is_replayable(p, self.shape.dtype) for p in self._proxy_parameters):
             self._replay_forward(samples)
-            replayed: Tensor = _Replay.apply(self, samples, self._start)  # type: ignore[no-untyped-call]
+            replayed: Tensor = _ReplayBackwardFunction.apply(self, samples, self._start)  # type: ignore[no-untyped-call]
             return replayed
         signal, parameters = self._start, dict(self.named_parameters())
         rows = zip(self._group_modules, self.shape.groups, self.shape.group_costs(samples), strict=True)
         for modules, group, costs in rows:
             for module in modules:
                 module()
-            group_parameters = (parameters[name] for name in group.names)
-            signal = _Charge.apply(costs, signal, *group_parameters)  # type: ignore[no-untyped-call]
+            group_parameters = (parameters[name] for name in group.parameter_names)
+            signal = _SimulatedLayerFunction.apply(costs, signal, *group_parameters)  # type: ignore[no-untyped-call]
         return signal
 
     def _replay_forward(self, samples: int) -> None:
-        """Charge the forward pass, in a single call if no module has forward hooks."""
+        """Add the forward pass's time to the simulated clock, in a single call if no module has forward hooks."""
         if not any(
             module._forward_pre_hooks or module._forward_hooks for modules in self._group_modules for module in modules
         ):
-            charge_all(self.shape.forward(samples))
+            charge_op_costs(self.shape.forward_costs(samples))
             return
-        for modules, costs in zip(self._group_modules, self.shape.forward_by_group(samples), strict=True):
+        for modules, costs in zip(self._group_modules, self.shape.forward_costs_by_group(samples), strict=True):
             for module in modules:
                 module()
-            charge_all(costs)
+            charge_op_costs(costs)
 
     def replay(self, samples: int) -> None:
-        """Replay the recorded backward pass: charge costs, create gradients and call their hooks."""
+        """Replay the recorded backward pass: advance the simulated clock, create gradients and call their hooks."""
         parameters = self._proxy_parameters
         states = tuple([(p.requires_grad, p.grad is not None) for p in parameters])
         recording = self.shape.recorded_backward(samples, states)
         for costs, position in recording.grad_events:
             if costs.items:
-                charge_all(costs)
+                charge_op_costs(costs)
             parameter = parameters[position]
             if (parameter.grad is not None) is not states[position][1]:
                 raise TaskError(
@@ -245,12 +248,12 @@ class ProxyModel(nn.Module):
                     "  use WorkloadTask(workload, recorded=False)"
                 )
             if parameter.grad is None:
-                with without_dispatch():
+                with without_dispatch_modes():
                     parameter.grad = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
             for hook in gradient_hooks(parameter):
                 hook(parameter)
-        if recording.trailing_costs.items:
-            charge_all(recording.trailing_costs)
+        if recording.costs_after_last_grad.items:
+            charge_op_costs(recording.costs_after_last_grad)
 
 
 def _get_or_create_module(modules: dict[str, nn.Module], path: str) -> nn.Module:
@@ -268,7 +271,7 @@ def _is_replayable(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
 
 
 class ProxySGD(torch.optim.Optimizer):
-    """SGD with momentum for meta tensors: allocates state and charges for parameters with gradients.
+    """SGD with momentum for meta tensors: allocates state and simulates the update time of parameters with gradients.
 
     `torch.optim.SGD` takes 8 ms on the 161 meta parameters of ResNet-50, more than the rest of the step.
     """
@@ -289,14 +292,14 @@ class ProxySGD(torch.optim.Optimizer):
                     continue
                 numel += p.numel()
                 if "momentum_buffer" not in self.state[p]:
-                    with without_dispatch():
+                    with without_dispatch_modes():
                         self.state[p]["momentum_buffer"] = torch.empty(p.shape, dtype=p.dtype, device="meta")
         if numel:
-            charge(update_op_cost(self._workload, numel))
+            charge_op_cost(update_op_cost(self._workload, numel))
         return loss
 
 
-class _MetaBatches(Batches):
+class _MetaTensorBatches(Batches):
     """Batches of meta tensors that carry only a batch size."""
 
     def __init__(self, rank: int, num_workers: int, batch: int) -> None:
@@ -349,7 +352,7 @@ class WorkloadTask(Task):
         return loss
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return _MetaBatches(rank, num_workers, batch)
+        return _MetaTensorBatches(rank, num_workers, batch)
 
     def sharding_blocks(self, model: nn.Module) -> tuple[Block, ...]:
         return self.workload.blocks

@@ -55,7 +55,7 @@ class SkipInitMode(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def check_models_fit(task: Task, copies: int, advice: str, seed: int = 0) -> int:
+def check_models_fit_in_ram(task: Task, copies: int, advice: str, seed: int = 0) -> int:
     """Return the bytes of `copies` models with gradients. Raises `ConfigurationError` if they exceed RAM."""
     tensors = [*(model := build_meta_model(task, seed)).parameters(), *model.buffers()]
     size = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
@@ -98,9 +98,9 @@ class MetaShapeCache(DispatchMode):
         return out
 
     def _run_cached(self, func: Any, args: Any, kwargs: Any) -> Any:
-        effect = _effect(func)
+        effect = _classify_op_mutation(func)
         key = (func, _cache_key(args), _cache_key(kwargs)) if effect else None
-        if key is None or _UNKNOWN in key:
+        if key is None or _UNCACHEABLE in key:
             return func(*_args_to_meta(args, kwargs), **kwargs)
         if key in self._cache:
             spec = self._cache[key]
@@ -194,11 +194,11 @@ def _args_to_meta(args: Any, kwargs: Any) -> Any:
     return map_tensors(args, lambda tensor: _empty_meta((tensor.shape, tensor.stride(), tensor.dtype)))
 
 
-_UNKNOWN = object()
+_UNCACHEABLE = object()
 
 
 @cache
-def _effect(func: Any) -> Literal["makes", "writes"] | None:
+def _classify_op_mutation(func: Any) -> Literal["makes", "writes"] | None:
     """Classify an operator: "makes" new tensors, "writes" only its first argument, or None."""
     schema = getattr(func, "_schema", None)
     if schema is None:
@@ -210,19 +210,19 @@ def _effect(func: Any) -> Literal["makes", "writes"] | None:
 
 
 def _cache_key(value: Any) -> Any:
-    """Return the properties of an argument that determine output shapes, or `_UNKNOWN`."""
+    """Return the properties of an argument that determine output shapes, or `_UNCACHEABLE`."""
     if isinstance(value, Tensor):
         if type(value) not in (Tensor, nn.Parameter) or value.device.type != "meta" or value.layout != torch.strided:
-            return _UNKNOWN
+            return _UNCACHEABLE
         return tuple(value.shape), value.stride(), value.dtype
     if isinstance(value, list | tuple):
         keys = tuple(map(_cache_key, value))
-        return _UNKNOWN if _UNKNOWN in keys else keys
+        return _UNCACHEABLE if _UNCACHEABLE in keys else keys
     if isinstance(value, dict):
         return _cache_key(tuple(value.items()))
-    if value is None or isinstance(value, _PLAIN):
+    if value is None or isinstance(value, _PLAIN_VALUE_TYPES):
         return type(value), value  # 1, 1.0 and True are equal, and make different types
-    return _UNKNOWN
+    return _UNCACHEABLE
 
 
-_PLAIN = (bool, int, float, str, torch.dtype, torch.device, torch.layout, torch.memory_format)
+_PLAIN_VALUE_TYPES = (bool, int, float, str, torch.dtype, torch.device, torch.layout, torch.memory_format)

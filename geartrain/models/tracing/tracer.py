@@ -22,13 +22,12 @@ from torch.overrides import TorchFunctionMode
 from geartrain.common.errors import TaskError, UntraceableTaskError
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.usercode.stack_frames import as_user_error
-from geartrain.models.tracing.meta_device import MetaShapeCache, build_meta_model, check_models_fit
+from geartrain.models.tracing.meta_device import MetaShapeCache, build_meta_model, check_models_fit_in_ram
 from geartrain.models.tracing.meta_device import OptimizerFactory as OptimizerFactory
 from geartrain.models.tracing.meta_device import StepFn as StepFn
 from geartrain.models.tracing.meta_device import copy_to_meta as copy_to_meta
-from geartrain.models.tracing.sequential import sequential_blocks
-from geartrain.perf.capture.blocks import trace_blocks
-from geartrain.perf.capture.kernels import KernelBuilder
+from geartrain.models.tracing.sequential_blocks import sequential_blocks
+from geartrain.perf.capture.kernel_builder import KernelBuilder
 from geartrain.perf.capture.memory_tracker import (
     AllocationTracker,
     StepMemoryTracker,
@@ -37,11 +36,20 @@ from geartrain.perf.capture.memory_tracker import (
     storage_key,
     tensors_in,
 )
+from geartrain.perf.capture.model_blocks import trace_blocks
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, dtype_key
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.compute.compute import OpCost
-from geartrain.perf.workload.spec import UNUSED, Block, Layer, ParameterSpec, SequenceBlock, TPPair, Workload
+from geartrain.perf.workload.spec import (
+    UNUSED_PARAMS_LAYER,
+    Block,
+    Layer,
+    ParameterSpec,
+    SequenceParallelBlock,
+    TPPair,
+    Workload,
+)
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -53,13 +61,13 @@ _TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some o
 class _CostTotals:
     flop: float = 0.0
     nbytes: float = 0.0
-    kernels: int = 0
+    num_kernels: int = 0
     op_costs: list[OpCost] = field(default_factory=list)
 
     def add(self, op_cost: OpCost) -> None:
         self.flop += op_cost.flop
         self.nbytes += op_cost.nbytes
-        self.kernels += op_cost.num_kernels
+        self.num_kernels += op_cost.num_kernels
         if op_cost.num_kernels:
             self.op_costs.append(op_cost)
 
@@ -71,14 +79,14 @@ class _LayerRecord:
     name: str
     forward: _CostTotals = field(default_factory=_CostTotals)
     backward: _CostTotals = field(default_factory=_CostTotals)
-    activation: int = 0
-    forward_held: list[int] = field(default_factory=list)
-    backward_held: list[int] = field(default_factory=list)
+    activation_bytes: int = 0
+    forward_live_bytes: list[int] = field(default_factory=list)
+    backward_live_bytes: list[int] = field(default_factory=list)
     parameters: list[int] = field(default_factory=list)
 
     @property
-    def empty(self) -> bool:
-        return not (self.forward.kernels or self.backward.kernels or self.parameters)
+    def is_empty(self) -> bool:
+        return not (self.forward.num_kernels or self.backward.num_kernels or self.parameters)
 
 
 class _AutogradOwners:
@@ -91,7 +99,7 @@ class _AutogradOwners:
         self.owners: dict[Any, _LayerRecord] = {}
         self._indices = indices
 
-    def claim(self, value: Any, record: _LayerRecord) -> None:
+    def assign_nodes_to_layer(self, value: Any, record: _LayerRecord) -> None:
         """Assign all unowned autograd nodes reachable from `value` to `record`."""
         stack = [tensor.grad_fn for tensor in tensors_in(value)]
         while stack:
@@ -132,13 +140,13 @@ class _Tracer:
                 for handle in self._register_hooks(name, module):
                     stack.callback(handle.remove)
             stack.enter_context(torch.enable_grad())
-            stack.enter_context(saved_tensors_hooks(self._pack, lambda tensor: tensor))
+            stack.enter_context(saved_tensors_hooks(self._pack_saved_tensor, lambda tensor: tensor))
             stack.callback(self.memory.close)
             stack.enter_context(self.memory)
             stack.enter_context(_OpTracingMode(self))
             with _FunctionTracingMode(self):
                 loss = step(self._module, samples)
-            self.claim(loss)
+            self.assign_nodes_to_current_layer(loss)
             self._enter_backward(loss)
 
     def _enter_backward(self, loss: Tensor) -> None:
@@ -154,12 +162,12 @@ class _Tracer:
         leaf = next(module.children(), None) is None
 
         def before(_: nn.Module, inputs: Any) -> None:
-            self.claim(inputs)
+            self.assign_nodes_to_current_layer(inputs)
             self._calls.append((name, self.current))
             self.current = self._new_record(name if leaf else _functional_layer_name(name))
 
         def after(_: nn.Module, inputs: Any, output: Any) -> None:
-            self.claim(output)
+            self.assign_nodes_to_current_layer(output)
             self._calls.pop()
             # Later operators get a new record, because their backward runs before this module's.
             self.current = self._new_record(_functional_layer_name(self._calls[-1][0]) if self._calls else "(loss)")
@@ -167,8 +175,8 @@ class _Tracer:
         yield module.register_forward_pre_hook(before)
         yield module.register_forward_hook(after)
 
-    def claim(self, value: Any) -> None:
-        self._graph.claim(value, self.current)
+    def assign_nodes_to_current_layer(self, value: Any) -> None:
+        self._graph.assign_nodes_to_layer(value, self.current)
 
     def record_op(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], out: Any) -> None:
         op_cost = self._costs(func, args, kwargs, out)
@@ -176,9 +184,9 @@ class _Tracer:
             (self.current.backward if self.in_backward else self.current.forward).add(op_cost)
 
     def _record_live_bytes(self, nbytes: int) -> None:
-        (self.current.backward_held if self.in_backward else self.current.forward_held).append(nbytes)
+        (self.current.backward_live_bytes if self.in_backward else self.current.forward_live_bytes).append(nbytes)
 
-    def _pack(self, tensor: Tensor) -> Tensor:
+    def _pack_saved_tensor(self, tensor: Tensor) -> Tensor:
         """Count each storage saved for backward once, and detach the tensor to avoid a reference cycle.
 
         Keeping weak references prevents the address of a freed storage from being reused.
@@ -187,7 +195,7 @@ class _Tracer:
         ref = StorageWeakRef(storage)
         if ref not in self._counted_storages:
             self._counted_storages.add(ref)
-            self.current.activation += storage.nbytes()
+            self.current.activation_bytes += storage.nbytes()
         return tensor.detach()
 
 
@@ -213,7 +221,7 @@ class _FunctionTracingMode(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        self._tracer.claim(out)
+        self._tracer.assign_nodes_to_current_layer(out)
         return out
 
 
@@ -245,18 +253,20 @@ def trace_step(
         tracer = _Tracer(_copy_module(module, meta), costs)
         with explain_trace_errors(name) if meta else fork_rng(0), shape_cache:
             tracer.run(step, samples)
-        traces.append([record for record in tracer.records if not record.empty])
+        traces.append([record for record in tracer.records if not record.is_empty])
         memory.append(tracer.memory)
     small, large = traces
     if [record.name for record in small] != [record.name for record in large]:
         raise TaskError(
             f"{name}: the model runs other layers on {_TRACE_BATCH_SIZES[0]} samples than on {_TRACE_BATCH_SIZES[1]}"
         )
-    parameters, kernels = _parameters(module), KernelBuilder(_TRACE_BATCH_SIZES)
-    layers = [_fit_layer(*pair, parameters, kernels) for pair in zip(_deduplicate_names(small), large, strict=True)]
+    parameters, kernels = _trainable_parameter_specs(module), KernelBuilder(_TRACE_BATCH_SIZES)
+    layers = [
+        _fit_layer_costs(*pair, parameters, kernels) for pair in zip(_deduplicate_names(small), large, strict=True)
+    ]
     used = {p.index for layer in layers for p in layer.parameters}
     if unused := tuple(p for p in parameters if p.index not in used):
-        layers.append(Layer(name=UNUSED, parameters=unused, num_kernels=0, num_backward_kernels=0))
+        layers.append(Layer(name=UNUSED_PARAMS_LAYER, parameters=unused, num_kernels=0, num_backward_kernels=0))
     first = next(p for p in module.parameters() if p.requires_grad)
     workload = Workload(
         name=name,
@@ -272,10 +282,10 @@ def trace_step(
     if optimizer is None:
         return workload
     with shape_cache:
-        return _with_update(workload, copy_to_meta(module), optimizer, costs)
+        return _with_optimizer_cost(workload, copy_to_meta(module), optimizer, costs)
 
 
-def _parameters(module: nn.Module) -> list[ParameterSpec]:
+def _trainable_parameter_specs(module: nn.Module) -> list[ParameterSpec]:
     trainable = [(name, p) for name, p in module.named_parameters() if p.requires_grad]
     return [ParameterSpec(name, tuple(p.shape), index) for index, (name, p) in enumerate(trainable)]
 
@@ -290,7 +300,7 @@ def _deduplicate_names(records: Iterable[_LayerRecord]) -> Iterator[_LayerRecord
         yield record
 
 
-def _fit_layer(
+def _fit_layer_costs(
     small: _LayerRecord, large: _LayerRecord, parameters: Sequence[ParameterSpec], kernels: KernelBuilder
 ) -> Layer:
     forward_fixed_flop, forward_flop = kernels.fit_line(small.forward.flop, large.forward.flop)
@@ -308,18 +318,20 @@ def _fit_layer(
         backward_fixed_flop=backward_fixed_flop,
         forward_fixed_bytes=forward_fixed_bytes,
         backward_fixed_bytes=backward_fixed_bytes,
-        activation=kernels.fit_line(small.activation, large.activation)[1],
-        fixed_activation=kernels.fit_line(small.activation, large.activation)[0],
-        num_kernels=small.forward.kernels,
-        num_backward_kernels=small.backward.kernels,
+        activation=kernels.fit_line(small.activation_bytes, large.activation_bytes)[1],
+        fixed_activation=kernels.fit_line(small.activation_bytes, large.activation_bytes)[0],
+        num_kernels=small.forward.num_kernels,
+        num_backward_kernels=small.backward.num_kernels,
         forward_kernels=kernels.build(small.forward.op_costs, large.forward.op_costs),
         backward_kernels=kernels.build(small.backward.op_costs, large.backward.op_costs),
-        forward_held=fit_peak_memory(small.forward_held, large.forward_held, _TRACE_BATCH_SIZES),
-        backward_held=fit_peak_memory(small.backward_held, large.backward_held, _TRACE_BATCH_SIZES),
+        forward_held=fit_peak_memory(small.forward_live_bytes, large.forward_live_bytes, _TRACE_BATCH_SIZES),
+        backward_held=fit_peak_memory(small.backward_live_bytes, large.backward_live_bytes, _TRACE_BATCH_SIZES),
     )
 
 
-def _with_update(workload: Workload, module: nn.Module, optimizer: OptimizerFactory, costs: OpCostCache) -> Workload:
+def _with_optimizer_cost(
+    workload: Workload, module: nn.Module, optimizer: OptimizerFactory, costs: OpCostCache
+) -> Workload:
     """Add the optimizer's cost to a workload, traced on the second step, when its state exists."""
     parameters = [p for p in module.parameters() if p.requires_grad]
     update = optimizer(parameters)
@@ -338,7 +350,7 @@ def _with_update(workload: Workload, module: nn.Module, optimizer: OptimizerFact
         optimizer_state=sum(state.values()) / nbytes,
         update_flop=counted.flop / numel,
         update_traffic=counted.nbytes / nbytes,
-        update_kernels=counted.kernels,
+        update_kernels=counted.num_kernels,
         update_operations=KernelBuilder(_TRACE_BATCH_SIZES).build(counted.op_costs, counted.op_costs),
         memory=workload.memory and replace(workload.memory, update=tracker.peak_bytes),
     )
@@ -401,7 +413,7 @@ def task_workload(task: Task, seed: int = 0) -> Workload:
             with suppress(Exception):
                 return _trace_task(task, model, chain, meta=True)
         try:
-            check_models_fit(task, 2, "make the model run on meta tensors", seed)
+            check_models_fit_in_ram(task, 2, "make the model run on meta tensors", seed)
             return _trace_task(task, task.build_model(seed), chain, meta=False)
         except Exception as error:
             reason = as_user_error(error) or error
@@ -409,13 +421,13 @@ def task_workload(task: Task, seed: int = 0) -> Workload:
 
 
 def _trace_task(task: Task, model: nn.Module, chain: tuple[Block, ...], *, meta: bool) -> Workload:
-    step, samples = _task_step(task, meta), _TRACE_BATCH_SIZES[0]
+    step, samples = _make_task_loss_fn(task, meta), _TRACE_BATCH_SIZES[0]
     workload = trace_step(model, step, name=task.name, source=task.source, meta=meta)
     module = _copy_module(model, meta)
     with MetaShapeCache():
         blocks = chain or trace_blocks(module, lambda: step(module, samples), samples)
         tp_pairs, sequence_blocks = analyze_tensor_parallelism(module, lambda: step(module, samples))
-        workload = _with_update(workload, module, lambda _: task.build_optimizer(module), OpCostCache())
+        workload = _with_optimizer_cost(workload, module, lambda _: task.build_optimizer(module), OpCostCache())
     return replace(workload, blocks=blocks, tp_pairs=tp_pairs, sequence_blocks=sequence_blocks)
 
 
@@ -423,7 +435,7 @@ def _copy_module(module: nn.Module, meta: bool) -> nn.Module:
     return copy_to_meta(module) if meta else copy.deepcopy(module)
 
 
-def _task_step(task: Task, meta: bool) -> StepFn:
+def _make_task_loss_fn(task: Task, meta: bool) -> StepFn:
     """Return a function that computes the task's loss at either of the traced batch sizes."""
     small, large = _TRACE_BATCH_SIZES
     example = task.example_batch(small)
@@ -448,20 +460,20 @@ def _repeat_samples(batch: Batch, num_samples: int) -> Batch:
 
 
 def module_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[Block, ...]:
-    """Return a module's blocks, traced on a meta copy; see `geartrain.perf.capture.blocks`."""
+    """Return a module's blocks, traced on a meta copy; see `geartrain.perf.capture.model_blocks`."""
     meta_module, samples = copy_to_meta(module), _TRACE_BATCH_SIZES[0]
     inputs = [_meta_batch(example, samples) for example in example_inputs]
     with MetaShapeCache():
         return trace_blocks(meta_module, lambda: meta_module(*inputs), samples)
 
 
-TPAnalysis = tuple[tuple[TPPair, ...], tuple[SequenceBlock, ...]]
+TPAnalysis = tuple[tuple[TPPair, ...], tuple[SequenceParallelBlock, ...]]
 
 
 def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> TPAnalysis:
-    """Return a module's TP pairs and sequence-parallel blocks, traced on a meta copy.
+    """Return a module's tensor-parallel layer pairs and sequence-parallel blocks, traced on a meta copy.
 
-    See `geartrain.perf.capture.tp_analysis` and `geartrain.perf.capture.sp_analysis`.
+    See `geartrain.perf.capture.tp_analysis` and `geartrain.perf.capture.sequence_parallel_analysis`.
     """
     meta_module = copy_to_meta(module)
     inputs = [_meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]
@@ -470,9 +482,9 @@ def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> T
 
 
 def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
-    """Return the blocks of a task's model if they form a chain, and () otherwise.
+    """Return the blocks of a task's model if each takes only the previous one's output, and () otherwise.
 
-    See `geartrain.models.tracing.sequential`.
+    See `geartrain.models.tracing.sequential_blocks`.
 
     Args:
         model: The task's model. Only a meta copy is run.

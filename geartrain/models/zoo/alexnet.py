@@ -13,7 +13,7 @@ from collections import OrderedDict
 
 from torch import nn
 
-from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
+from geartrain.models.tracing.model_preset import ModelPreset, classification_loss, example_image
 
 
 def alexnet(num_classes: int = 1000) -> nn.Sequential:
@@ -48,7 +48,7 @@ def _classifier(num_classes: int) -> nn.Sequential:
 PRESETS = {
     "alexnet": ModelPreset(
         model=alexnet,
-        example=example_image(),
+        example_input=example_image(),
         num_parameters=61_100_840,
         source="Krizhevsky 2014, arXiv 1404.5997; one column, 224x224x3 images, 1,000 classes",
         loss=classification_loss,

@@ -73,18 +73,18 @@ class SelfAttention(nn.Module):
             q, k = self.turn(q), self.turn(k)
         if self.num_kv_heads != self.num_heads:
             k, v = (part.repeat_interleave(self.num_heads // self.num_kv_heads, dim=1) for part in (k, v))
-        attended = self._fused(q, k, v) if self.fused else self._explicit(q, k, v)
+        attended = self._fused_attention(q, k, v) if self.fused else self._unfused_attention(q, k, v)
         out: Tensor = self.out(attended.transpose(1, 2).flatten(2))
         return out
 
-    def _explicit(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    def _unfused_attention(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         scores = (q * (1 / math.sqrt(q.shape[-1]))) @ k.transpose(-2, -1)
         if self.mask is not None:
             seq_len = q.shape[-2]
             scores = scores.masked_fill(self.mask[:seq_len, :seq_len], -math.inf)
         return F.dropout(scores.softmax(-1), self.dropout, self.training) @ v
 
-    def _fused(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    def _fused_attention(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         dropout = self.dropout if self.training else 0.0
         attended: Tensor = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout, is_causal=self.causal)
         return attended

@@ -18,12 +18,12 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import TEXT_OPTIONS, ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.model_preset import TEXT_MODEL_OPTIONS, ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.zoo.attention import SelfAttention
 
 _DROPOUT = 0.1
-_EPSILON = 1e-12
+_LAYER_NORM_EPS = 1e-12
 
 
 class BertEmbedding(nn.Module):
@@ -34,7 +34,7 @@ class BertEmbedding(nn.Module):
         self.word = nn.Embedding(vocab_size, hidden_size)
         self.place = nn.Embedding(seq_len, hidden_size)
         self.segment = nn.Embedding(2, hidden_size)
-        self.norm = nn.LayerNorm(hidden_size, eps=_EPSILON)
+        self.norm = nn.LayerNorm(hidden_size, eps=_LAYER_NORM_EPS)
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -50,11 +50,11 @@ class BertBlock(nn.Module):
     def __init__(self, hidden_size: int, num_heads: int, fused: bool) -> None:
         super().__init__()
         self.attention = SelfAttention(hidden_size, num_heads, dropout=_DROPOUT, fused=fused)
-        self.norm1 = nn.LayerNorm(hidden_size, eps=_EPSILON)
+        self.norm1 = nn.LayerNorm(hidden_size, eps=_LAYER_NORM_EPS)
         self.widen = nn.Linear(hidden_size, 4 * hidden_size)
         self.gelu = nn.GELU()
         self.narrow = nn.Linear(4 * hidden_size, hidden_size)
-        self.norm2 = nn.LayerNorm(hidden_size, eps=_EPSILON)
+        self.norm2 = nn.LayerNorm(hidden_size, eps=_LAYER_NORM_EPS)
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -108,12 +108,12 @@ def bert_preset(
 
     return ModelPreset(
         model=model,
-        example=example_tokens,
+        example_input=example_tokens,
         num_parameters=num_parameters,
         source=source,
         loss=classification_loss,
         optimizer=adamw,
-        options={"seq_len": seq_len, **TEXT_OPTIONS},
+        options={"seq_len": seq_len, **TEXT_MODEL_OPTIONS},
     )
 
 

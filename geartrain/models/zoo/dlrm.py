@@ -25,9 +25,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.tracing.preset import SKEW, ModelPreset
+from geartrain.models.tracing.model_preset import EMBEDDING_SKEW_OPTION, ModelPreset
 
-_CRITEO_ROWS = (
+_CRITEO_TABLE_ROWS = (
     *(39_884_406, 39_043, 17_289, 7_420, 20_263, 3, 7_120, 1_543, 63, 38_532_951, 2_953_546, 403_346, 10),
     *(2_208, 11_938, 155, 4, 976, 14, 39_979_771, 25_641_295, 39_664_984, 585_935, 12_972, 108, 36),
 )
@@ -38,15 +38,15 @@ class DLRMSize:
     """The dimensions of a DLRM model.
 
     Attributes:
-        bottom: Layer sizes of the bottom MLP, from the dense features to the embedding dimension.
-        rows: Number of rows of each embedding table.
-        top: Layer sizes of the top MLP, ending in 1.
+        bottom_mlp_sizes: Layer sizes of the bottom MLP, from the dense features to the embedding dimension.
+        rows_per_table: Number of rows of each embedding table.
+        top_mlp_sizes: Layer sizes of the top MLP, ending in 1.
         lookups: Lookups per sample and table.
     """
 
-    bottom: tuple[int, ...]
-    rows: tuple[int, ...]
-    top: tuple[int, ...]
+    bottom_mlp_sizes: tuple[int, ...]
+    rows_per_table: tuple[int, ...]
+    top_mlp_sizes: tuple[int, ...]
     lookups: int
 
 
@@ -77,11 +77,11 @@ class DLRM(nn.Module):
 
     def __init__(self, size: DLRMSize) -> None:
         super().__init__()
-        embedding_dim, count = size.bottom[-1], len(size.rows) + 1
-        self.bottom = _mlp(size.bottom, nn.ReLU())
-        self.tables = nn.ModuleList(nn.EmbeddingBag(rows, embedding_dim, mode="sum") for rows in size.rows)
+        embedding_dim, count = size.bottom_mlp_sizes[-1], len(size.rows_per_table) + 1
+        self.bottom = _mlp(size.bottom_mlp_sizes, nn.ReLU())
+        self.tables = nn.ModuleList(nn.EmbeddingBag(rows, embedding_dim, mode="sum") for rows in size.rows_per_table)
         self.products = DotInteraction(count)
-        self.top = _mlp((embedding_dim + count * (count - 1) // 2, *size.top), nn.Identity())
+        self.top = _mlp((embedding_dim + count * (count - 1) // 2, *size.top_mlp_sizes), nn.Identity())
 
     def forward(self, dense: Tensor, indices: Tensor) -> Tensor:
         dense_embedding = self.bottom(dense)
@@ -100,34 +100,45 @@ def _preset(size: DLRMSize, num_parameters: int, source: str) -> ModelPreset:
         return DLRM(replace(size, lookups=lookups))
 
     def example(lookups: int, **_: Any) -> tuple[Tensor, Tensor]:
-        indices = torch.empty(1, len(size.rows), lookups, dtype=torch.long)
-        return torch.empty(1, size.bottom[0]), indices
+        indices = torch.empty(1, len(size.rows_per_table), lookups, dtype=torch.long)
+        return torch.empty(1, size.bottom_mlp_sizes[0]), indices
 
     return ModelPreset(
         model=model,
-        example=example,
+        example_input=example,
         num_parameters=num_parameters,
         source=source,
         loss=_click_loss,
-        options={"lookups": size.lookups, SKEW: 0.0},
+        options={"lookups": size.lookups, EMBEDDING_SKEW_OPTION: 0.0},
     )
 
 
-_DEFAULT = DLRMSize(bottom=(512, 512, 64), rows=(1_000_000,) * 8, top=(1024, 1024, 1024, 1), lookups=100)
-_MLPERF = DLRMSize(bottom=(13, 512, 256, 128), rows=_CRITEO_ROWS, top=(1024, 1024, 512, 256, 1), lookups=1)
-_DDP = DLRMSize(bottom=(128,) * 4, rows=(80_000,) * 8, top=(512, 512, 512, 256, 1), lookups=100)
+_DEFAULT_MODEL_SIZE = DLRMSize(
+    bottom_mlp_sizes=(512, 512, 64), rows_per_table=(1_000_000,) * 8, top_mlp_sizes=(1024, 1024, 1024, 1), lookups=100
+)
+_MLPERF_MODEL_SIZE = DLRMSize(
+    bottom_mlp_sizes=(13, 512, 256, 128),
+    rows_per_table=_CRITEO_TABLE_ROWS,
+    top_mlp_sizes=(1024, 1024, 512, 256, 1),
+    lookups=1,
+)
+_DDP_MODEL_SIZE = DLRMSize(
+    bottom_mlp_sizes=(128,) * 4, rows_per_table=(80_000,) * 8, top_mlp_sizes=(512, 512, 512, 256, 1), lookups=100
+)
 
 PRESETS = {
     "dlrm": _preset(
-        _DEFAULT, 514_499_137, "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 1,000,000 x 64, 100 look-ups in each"
+        _DEFAULT_MODEL_SIZE,
+        514_499_137,
+        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 1,000,000 x 64, 100 look-ups in each",
     ),
     "dlrm-ddp": _preset(
-        _DDP,
+        _DDP_MODEL_SIZE,
         82_710_913,
         "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 80,000 x 128, 100 look-ups in each (chosen)",
     ),
     "dlrm-mlperf": _preset(
-        _MLPERF,
+        _MLPERF_MODEL_SIZE,
         24_036_595_969,
         "MLPerf Training, DLRM on Criteo's click logs; 26 tables of at most 40 million rows x 128",
     ),

@@ -15,12 +15,12 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
+from geartrain.models.tracing.model_preset import ModelPreset, classification_loss, example_image
 
-_Sizes = tuple[int, int, int, int, int, int]
+_BranchChannels = tuple[int, int, int, int, int, int]
 
 # The rows of table 1: 1x1, 3x3 reduce, 3x3, 5x5 reduce, 5x5, pool projection. None: half the size.
-_BLOCKS: tuple[tuple[str, _Sizes | None], ...] = (
+_INCEPTION_BLOCK_CHANNELS: tuple[tuple[str, _BranchChannels | None], ...] = (
     ("3a", (64, 96, 128, 16, 32, 32)),
     ("3b", (128, 128, 192, 32, 96, 64)),
     ("pool3", None),
@@ -40,14 +40,14 @@ def _conv(inputs: int, outputs: int, kernel: int, stride: int = 1) -> nn.Sequent
     return nn.Sequential(conv, nn.ReLU(inplace=True))
 
 
-def _halve() -> nn.MaxPool2d:
+def _downsampling_pool() -> nn.MaxPool2d:
     return nn.MaxPool2d(3, stride=2, ceil_mode=True)
 
 
 class Inception(nn.Module):
     """Four parallel branches concatenated along the channels. `sizes` is a row of the paper's table 1."""
 
-    def __init__(self, inputs: int, sizes: _Sizes) -> None:
+    def __init__(self, inputs: int, sizes: _BranchChannels) -> None:
         super().__init__()
         one, reduce3, three, reduce5, five, pool = sizes
         self.one = _conv(inputs, one, 1)
@@ -63,17 +63,17 @@ def googlenet(num_classes: int = 1000) -> nn.Sequential:
     """Build GoogLeNet for inputs of shape `(batch, 3, 224, 224)`, initialized from the global RNG."""
     layers: OrderedDict[str, nn.Module] = OrderedDict(
         conv1=_conv(3, 64, 7, stride=2),
-        pool1=_halve(),
+        pool1=_downsampling_pool(),
         lrn1=nn.LocalResponseNorm(5),
         reduce2=_conv(64, 64, 1),
         conv2=_conv(64, 192, 3),
         lrn2=nn.LocalResponseNorm(5),
-        pool2=_halve(),
+        pool2=_downsampling_pool(),
     )
     channels = 192
-    for name, sizes in _BLOCKS:
+    for name, sizes in _INCEPTION_BLOCK_CHANNELS:
         if sizes is None:
-            layers[name] = _halve()
+            layers[name] = _downsampling_pool()
         else:
             layers[f"inception{name}"] = Inception(channels, sizes)
             channels = sizes[0] + sizes[2] + sizes[4] + sizes[5]
@@ -85,7 +85,7 @@ def googlenet(num_classes: int = 1000) -> nn.Sequential:
 PRESETS = {
     "googlenet": ModelPreset(
         model=googlenet,
-        example=example_image(),
+        example_input=example_image(),
         num_parameters=6_998_552,
         source="Szegedy et al. 2014, arXiv 1409.4842, table 1; no auxiliary heads, 224x224x3 images, 1,000 classes",
         loss=classification_loss,

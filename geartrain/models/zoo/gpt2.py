@@ -26,8 +26,8 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import TEXT_OPTIONS, ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.model_preset import TEXT_MODEL_OPTIONS, ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.zoo.attention import SelfAttention
 
 
@@ -115,12 +115,12 @@ def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> Model
 
     return ModelPreset(
         model=model,
-        example=example_tokens,
+        example_input=example_tokens,
         num_parameters=num_parameters,
         source=source,
         loss=classification_loss,
         optimizer=adamw,
-        options={"seq_len": size.seq_len, **TEXT_OPTIONS},
+        options={"seq_len": size.seq_len, **TEXT_MODEL_OPTIONS},
     )
 
 

@@ -16,11 +16,11 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
+from geartrain.models.tracing.model_preset import ModelPreset, classification_loss, example_image
 
-_Kernel = int | tuple[int, int]
+_KernelSize = int | tuple[int, int]
 # (kernel, channels) for a convolution with "same" padding, (kernel, channels, stride) for an unpadded one, or a module.
-_BranchLayer = tuple[_Kernel, int] | tuple[_Kernel, int, int] | nn.Module
+_BranchLayer = tuple[_KernelSize, int] | tuple[_KernelSize, int, int] | nn.Module
 
 
 class ConcatBranches(nn.Module):
@@ -34,13 +34,13 @@ class ConcatBranches(nn.Module):
         return torch.cat([path(x) for path in self.paths], dim=1)
 
 
-def _conv(inputs: int, kernel: _Kernel, outputs: int, stride: int | None = None) -> nn.Sequential:
+def _conv(inputs: int, kernel: _KernelSize, outputs: int, stride: int | None = None) -> nn.Sequential:
     padding = "same" if stride is None else "valid"
     conv = nn.Conv2d(inputs, outputs, kernel, stride=stride or 1, padding=padding, bias=False)
     return nn.Sequential(conv, nn.BatchNorm2d(outputs, eps=0.001), nn.ReLU(inplace=True))
 
 
-def _path(inputs: int, *steps: _BranchLayer) -> nn.Sequential:
+def _build_branch(inputs: int, *steps: _BranchLayer) -> nn.Sequential:
     layers: list[nn.Module] = []
     for step in steps:
         if isinstance(step, nn.Module):
@@ -51,11 +51,11 @@ def _path(inputs: int, *steps: _BranchLayer) -> nn.Sequential:
     return nn.Sequential(*layers)
 
 
-def _block(inputs: int, *paths: list[_BranchLayer]) -> ConcatBranches:
-    return ConcatBranches(*(_path(inputs, *steps) for steps in paths))
+def _build_block(inputs: int, *paths: list[_BranchLayer]) -> ConcatBranches:
+    return ConcatBranches(*(_build_branch(inputs, *steps) for steps in paths))
 
 
-def _halve() -> nn.MaxPool2d:
+def _downsampling_pool() -> nn.MaxPool2d:
     return nn.MaxPool2d(3, stride=2)
 
 
@@ -65,17 +65,17 @@ def _avg_pool() -> nn.AvgPool2d:
 
 def _inception_a(inputs: int, pool: int) -> ConcatBranches:
     """Build the Inception block for 35x35 feature maps (figure 5)."""
-    return _block(inputs, [(1, 64)], [(1, 48), (5, 64)], [(1, 64), (3, 96), (3, 96)], [_avg_pool(), (1, pool)])
+    return _build_block(inputs, [(1, 64)], [(1, 48), (5, 64)], [(1, 64), (3, 96), (3, 96)], [_avg_pool(), (1, pool)])
 
 
 def _inception_b(inputs: int) -> ConcatBranches:
     """Build the reduction block from 35x35 to 17x17 (figure 10)."""
-    return _block(inputs, [(3, 384, 2)], [(1, 64), (3, 96), (3, 96, 2)], [_halve()])
+    return _build_block(inputs, [(3, 384, 2)], [(1, 64), (3, 96), (3, 96, 2)], [_downsampling_pool()])
 
 
 def _inception_c(inputs: int, width: int) -> ConcatBranches:
     """Build the Inception block for 17x17 feature maps (figure 6)."""
-    return _block(
+    return _build_block(
         inputs,
         [(1, 192)],
         [(1, width), ((1, 7), width), ((7, 1), 192)],
@@ -86,23 +86,33 @@ def _inception_c(inputs: int, width: int) -> ConcatBranches:
 
 def _inception_d(inputs: int) -> ConcatBranches:
     """Build the reduction block from 17x17 to 8x8 (figure 10, with a longer branch)."""
-    return _block(inputs, [(1, 192), (3, 320, 2)], [(1, 192), ((1, 7), 192), ((7, 1), 192), (3, 192, 2)], [_halve()])
+    return _build_block(
+        inputs, [(1, 192), (3, 320, 2)], [(1, 192), ((1, 7), 192), ((7, 1), 192), (3, 192, 2)], [_downsampling_pool()]
+    )
 
 
 def _inception_e(inputs: int) -> ConcatBranches:
     """Build the Inception block for 8x8 feature maps (figure 7)."""
-    return _block(inputs, [(1, 320)], [(1, 384), _fork()], [(1, 448), (3, 384), _fork()], [_avg_pool(), (1, 192)])
+    return _build_block(
+        inputs,
+        [(1, 320)],
+        [(1, 384), _parallel_1x3_3x1_convs()],
+        [(1, 448), (3, 384), _parallel_1x3_3x1_convs()],
+        [_avg_pool(), (1, 192)],
+    )
 
 
-def _fork() -> ConcatBranches:
-    return _block(384, [((1, 3), 384)], [((3, 1), 384)])
+def _parallel_1x3_3x1_convs() -> ConcatBranches:
+    return _build_block(384, [((1, 3), 384)], [((3, 1), 384)])
 
 
 def inception_v3(num_classes: int = 1000) -> nn.Sequential:
     """Build Inception v3 for inputs of shape `(batch, 3, 299, 299)`, initialized from the global RNG."""
     return nn.Sequential(
         OrderedDict(
-            stem=_path(3, (3, 32, 2), (3, 32, 1), (3, 64), _halve(), (1, 80), (3, 192, 1), _halve()),
+            stem=_build_branch(
+                3, (3, 32, 2), (3, 32, 1), (3, 64), _downsampling_pool(), (1, 80), (3, 192, 1), _downsampling_pool()
+            ),
             mixed5b=_inception_a(192, 32),
             mixed5c=_inception_a(256, 64),
             mixed5d=_inception_a(288, 64),
@@ -125,7 +135,7 @@ def inception_v3(num_classes: int = 1000) -> nn.Sequential:
 PRESETS = {
     "inception-v3": ModelPreset(
         model=inception_v3,
-        example=example_image(299),
+        example_input=example_image(299),
         num_parameters=23_834_568,
         source="Szegedy et al. 2015, arXiv 1512.00567; no auxiliary head, 299x299x3 images, 1,000 classes",
         loss=classification_loss,

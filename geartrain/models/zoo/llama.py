@@ -25,12 +25,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import TEXT_OPTIONS, ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.model_preset import TEXT_MODEL_OPTIONS, ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.zoo.attention import SelfAttention
 
 _ROPE_BASE = 10_000.0
-_EPSILON = 1e-6
+_RMS_NORM_EPS = 1e-6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +96,7 @@ class LlamaBlock(nn.Module):
     def __init__(self, size: LlamaSize) -> None:
         super().__init__()
         hidden_size = size.hidden_size
-        self.norm1 = nn.RMSNorm(hidden_size, eps=_EPSILON)
+        self.norm1 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
         self.attention = SelfAttention(
             hidden_size,
             size.num_heads,
@@ -106,7 +106,7 @@ class LlamaBlock(nn.Module):
             num_kv_heads=size.num_kv_heads,
             fused=size.fused,
         )
-        self.norm2 = nn.RMSNorm(hidden_size, eps=_EPSILON)
+        self.norm2 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
         self.gated = GatedMLP(hidden_size, size.intermediate_size)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -131,7 +131,7 @@ def llama(size: LlamaSize) -> nn.Sequential:
         OrderedDict(
             embedding=embedding,
             **{f"block{index}": LlamaBlock(size) for index in range(size.num_layers)},
-            norm=nn.RMSNorm(size.hidden_size, eps=_EPSILON),
+            norm=nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS),
             head=head,
         )
     )
@@ -147,32 +147,32 @@ def llama_preset(size: LlamaSize, num_parameters: int | None, source: str) -> Mo
 
     return ModelPreset(
         model=model,
-        example=example_tokens,
+        example_input=example_tokens,
         num_parameters=num_parameters,
         source=source,
         loss=classification_loss,
         optimizer=adamw,
-        options={"seq_len": size.seq_len, "num_layers": size.num_layers, **TEXT_OPTIONS},
+        options={"seq_len": size.seq_len, "num_layers": size.num_layers, **TEXT_MODEL_OPTIONS},
     )
 
 
-def _llama2(size: LlamaSize, num_parameters: int, variant: str) -> ModelPreset:
+def _llama2_preset(size: LlamaSize, num_parameters: int, variant: str) -> ModelPreset:
     source = f"Touvron et al. 2023, arXiv 2307.09288, table 1 ({variant}); 4,096 tokens, fp32, AdamW"
     return llama_preset(replace(size, seq_len=4096), num_parameters, source)
 
 
-_13B = LlamaSize(hidden_size=5120, num_layers=40, num_heads=40, intermediate_size=13_824)
-_70B = LlamaSize(hidden_size=8192, num_layers=80, num_heads=64, intermediate_size=28_672, num_kv_heads=8)
+_SIZE_13B = LlamaSize(hidden_size=5120, num_layers=40, num_heads=40, intermediate_size=13_824)
+_SIZE_70B = LlamaSize(hidden_size=8192, num_layers=80, num_heads=64, intermediate_size=28_672, num_kv_heads=8)
 
 PRESETS = {
     "llama-7b": llama_preset(
         LlamaSize(), 6_738_415_616, "Touvron et al. 2023, arXiv 2302.13971, table 2 (7B); 2,048 tokens, fp32, AdamW"
     ),
-    "llama2-7b": _llama2(LlamaSize(), 6_738_415_616, "7B"),
-    "llama2-13b": _llama2(_13B, 13_015_864_320, "13B"),
-    "llama2-70b": _llama2(_70B, 68_976_648_192, "70B"),
+    "llama2-7b": _llama2_preset(LlamaSize(), 6_738_415_616, "7B"),
+    "llama2-13b": _llama2_preset(_SIZE_13B, 13_015_864_320, "13B"),
+    "llama2-70b": _llama2_preset(_SIZE_70B, 68_976_648_192, "70B"),
     "llama3-70b": llama_preset(
-        replace(_70B, vocab_size=128_256, seq_len=8192),
+        replace(_SIZE_70B, vocab_size=128_256, seq_len=8192),
         70_553_706_496,
         "Grattafiori et al. 2024, arXiv 2407.21783, table 3 (70B); 8,192 tokens, fp32, AdamW",
     ),

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 from torch import Tensor, nn
 
-from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
+from geartrain.models.tracing.model_preset import ModelPreset, classification_loss, example_image
 
 
 def _conv_bn(inputs: int, outputs: int, kernel: int, stride: int = 1) -> tuple[nn.Conv2d, nn.BatchNorm2d]:
@@ -113,7 +113,7 @@ def resnet152(num_classes: int = 1000) -> nn.Sequential:
 def _preset(model: Callable[[], nn.Module], num_parameters: int) -> ModelPreset:
     return ModelPreset(
         model=model,
-        example=example_image(),
+        example_input=example_image(),
         num_parameters=num_parameters,
         source="He et al. 2015, arXiv 1512.03385; 224x224x3 images, 1,000 classes, stride in the 3x3 convolution",
         loss=classification_loss,

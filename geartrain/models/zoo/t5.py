@@ -21,11 +21,11 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.model_preset import ModelPreset, classification_loss, example_tokens
+from geartrain.models.tracing.traceable_model import adamw
 
-_EPSILON = 1e-6
-_MAX_DISTANCE = 128
+_RMS_NORM_EPS = 1e-6
+_MAX_RELATIVE_DISTANCE = 128
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +52,7 @@ class RelativePositionBias(nn.Module):
         super().__init__()
         self.table = nn.Embedding(size.num_buckets, size.num_heads)
         positions = torch.arange(size.seq_len)
-        buckets = _buckets(positions[None, :] - positions[:, None], size.num_buckets, bidirectional)
+        buckets = _relative_position_buckets(positions[None, :] - positions[:, None], size.num_buckets, bidirectional)
         self.register_buffer("buckets", buckets, persistent=False)
         causal_mask = None if bidirectional else torch.ones(size.seq_len, size.seq_len, dtype=torch.bool).triu(1)
         self.register_buffer("later", causal_mask, persistent=False)
@@ -62,8 +62,8 @@ class RelativePositionBias(nn.Module):
         return bias if self.later is None else bias.masked_fill(self.later[:seq_len, :seq_len], -math.inf)
 
 
-def _buckets(distance: Tensor, count: int, bidirectional: bool) -> Tensor:
-    """Map distances to buckets: half of them exact, half logarithmic up to `_MAX_DISTANCE`."""
+def _relative_position_buckets(distance: Tensor, count: int, bidirectional: bool) -> Tensor:
+    """Map distances to buckets: half of them exact, half logarithmic up to `_MAX_RELATIVE_DISTANCE`."""
     first = torch.zeros_like(distance)
     if bidirectional:
         count //= 2
@@ -72,7 +72,7 @@ def _buckets(distance: Tensor, count: int, bidirectional: bool) -> Tensor:
     else:
         distance = (-distance).clamp(min=0)
     exact = count // 2
-    ratio = (distance.clamp(min=1) / exact).log() / math.log(_MAX_DISTANCE / exact)
+    ratio = (distance.clamp(min=1) / exact).log() / math.log(_MAX_RELATIVE_DISTANCE / exact)
     far = (exact + (ratio * (count - exact)).long()).clamp(max=count - 1)
     return first + torch.where(distance < exact, distance, far)
 
@@ -106,11 +106,11 @@ class T5Block(nn.Module):
 
     def __init__(self, size: T5Size, is_decoder: bool) -> None:
         super().__init__()
-        self.norm1 = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
+        self.norm1 = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS)
         self.attention = T5Attention(size)
-        self.norm2 = nn.RMSNorm(size.hidden_size, eps=_EPSILON) if is_decoder else None
+        self.norm2 = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS) if is_decoder else None
         self.across = T5Attention(size) if is_decoder else None
-        self.norm3 = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
+        self.norm3 = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS)
         self.widen = nn.Linear(size.hidden_size, size.intermediate_size, bias=False)
         self.relu = nn.ReLU()
         self.narrow = nn.Linear(size.intermediate_size, size.hidden_size, bias=False)
@@ -131,7 +131,7 @@ class T5Stack(nn.Module):
         super().__init__()
         self.bias = RelativePositionBias(size, bidirectional=not is_decoder)
         self.block = nn.ModuleList(T5Block(size, is_decoder) for _ in range(size.num_layers))
-        self.norm = nn.RMSNorm(size.hidden_size, eps=_EPSILON)
+        self.norm = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS)
 
     def forward(self, x: Tensor, encoded: Tensor | None = None) -> Tensor:
         bias = self.bias(x.shape[1])
@@ -164,7 +164,7 @@ def t5_preset(size: T5Size, num_parameters: int | None, source: str) -> ModelPre
     """Return a T5 preset of the given size, trained with AdamW."""
     return ModelPreset(
         model=lambda seq_len: T5(replace(size, seq_len=seq_len)),
-        example=example_tokens,
+        example_input=example_tokens,
         num_parameters=num_parameters,
         source=source,
         loss=classification_loss,

@@ -12,16 +12,22 @@ from collections import OrderedDict
 
 from torch import nn
 
-from geartrain.models.tracing.preset import ModelPreset, classification_loss, example_image
+from geartrain.models.tracing.model_preset import ModelPreset, classification_loss, example_image
 
-_STAGES = ((2, 64), (2, 128), (3, 256), (3, 512), (3, 512))  # convolutions, channels; then half the size
+_STAGE_DEPTHS_AND_CHANNELS = (
+    (2, 64),
+    (2, 128),
+    (3, 256),
+    (3, 512),
+    (3, 512),
+)  # convolutions, channels; then half the size
 
 
 def vgg16(num_classes: int = 1000) -> nn.Sequential:
     """Build VGG-16 for inputs of shape `(batch, 3, 224, 224)`, initialized from the global RNG."""
     features: list[nn.Module] = []
     channels = 3
-    for depth, width in _STAGES:
+    for depth, width in _STAGE_DEPTHS_AND_CHANNELS:
         for _ in range(depth):
             features += [nn.Conv2d(channels, width, 3, padding=1), nn.ReLU(inplace=True)]
             channels = width
@@ -35,7 +41,7 @@ def vgg16(num_classes: int = 1000) -> nn.Sequential:
 PRESETS = {
     "vgg16": ModelPreset(
         model=vgg16,
-        example=example_image(),
+        example_input=example_image(),
         num_parameters=138_357_544,
         source="Simonyan, Zisserman 2014, arXiv 1409.1556, table 1 (D); 224x224x3 images, 1,000 classes",
         loss=classification_loss,

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from geartrain.common.torch_compat import without_dispatch
+from geartrain.common.torch_compat import without_dispatch_modes
 from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
 
 _MAX_FOLDED_NUMEL = 1 << 22
@@ -44,7 +44,7 @@ class ConstantFolder:
         storage = storage_key(out)
         if storage in self._values and not mutates:
             return  # a view of a known tensor
-        with without_dispatch():
+        with without_dispatch_modes():
             known = [self.known_values(tensor) for tensor in tensors_in((args, kwargs))]
             nondeterministic = torch.Tag.nondeterministic_seeded in func.tags or "empty" in func._schema.name
             if nondeterministic or out.numel() > _MAX_FOLDED_NUMEL or any(values is None for values in known):

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import DispatchMode, in_backward, record_allocations
-from geartrain.perf.workload.spec import BatchLine, PeakMemory, StepMemory
+from geartrain.perf.workload.spec import LinearInBatchSize, PeakMemory, StepMemory
 
 
 def fit_step_memory(
@@ -46,7 +46,9 @@ def fit_peak_memory(small_bytes: Sequence[int], large_bytes: Sequence[int], batc
     """Fit peak memory to the live bytes after each operator at two batch sizes."""
     if len(small_bytes) != len(large_bytes):  # the two batch sizes ran different operators
         small_bytes, large_bytes = [max(small_bytes, default=0)], [max(large_bytes, default=0)]
-    return upper_envelope([_fit_line(*pair, batches) for pair in set(zip(small_bytes, large_bytes, strict=True))])
+    return upper_envelope(
+        [_fit_bytes_to_batch_size(*pair, batches) for pair in set(zip(small_bytes, large_bytes, strict=True))]
+    )
 
 
 def measure_peak_bytes(run: Callable[[], object]) -> int:
@@ -196,14 +198,14 @@ def map_tensors(value: Any, fn: Callable[[Tensor], Tensor]) -> Any:
 # --- lines ------------------------------------------------------------------------------------------------------------
 
 
-def _fit_line(small_bytes: int, large_bytes: int, batches: tuple[int, int]) -> BatchLine:
+def _fit_bytes_to_batch_size(small_bytes: int, large_bytes: int, batches: tuple[int, int]) -> LinearInBatchSize:
     slope = (large_bytes - small_bytes) / (batches[1] - batches[0])
     return small_bytes - batches[0] * slope, slope
 
 
-def upper_envelope(lines: Sequence[BatchLine]) -> PeakMemory:
-    """Return the lines that are maximal for some batch size >= 1, by increasing slope."""
-    envelope: list[BatchLine] = []
+def upper_envelope(lines: Sequence[LinearInBatchSize]) -> PeakMemory:
+    """Keep the linear memory functions that are largest at some batch size >= 1, sorted by slope."""
+    envelope: list[LinearInBatchSize] = []
     samples = 1.0
     while lines:
         envelope.append(max(lines, key=lambda line: (line[0] + samples * line[1], line[1])))

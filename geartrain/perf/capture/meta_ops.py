@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.perf.capture.accounting import charge
+from geartrain.perf.capture.compute_accounting import charge_op_cost
 from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
 from geartrain.perf.compute.compute import OpCost
 
-_COPY = torch.ops.aten.copy_.default
+_ATEN_COPY_OP = torch.ops.aten.copy_.default
 _copy_costs: dict[tuple[Any, ...], OpCost] = {}
 """Cache of copy costs by shape, stride and dtype. It stays small: keys are parameter shapes."""
 
@@ -24,6 +24,6 @@ def copy_or_charge(target: Tensor, source: Tensor) -> None:
     key = (target.shape, source.shape, target.stride(), source.stride(), target.dtype, source.dtype)
     op_cost = _copy_costs.get(key)
     if op_cost is None:
-        op_cost = _copy_costs[key] = estimate_op_cost(_COPY, (target, source), None, target)
+        op_cost = _copy_costs[key] = estimate_op_cost(_ATEN_COPY_OP, (target, source), None, target)
     if op_cost is not ZERO_COST:
-        charge(op_cost)
+        charge_op_cost(op_cost)

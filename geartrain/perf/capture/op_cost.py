@@ -20,13 +20,13 @@ from torch.utils.flop_counter import flop_registry
 
 from geartrain.common.cache import LRUCache
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.perf.capture.accounting import charged_to
+from geartrain.perf.capture.compute_accounting import charged_to
 from geartrain.perf.compute.compute import OpCost
 
 ZERO_COST = OpCost(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
 """The device cost of a view, an uninitialized allocation or a collective."""
 
-_DTYPES = {
+_DTYPE_NAMES = {
     torch.float64: "fp64",
     torch.complex128: "fp64",
     torch.float32: "fp32",
@@ -39,34 +39,38 @@ _DTYPES = {
     torch.uint8: "int8",
 }  # other integers run at the rate of fp32
 
-_FREE_NAMESPACES = frozenset({"c10d", "_c10d_functional", "_c10d_functional_autograd", "profiler", "prim", "_dtensor"})
+_ZERO_COST_NAMESPACES = frozenset(
+    {"c10d", "_c10d_functional", "_c10d_functional_autograd", "profiler", "prim", "_dtensor"}
+)
 
 
-def _names(*lines: str) -> frozenset[str]:
+def _parse_op_names(*lines: str) -> frozenset[str]:
     return frozenset(name for line in lines for name in line.split())
 
 
-_FREE_NAMES = _names(
+_ZERO_COST_OPS = _parse_op_names(
     "_unsafe_view alias_ as_strided_ detach_ empty empty_like empty_permuted empty_strided is_same_size item lift",
     "_local_scalar_dense new_empty new_empty_strided record_stream requires_grad_ resize_ resize_as_ set_ set_data",
     "squeeze_ swapaxes_ swapdims_ t_ transpose_ unsqueeze_ _nested_tensor_size _nested_tensor_strides",
     "_nested_tensor_storage_offsets",
 )
-_OVERWRITES = _names(
+_OVERWRITING_OPS = _parse_op_names(
     "copy_ fill_ zero_ normal_ uniform_ bernoulli_ random_ exponential_ geometric_ log_normal_ cauchy_",
     "_foreach_copy_ _foreach_zero_",
 )
-_LIKE_FACTORIES = _names(
+_TENSOR_FACTORY_OPS = _parse_op_names(
     "zeros_like ones_like full_like rand_like randn_like randint_like new_zeros new_ones new_full bernoulli"
 )
-_DATA_MOVEMENT = _LIKE_FACTORIES | _names(
+_DATA_MOVEMENT_OPS = _TENSOR_FACTORY_OPS | _parse_op_names(
     "clone copy_ _to_copy cat stack zeros ones full fill_ zero_ arange scalar_tensor index_select gather embedding",
     "index take constant_pad_nd slice_backward select_backward slice_scatter select_scatter as_strided_scatter roll",
     "flip repeat unfold_backward _foreach_copy_ _foreach_zero_",
     "all_gather_copy_in split_with_sizes_copy chunk_cat",  # of `fully_shard`
 )
-_GATHERS = _names("embedding index_select gather index take take_along_dim")
-_SCATTERS = _names("index_add_ index_put_ _index_put_impl_ index_copy_ scatter_ scatter_add_ scatter_reduce_")
+_GATHER_OPS = _parse_op_names("embedding index_select gather index take take_along_dim")
+_SCATTER_OPS = _parse_op_names(
+    "index_add_ index_put_ _index_put_impl_ index_copy_ scatter_ scatter_add_ scatter_reduce_"
+)
 # Operators missing from the FLOP registry, mapped to equivalent ones.
 _FLOP_FORMULA_ALIASES = {
     "_scaled_dot_product_flash_attention_for_cpu": "_scaled_dot_product_flash_attention",
@@ -87,14 +91,14 @@ _VECTOR_PRODUCTS = {"mv": 0, "dot": 0, "vdot": 0, "addmv": 1}
 
 @dataclass(frozen=True, slots=True)
 class _OpInfo:
-    """Static properties of an operator. `writes` names the arguments that it mutates."""
+    """Static properties of an ATen operator that determine its cost."""
 
     name: str
-    base: str
-    free: bool
-    writes: frozenset[str]
+    base_name: str
+    is_zero_cost: bool
+    mutated_args: frozenset[str]
     argument_names: tuple[str, ...]
-    formula: Callable[..., int] | None
+    flop_formula: Callable[..., int] | None
 
 
 _op_infos: dict[int, _OpInfo] = {}
@@ -113,21 +117,21 @@ def _get_op_info(func: Any) -> _OpInfo:
             formula = flop_registry.get(getattr(torch.ops.aten, _FLOP_FORMULA_ALIASES[base]))
         cached = _op_infos[id(func)] = _OpInfo(
             name=str(func),
-            base=base,
-            free=space in _FREE_NAMESPACES or base in _FREE_NAMES or bool(func.is_view),
-            writes=frozenset(a.name for a in arguments if a.alias_info is not None and a.alias_info.is_write),
+            base_name=base,
+            is_zero_cost=space in _ZERO_COST_NAMESPACES or base in _ZERO_COST_OPS or bool(func.is_view),
+            mutated_args=frozenset(a.name for a in arguments if a.alias_info is not None and a.alias_info.is_write),
             argument_names=tuple(a.name for a in arguments),
-            formula=formula,
+            flop_formula=formula,
         )
     return cached
 
 
-def _tensors(value: Any) -> Iterator[Tensor]:
+def _iter_tensors(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _tensors(item)
+            yield from _iter_tensors(item)
 
 
 def _stored_numel(tensor: Tensor) -> int:
@@ -141,25 +145,25 @@ def _nbytes(tensors: Iterable[Tensor]) -> int:
     return sum(_stored_numel(tensor) * tensor.element_size() for tensor in tensors)
 
 
-def _traffic(op: _OpInfo, named_args: Mapping[str, Any], out: Sequence[Tensor]) -> int:
+def _memory_traffic_bytes(op: _OpInfo, named_args: Mapping[str, Any], out: Sequence[Tensor]) -> int:
     """Return the bytes that an operator reads plus those it writes."""
-    mutated = [t for name, value in named_args.items() if name in op.writes for t in _tensors(value)]
+    mutated = [t for name, value in named_args.items() if name in op.mutated_args for t in _iter_tensors(value)]
     fresh = [t for t in out if not any(t is other for other in mutated)]
-    read = [t for name, value in named_args.items() if name not in op.writes for t in _tensors(value)]
-    if op.base in _SCATTERS:
+    read = [t for name, value in named_args.items() if name not in op.mutated_args for t in _iter_tensors(value)]
+    if op.base_name in _SCATTER_OPS:
         # Only the indexed elements of the destination are read and written.
         touched = max((t.numel() for t in read), default=0) * mutated[0].element_size()
         return _nbytes(read) + 2 * touched
-    if op.base in _GATHERS:
+    if op.base_name in _GATHER_OPS:
         return _nbytes(read[1:]) + 2 * _nbytes(fresh)
-    if op.base == "_embedding_bag":  # the rows of the table that are looked up, and their sums
+    if op.base_name == "_embedding_bag":  # the rows of the table that are looked up, and their sums
         return _nbytes(read[1:]) + _lookup_numel(read) * read[0].element_size() + _nbytes(fresh)
-    if op.base == "all_gather_copy_in":  # writes only this rank's slice of the output
-        return 2 * _nbytes(_tensors(named_args["all_gather_inputs"]))
-    if op.base in _LIKE_FACTORIES:
+    if op.base_name == "all_gather_copy_in":  # writes only this rank's slice of the output
+        return 2 * _nbytes(_iter_tensors(named_args["all_gather_inputs"]))
+    if op.base_name in _TENSOR_FACTORY_OPS:
         read = []
     # Arguments called `out` are overwritten, others that change are updated.
-    updates = op.base not in _OVERWRITES and "self" in op.writes
+    updates = op.base_name not in _OVERWRITING_OPS and "self" in op.mutated_args
     return _nbytes(read) + _nbytes(fresh) + _nbytes(mutated) * (2 if updates else 1)
 
 
@@ -173,41 +177,41 @@ def _shape(tensor: Tensor) -> tuple[int, ...]:
     return (tensor.numel(),) if tensor.is_nested else tuple(tensor.shape)
 
 
-def _flop_of_nested(op: _OpInfo, args: Sequence[Any]) -> float:
+def _nested_matmul_flop(op: _OpInfo, args: Sequence[Any]) -> float:
     """Return the FLOPs of a nested-tensor matmul. Backward costs as much per requested gradient."""
-    left, right = (args[position] for position in _NESTED_MATMULS[op.base])
+    left, right = (args[position] for position in _NESTED_MATMULS[op.base_name])
     lefts = left.unbind() if left.is_nested else [left]
     rights = right.unbind() if right.is_nested else [right] * len(lefts)
-    columns = -2 if op.base.startswith("linear") else -1  # a layer's weight is (out, in)
+    columns = -2 if op.base_name.startswith("linear") else -1  # a layer's weight is (out, in)
     multiplied = sum(a.numel() * b.shape[columns] for a, b in zip(lefts, rights, strict=True))
-    return 2.0 * multiplied * (sum(args[3][:2]) if op.base.endswith("backward") else 1)
+    return 2.0 * multiplied * (sum(args[3][:2]) if op.base_name.endswith("backward") else 1)
 
 
-def _flop(
+def _count_flop(
     op: _OpInfo, args: Sequence[Any], kwargs: Mapping[str, Any], named_args: Mapping[str, Any], out: Any
 ) -> float:
-    if op.base in _NESTED_MATMULS and any(t.is_nested for t in _tensors(args)):
-        return _flop_of_nested(op, args)
-    if op.formula is not None:
-        return float(op.formula(*args, **kwargs, out_val=out))
-    if op.base == "_grouped_mm":  # each row or column is multiplied with the matrix of one group
+    if op.base_name in _NESTED_MATMULS and any(t.is_nested for t in _iter_tensors(args)):
+        return _nested_matmul_flop(op, args)
+    if op.flop_formula is not None:
+        return float(op.flop_formula(*args, **kwargs, out_val=out))
+    if op.base_name == "_grouped_mm":  # each row or column is multiplied with the matrix of one group
         left, right = args[:2]
         return 2.0 * int(left.shape[-2:].numel() if right.dim() == 2 else left.numel()) * int(right.shape[-1])
-    if op.base in _VECTOR_PRODUCTS:
-        return 2.0 * int(args[_VECTOR_PRODUCTS[op.base]].numel())
-    if op.base in _DATA_MOVEMENT:
+    if op.base_name in _VECTOR_PRODUCTS:
+        return 2.0 * int(args[_VECTOR_PRODUCTS[op.base_name]].numel())
+    if op.base_name in _DATA_MOVEMENT_OPS:
         return 0.0
-    if op.base == "_embedding_bag":
-        return float(_lookup_numel([t for value in named_args.values() for t in _tensors(value)]))
-    if op.base.startswith("_foreach") or op.base.startswith("_fused"):
-        return float(sum(t.numel() for t in _tensors(next(iter(named_args.values()), ()))))
-    sizes = (t.numel() for value in (*named_args.values(), out) for t in _tensors(value))
+    if op.base_name == "_embedding_bag":
+        return float(_lookup_numel([t for value in named_args.values() for t in _iter_tensors(value)]))
+    if op.base_name.startswith("_foreach") or op.base_name.startswith("_fused"):
+        return float(sum(t.numel() for t in _iter_tensors(next(iter(named_args.values()), ()))))
+    sizes = (t.numel() for value in (*named_args.values(), out) for t in _iter_tensors(value))
     return float(max(sizes, default=0))
 
 
 def dtype_key(dtype: torch.dtype) -> str:
     """Return the key of `Device.flops` that applies to `dtype`."""
-    return _DTYPES.get(dtype, "fp32")
+    return _DTYPE_NAMES.get(dtype, "fp32")
 
 
 def _compute_dtype(tensors: Sequence[Tensor]) -> str:
@@ -228,17 +232,17 @@ def estimate_op_cost(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] |
         out: Its return value.
     """
     op = _get_op_info(func)
-    if op.free or (op.base == "ones_like" and out.dim() == 0):
+    if op.is_zero_cost or (op.base_name == "ones_like" and out.dim() == 0):
         return ZERO_COST  # a scalar `ones_like` is the seed gradient of backward
     kwargs = kwargs or {}
     named_args = dict(zip(op.argument_names, args, strict=False)) | dict(kwargs)
-    inputs = [t for value in named_args.values() for t in _tensors(value)]
-    outputs = list(_tensors(out))
+    inputs = [t for value in named_args.values() for t in _iter_tensors(value)]
+    outputs = list(_iter_tensors(out))
     tensors = [*inputs, *outputs]
     return OpCost(
         name=op.name,
-        flop=_flop(op, args, kwargs, named_args, out),
-        nbytes=float(_traffic(op, named_args, outputs)),
+        flop=_count_flop(op, args, kwargs, named_args, out),
+        nbytes=float(_memory_traffic_bytes(op, named_args, outputs)),
         dtype=_compute_dtype(tensors),
         key=(
             op.name,
@@ -248,7 +252,9 @@ def estimate_op_cost(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] |
     )
 
 
-_IGNORED_TYPES = frozenset({int, float, type(None), str, torch.dtype, torch.layout, torch.device, torch.memory_format})
+_CACHE_KEY_IGNORED_TYPES = frozenset(
+    {int, float, type(None), str, torch.dtype, torch.layout, torch.device, torch.memory_format}
+)
 _MAX_CACHE_SIZE = 1 << 16  # entries; a program whose shapes never repeat must not fill the memory
 
 
@@ -260,16 +266,16 @@ class OpCostCache:
 
     def __call__(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None, out: Any) -> OpCost:
         op = _op_infos.get(id(func)) or _get_op_info(func)
-        if op.free:
+        if op.is_zero_cost:
             return ZERO_COST
         key_parts: list[Any] = [id(func)]
         try:
-            _extend_key(args, key_parts)
+            _extend_cache_key(args, key_parts)
             if kwargs:
-                _extend_key(kwargs.values(), key_parts)
+                _extend_cache_key(kwargs.values(), key_parts)
             # In-place outputs are already in the key. Otherwise the output size may depend on scalars, which the key
             # omits, so add the shape of the first output.
-            if not op.writes:
+            if not op.mutated_args:
                 first = out[0] if type(out) in (tuple, list) and out else out
                 key_parts.append(first.shape if isinstance(first, Tensor) else None)
         except (RuntimeError, NotImplementedError):  # a sparse tensor has no strides, a nested one no shape
@@ -283,23 +289,23 @@ class OpCostCache:
         return cached
 
 
-def _extend_key(values: Iterable[Any], key_parts: list[Any]) -> None:
+def _extend_cache_key(values: Iterable[Any], key_parts: list[Any]) -> None:
     """Append tensor metadata to a cache key. Scalars, such as a changing learning rate, are omitted."""
     for value in values:
         kind = type(value)
         if kind is Tensor or kind is nn.Parameter:
             key_parts += (value.shape, value.stride(), value.dtype)
-        elif kind in _IGNORED_TYPES:
+        elif kind in _CACHE_KEY_IGNORED_TYPES:
             continue
         elif kind is bool:
             key_parts.append(value)
         elif kind is list or kind is tuple:
-            _extend_key_with_list(value, key_parts)
+            _extend_cache_key_with_list(value, key_parts)
         elif isinstance(value, Tensor):
             key_parts += (kind, value.shape, value.stride(), value.dtype)
 
 
-def _extend_key_with_list(values: Sequence[Any], key_parts: list[Any]) -> None:
+def _extend_cache_key_with_list(values: Sequence[Any], key_parts: list[Any]) -> None:
     first = type(values[0]) if values else int
     if first is int or first is float:
         return
@@ -307,14 +313,14 @@ def _extend_key_with_list(values: Sequence[Any], key_parts: list[Any]) -> None:
     if first is bool:
         key_parts += values
     else:
-        _extend_key(values, key_parts)
+        _extend_cache_key(values, key_parts)
 
 
 ComputeTimeFn = Callable[[Sequence[OpCost]], float]
 """Function that returns the seconds a sequence of operators takes on the slowest worker."""
 
-_COSTS = OpCostCache()
-_cache: LRUCache[tuple[OpCost, ...]] = LRUCache(4096)
+_OP_COST_CACHE = OpCostCache()
+_recorded_costs_cache: LRUCache[tuple[OpCost, ...]] = LRUCache(4096)
 
 
 class _OpCostRecorder(DispatchMode):
@@ -324,7 +330,7 @@ class _OpCostRecorder(DispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        op_cost = _COSTS(func, args, kwargs, out)
+        op_cost = _OP_COST_CACHE(func, args, kwargs, out)
         if op_cost is not ZERO_COST:
             self.op_costs.append(op_cost)
         return out
@@ -337,10 +343,14 @@ def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[Op
         run: Tensor code to execute.
         cache_key: Everything the costs depend on. If omitted, the result is not cached.
     """
-    return _cache.get_or_compute(cache_key, lambda: _count(run)) if cache_key else _count(run)
+    return (
+        _recorded_costs_cache.get_or_compute(cache_key, lambda: _record_costs_uncached(run))
+        if cache_key
+        else _record_costs_uncached(run)
+    )
 
 
-def _count(run: Callable[[], object]) -> tuple[OpCost, ...]:
+def _record_costs_uncached(run: Callable[[], object]) -> tuple[OpCost, ...]:
     with charged_to(None), _OpCostRecorder() as recorder:
         run()
     return tuple(recorder.op_costs)

@@ -23,10 +23,10 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.perf.capture.blocks import block_names
 from geartrain.perf.capture.memory_tracker import storage_key, tensors_in
-from geartrain.perf.capture.sp_analysis import SequenceParallelAnalysis
-from geartrain.perf.workload.spec import SequenceBlock, TPPair
+from geartrain.perf.capture.model_blocks import block_names
+from geartrain.perf.capture.sequence_parallel_analysis import SequenceParallelAnalysis
+from geartrain.perf.workload.spec import SequenceParallelBlock, TPPair
 
 _SHARDABLE_OPS = frozenset(
     """
@@ -53,7 +53,7 @@ def output_dim(layer: nn.Module) -> int:
     return 0 if isinstance(layer, nn.Linear) else 1
 
 
-def _declared_pairs(model: nn.Module) -> Iterator[tuple[list[str], list[str]]]:
+def _pairs_from_hf_tp_plan(model: nn.Module) -> Iterator[tuple[list[str], list[str]]]:
     """Yield the column and row layers of each module, according to the TP plans of Transformers configurations."""
     styles = dict[str, str]()
     for module in model.modules():
@@ -72,10 +72,10 @@ def _declared_pairs(model: nn.Module) -> Iterator[tuple[list[str], list[str]]]:
 
 def analyze_tensor_parallelism(
     model: nn.Module, run: Callable[[], Any]
-) -> tuple[tuple[TPPair, ...], tuple[SequenceBlock, ...]]:
+) -> tuple[tuple[TPPair, ...], tuple[SequenceParallelBlock, ...]]:
     """Return the model's TP pairs, in execution order, and its sequence-parallel blocks.
 
-    See this module and `geartrain.perf.capture.sp_analysis` for the rules.
+    See this module and `geartrain.perf.capture.sequence_parallel_analysis` for the rules.
 
     Args:
         model: Model on the meta device.
@@ -92,8 +92,10 @@ def analyze_tensor_parallelism(
     ]
     for name, module in model.named_modules():
         if is_linear(module):
-            hooks.append(module.register_forward_pre_hook(lambda _, inputs, name=name: flow.enter(name, inputs)))
-            hooks.append(module.register_forward_hook(lambda _, inputs, output, name=name: flow.leave(name, output)))
+            hooks.append(module.register_forward_pre_hook(lambda _, inputs, name=name: flow.enter_linear(name, inputs)))
+            hooks.append(
+                module.register_forward_hook(lambda _, inputs, output, name=name: flow.exit_linear(name, output))
+            )
     hooks += [
         module.register_forward_hook(lambda _, inputs, output: sp_analysis.exit_block(output)) for _, module in blocks
     ]
@@ -125,9 +127,9 @@ class _LinearDataflow(DispatchMode):
         self._num_heads: dict[str, int] = {}
         self._current_sources: frozenset[str] | None = None
 
-    def enter(self, name: str, inputs: Any) -> None:
+    def enter_linear(self, name: str, inputs: Any) -> None:
         """Record the start of a linear layer. Its output is sharded unless its input is."""
-        sources = self._sources(inputs)
+        sources = self._source_layers(inputs)
         if sources <= self.unshardable:  # e.g. a gate whose output has reached the residual stream
             sources = frozenset()
         self._sp_analysis.enter_linear(name, inputs, bool(sources))
@@ -143,7 +145,7 @@ class _LinearDataflow(DispatchMode):
                 for name in sources:
                     self._num_heads[name] = math.gcd(self._num_heads.get(name, 0), tensor.shape[-2])
 
-    def leave(self, name: str, output: Tensor) -> None:
+    def exit_linear(self, name: str, output: Tensor) -> None:
         """Record the output of a linear layer."""
         self._current_sources = None
         self._sp_analysis.exit_linear(name, output)
@@ -176,7 +178,7 @@ class _LinearDataflow(DispatchMode):
                 self._sources_by_storage[key] = sources
         return result
 
-    def _sources(self, value: Any) -> frozenset[str]:
+    def _source_layers(self, value: Any) -> frozenset[str]:
         return frozenset().union(
             *(self._sources_by_storage.get(storage_key(tensor), frozenset()) for tensor in tensors_in(value))
         )
@@ -194,7 +196,7 @@ class _LinearDataflow(DispatchMode):
 
     def tp_pairs(self, result: Any) -> tuple[TPPair, ...]:
         """Return the groups of column- and row-parallel layers, given the model's output."""
-        unshardable = self.unshardable | self._sources(result) | self._tied_modules()
+        unshardable = self.unshardable | self._source_layers(result) | self._tied_modules()
         groups = dict[frozenset[str], list[str]]()
         for name, sources in self.input_sources.items():
             if sources:
@@ -203,7 +205,7 @@ class _LinearDataflow(DispatchMode):
             name for sources in groups for name in sources if sum(name in other for other in groups) > 1
         }
         usable = self.input_sources.keys() - self._tied_modules()
-        pairs = [pair for pair in _declared_pairs(self._model) if usable >= {*pair[0], *pair[1]}]
+        pairs = [pair for pair in _pairs_from_hf_tp_plan(self._model) if usable >= {*pair[0], *pair[1]}]
         unshardable |= {name for columns, rows in pairs for name in (*columns, *rows)}
         pairs += [
             (list(sources), rows)

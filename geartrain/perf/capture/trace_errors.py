@@ -23,7 +23,7 @@ _DYNAMIC_SHAPE_ERRORS = (
     "aten::_unique",
     "repeat_interleave a meta tensor without output_size",
 )
-_BRANCHES = ("if ", "elif ", "while ", "assert ")
+_BRANCH_KEYWORDS = ("if ", "elif ", "while ", "assert ")
 
 
 @contextmanager
@@ -39,7 +39,7 @@ def explain_trace_errors(name: str) -> Iterator[None]:
         raise
     except Exception as error:
         location, text = _user_source_line(error)
-        raise TaskError(f"{location or name}: {_reason(error, text)}") from error
+        raise TaskError(f"{location or name}: {_explain_failure(error, text)}") from error
 
 
 def _user_source_line(error: Exception) -> tuple[str, str]:
@@ -51,7 +51,7 @@ def _user_source_line(error: Exception) -> tuple[str, str]:
     return f"{Path(filename).name}:{line}", linecache.getline(filename, line).strip()
 
 
-def _reason(error: Exception, text: str) -> str:
+def _explain_failure(error: Exception, text: str) -> str:
     message = str(error)
     if "overflow" in message:
         return (
@@ -59,7 +59,7 @@ def _reason(error: Exception, text: str) -> str:
         )
     subject = f'"{text}" ' if text else "it "
     if any(part in message for part in _VALUE_ACCESS_ERRORS):
-        if text.startswith(_BRANCHES):
+        if text.startswith(_BRANCH_KEYWORDS):
             return (
                 f"{subject}decides by the values of a tensor, and a traced step has shapes only; "
                 "use torch.where, or give the branch as an option"

@@ -1,7 +1,7 @@
 """Cluster descriptions: nodes, devices, links, routes and the placement of ranks."""
 
 from geartrain.perf.cluster.device import Device, load_device
-from geartrain.perf.cluster.events import FaultAction, InjectedFault, Recovery
+from geartrain.perf.cluster.injected_faults import FaultAction, InjectedFault, RecoveryTimes
 from geartrain.perf.cluster.load import (
     PresetSummary,
     dump_cluster,
@@ -11,7 +11,13 @@ from geartrain.perf.cluster.load import (
     local_cluster,
     parse_cluster,
 )
-from geartrain.perf.cluster.measured import CollectiveTime, Measurements, PairTime, bus_factor, origin_of
+from geartrain.perf.cluster.measurements import (
+    CollectiveTime,
+    Measurements,
+    RankPairMeasurement,
+    bus_bandwidth_factor,
+    find_provenance,
+)
 from geartrain.perf.cluster.overrides import LinkOverride, NodeOverride, Overrides, PairOverride, Straggler
 from geartrain.perf.cluster.placement import DeviceSpeed, Placement, ServicePlacement
 from geartrain.perf.cluster.spec import (
@@ -22,11 +28,11 @@ from geartrain.perf.cluster.spec import (
     Matrix,
     NodeGroup,
     Star,
-    Switched,
+    SwitchedTopology,
     Transport,
-    TwoLevel,
+    TwoLevelTopology,
 )
-from geartrain.perf.cluster.topology import SWITCH, Link, Route, Topology, build_topology
+from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX, Link, Route, Topology, build_topology
 
 __all__ = [
     "FaultAction",
@@ -43,30 +49,30 @@ __all__ = [
     "Overrides",
     "DeviceSpeed",
     "PairOverride",
-    "PairTime",
+    "RankPairMeasurement",
     "Placement",
     "InjectedFault",
     "PresetSummary",
-    "Recovery",
+    "RecoveryTimes",
     "Route",
-    "SWITCH",
+    "SWITCH_NODE_INDEX",
     "ServicePlacement",
     "Star",
     "Straggler",
-    "Switched",
+    "SwitchedTopology",
     "Topology",
     "Transport",
-    "TwoLevel",
+    "TwoLevelTopology",
     "LinkSpec",
     "LinkOverride",
     "build_topology",
-    "bus_factor",
+    "bus_bandwidth_factor",
     "dump_cluster",
     "list_devices",
     "list_presets",
     "load_cluster",
     "load_device",
     "local_cluster",
-    "origin_of",
+    "find_provenance",
     "parse_cluster",
 ]

@@ -10,16 +10,16 @@ from pydantic import (
 )
 
 from geartrain.common.errors import ClusterError, UnknownNameError
-from geartrain.common.read import read_text
-from geartrain.perf.cluster.fields import (
-    Count,
+from geartrain.common.input_files import read_text
+from geartrain.perf.cluster.field_types import (
     DataType,
+    DurationSeconds,
     Flops,
     FrozenSpec,
     MemoryBandwidth,
     NonEmptyStr,
-    Size,
-    Time,
+    PositiveCount,
+    SizeInBytes,
     Watts,
     not_empty,
 )
@@ -45,13 +45,13 @@ class Device(FrozenSpec):
 
     name: NonEmptyStr
     flops: Annotated[Mapping[DataType, Flops], AfterValidator(not_empty)]
-    memory: Size
+    memory: SizeInBytes
     memory_bandwidth: MemoryBandwidth
-    launch_overhead: Time = 0.0
+    launch_overhead: DurationSeconds = 0.0
     power: Watts | None = None
     idle_power: Watts | None = None
     compute_capability: Annotated[str, Field(pattern=r"^\d+\.\d$")] | None = None
-    multiprocessors: Count | None = None
+    multiprocessors: PositiveCount | None = None
     source: NonEmptyStr
 
     def __hash__(self) -> int:

@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.seeding import derive_seed
-from geartrain.perf.cluster.event_targets import FaultTarget, resolve_targets
-from geartrain.perf.cluster.events import MEMBERSHIP_FAULTS, FaultAction, FaultKind, InjectedFault
+from geartrain.perf.cluster.fault_targets import FaultTarget, resolve_targets
+from geartrain.perf.cluster.injected_faults import MEMBERSHIP_FAULTS, FaultAction, FaultKind, InjectedFault
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.log import Incident
+from geartrain.perf.trace.rank_log import Incident
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,18 +94,18 @@ class FaultSchedule:
 
     def slowdowns(self, node: int) -> Iterator[FaultOccurrence]:
         """Return a possibly infinite iterator over the slowdowns of `node`, in time order."""
-        return self._merged({"slows"}, node)
+        return self._merge_occurrences({"slows"}, node)
 
     def link_faults(self) -> Iterator[FaultOccurrence]:
         """Return a possibly infinite iterator over all link faults, in time order."""
-        return self._merged({"down", "loses", "bandwidth"})
+        return self._merge_occurrences({"down", "loses", "bandwidth"})
 
     @property
     def changes_membership(self) -> bool:
         """Whether any node dies, leaves or joins."""
         return any(event.action.kind in MEMBERSHIP_FAULTS for _, event, _ in self._faults)
 
-    def absent_at_start(self) -> frozenset[int]:
+    def nodes_absent_at_start(self) -> frozenset[int]:
         """Return the nodes whose first membership event with a fixed time is a join."""
         first: dict[int, tuple[float, FaultKind]] = {}
         for _, event, target in self._faults:
@@ -119,9 +119,9 @@ class FaultSchedule:
 
         Departures of absent nodes and joins of present nodes are ignored.
         """
-        absent_until: dict[int, float] = dict.fromkeys(self.absent_at_start(), math.inf)
+        absent_until: dict[int, float] = dict.fromkeys(self.nodes_absent_at_start(), math.inf)
         returns: list[tuple[float, int]] = []
-        for occurrence in itertools.chain(self._merged(MEMBERSHIP_FAULTS), (None,)):
+        for occurrence in itertools.chain(self._merge_occurrences(MEMBERSHIP_FAULTS), (None,)):
             while returns and (occurrence is None or returns[0][0] <= occurrence.time):
                 time, node = heapq.heappop(returns)
                 if absent_until.get(node) == time:
@@ -144,9 +144,9 @@ class FaultSchedule:
     def occurrences_before(self, until: float) -> list[FaultOccurrence]:
         """Return the fault occurrences that start before `until`, in time order."""
         kinds = frozenset(event.action.kind for _, event, _ in self._faults)
-        return list(itertools.takewhile(lambda occurrence: occurrence.time < until, self._merged(kinds)))
+        return list(itertools.takewhile(lambda occurrence: occurrence.time < until, self._merge_occurrences(kinds)))
 
-    def _merged(
+    def _merge_occurrences(
         self, kinds: set[FaultKind] | frozenset[FaultKind], node: int | None = None
     ) -> Iterator[FaultOccurrence]:
         streams = [

@@ -14,11 +14,11 @@ from typing import NamedTuple
 import tomlkit
 
 from geartrain.common.errors import ClusterError, UnknownNameError
-from geartrain.common.read import read_text
+from geartrain.common.input_files import read_text
 from geartrain.common.resource_limits import host_memory
 from geartrain.common.units import POWER, format_bandwidth, format_flops, format_size
 from geartrain.perf.cluster.device import Device, load_device
-from geartrain.perf.cluster.events import Recovery
+from geartrain.perf.cluster.injected_faults import RecoveryTimes
 from geartrain.perf.cluster.overrides import Overrides
 from geartrain.perf.cluster.parsing import (
     is_path,
@@ -27,7 +27,7 @@ from geartrain.perf.cluster.parsing import (
 )
 from geartrain.perf.cluster.spec import Cluster, CollectivesConfig, Host, LinkSpec, NodeGroup, Star
 
-LOCAL = "local"
+LOCAL_CLUSTER_NAME = "local"
 """Name of the cluster that describes the local machine."""
 
 
@@ -43,7 +43,7 @@ _OMITTED_DEFAULTS: dict[str, object] = {
     "collectives": CollectivesConfig(),
     "overrides": Overrides(),
     "events": (),
-    "recovery": Recovery(),
+    "recovery": RecoveryTimes(),
     "event_time_scale": 1.0,
     "batch_split": "equal",
     "origins": {},
@@ -59,11 +59,11 @@ def load_cluster(name_or_path: str | Path) -> Cluster:
     if is_path(name_or_path):
         return parse_cluster(read_text(name_or_path, "cluster file", ClusterError), str(name_or_path))
     text = str(name_or_path)
-    if text == LOCAL:
+    if text == LOCAL_CLUSTER_NAME:
         return local_cluster()
     presets = preset_files("presets")
     if text not in presets:
-        raise UnknownNameError("cluster preset", text, [LOCAL, *presets])
+        raise UnknownNameError("cluster preset", text, [LOCAL_CLUSTER_NAME, *presets])
     return parse_cluster(presets[text], f"preset {text}")
 
 
@@ -77,10 +77,10 @@ def list_presets() -> list[PresetSummary]:
 def list_devices() -> list[PresetSummary]:
     """Return a summary of each device preset, sorted by name."""
     devices = ((name, load_device(name)) for name in preset_files("devices"))
-    return sorted(PresetSummary(name, _summary(device), device.source) for name, device in devices)
+    return sorted(PresetSummary(name, _format_device_summary(device), device.source) for name, device in devices)
 
 
-def _summary(device: Device) -> str:
+def _format_device_summary(device: Device) -> str:
     """Format a device, e.g. "80 GiB at 3.35 TB/s, fp32 66.9 TFLOP/s, bf16 989.4 TFLOP/s, 700 W"."""
     rates = [f"{dtype} {format_flops(rate)}" for dtype, rate in device.flops.items() if dtype in _TRAINING_DTYPES]
     power = [] if device.power is None else [POWER.format(device.power)]
@@ -117,10 +117,10 @@ def local_cluster() -> Cluster:
         source=f"{measured}; defaults, not measured: 32 GFLOP/s fp32 per core (8 lanes, multiply-add, 2 GHz), 10 GB/s",
     )
     return Cluster(
-        name=LOCAL,
+        name=LOCAL_CLUSTER_NAME,
         summary="this machine: one CPU core per rank, joined by the loopback interface",
         source=f"{measured}; defaults, not measured: compute rates of a core, loopback of 20 Gbit/s and 20 us",
-        nodes=(NodeGroup(name=LOCAL, count="any", device=core, host=Host(source="ranks are processors")),),
+        nodes=(NodeGroup(name=LOCAL_CLUSTER_NAME, count="any", device=core, host=Host(source="ranks are processors")),),
         topology=Star(link=LinkSpec(bandwidth=2.5e9, latency=20e-6)),
         collectives=CollectivesConfig(  # Gloo's algorithms
             all_reduce="ring",

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from geartrain.perf.cluster.fields import FrozenSpec, Index, LinkBandwidth, NodeRef, Time
+from geartrain.perf.cluster.field_types import DurationSeconds, FrozenSpec, LinkBandwidth, NodeRef, NonNegativeIndex
 
 
 class Straggler(FrozenSpec):
@@ -26,7 +26,7 @@ class NodeOverride(FrozenSpec):
     """
 
     node: NodeRef
-    device: Index | None = None
+    device: NonNegativeIndex | None = None
     speed: Annotated[float, Field(gt=0)] | None = None
     jitter: Annotated[float, Field(ge=0)] | None = None
     straggler: Straggler | None = None
@@ -38,7 +38,7 @@ class LinkOverride(FrozenSpec):
     node: NodeRef
     direction: Literal["up", "down", "both"] = "both"
     bandwidth: LinkBandwidth | None = None
-    latency: Time | None = None
+    latency: DurationSeconds | None = None
 
 
 class PairOverride(FrozenSpec):
@@ -47,7 +47,7 @@ class PairOverride(FrozenSpec):
     pair: tuple[NodeRef, NodeRef]
     bidirectional: bool = True
     bandwidth: LinkBandwidth | None = None
-    latency: Time | None = None
+    latency: DurationSeconds | None = None
 
 
 class Overrides(FrozenSpec):

@@ -10,10 +10,10 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ClusterError, closest_name
-from geartrain.common.read import parse_toml
-from geartrain.perf.cluster.fields import TEXT_ONLY
+from geartrain.common.input_files import parse_toml
+from geartrain.perf.cluster.field_types import REQUIRE_UNITS_KEY
 
-_Kind = TypeVar("_Kind", bound=BaseModel)
+_ModelT = TypeVar("_ModelT", bound=BaseModel)
 
 
 def is_path(name_or_path: str | Path) -> bool:
@@ -22,11 +22,11 @@ def is_path(name_or_path: str | Path) -> bool:
     return isinstance(name_or_path, Path) or text.endswith(".toml") or "/" in text or os.sep in text
 
 
-def parse_spec(kind: type[_Kind], text: str, location: str, noun: str) -> _Kind:
+def parse_spec(kind: type[_ModelT], text: str, location: str, noun: str) -> _ModelT:
     """Parse TOML into `kind`, or raise a `ClusterError` that names `location` and lists every problem."""
     data = parse_toml(text, location, ClusterError)
     try:
-        return kind.model_validate(data, context={TEXT_ONLY: True})
+        return kind.model_validate(data, context={REQUIRE_UNITS_KEY: True})
     except ValidationError as error:
         problems = [problem for details in error.errors() for problem in _format_error(details, kind)]
         plural = "problem" if len(problems) == 1 else "problems"
@@ -43,9 +43,9 @@ def preset_files(kind: str) -> dict[str, str]:
 
 def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]:
     """Yield "key: problem" lines for one pydantic error, with the key as written in the file."""
-    location, models = _locate(details["loc"], root)
+    location, models = _locate_error_key(details["loc"], root)
     known = sorted({name for model in models for name in model.model_fields})
-    kinds = [str(_kind(model)) for model in models]
+    kinds = [str(_discriminator_value(model)) for model in models]
     context = details.get("ctx", {})
     match details["type"]:
         case "value_error":
@@ -53,14 +53,19 @@ def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]
             for line in str(context["error"]).split("\n"):
                 yield prefix + line
         case "extra_forbidden":
-            yield f"{location}: unknown key{_hint(str(details['loc'][-1]), known)}; known here: {', '.join(known)}"
+            yield (
+                f"{location}: unknown key{_did_you_mean(str(details['loc'][-1]), known)}; known here: "
+                f"{', '.join(known)}"
+            )
         case "missing":
             yield f"{location}: missing; this key must be given"
         case "union_tag_not_found":
             yield f"{location}.kind: missing; give one of {', '.join(kinds)}"
         case "union_tag_invalid":
             tag = str(context["tag"])
-            yield f"{location}.kind: {tag!r} is not a topology{_hint(tag, kinds)}; give one of {', '.join(kinds)}"
+            yield (
+                f"{location}.kind: {tag!r} is not a topology{_did_you_mean(tag, kinds)}; give one of {', '.join(kinds)}"
+            )
         case "literal_error":
             yield f"{location}: {details['input']!r} is not known here; give one of {context['expected']}"
         case "string_pattern_mismatch":
@@ -70,18 +75,18 @@ def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]
             yield f"{location}: {message}; given: {details['input']!r}"
 
 
-def _hint(given: str, known: Iterable[str]) -> str:
+def _did_you_mean(given: str, known: Iterable[str]) -> str:
     suggestion = closest_name(given, known)
     return f" (did you mean {suggestion!r}?)" if suggestion else ""
 
 
-def _locate(loc: tuple[int | str, ...], root: type[BaseModel]) -> tuple[str, list[type[BaseModel]]]:
+def _locate_error_key(loc: tuple[int | str, ...], root: type[BaseModel]) -> tuple[str, list[type[BaseModel]]]:
     """Return an error's key path, e.g. `nodes[0].device.memry`, and the pydantic models valid there."""
     location = ""
     models: list[type[BaseModel]] = [root]
     for part in loc:
         holders = [model for model in models if part in model.model_fields]
-        tagged = [model for model in models if part == _kind(model)]
+        tagged = [model for model in models if part == _discriminator_value(model)]
         if isinstance(part, int):
             location += f"[{part}]"
         elif not holders and tagged:
@@ -89,15 +94,17 @@ def _locate(loc: tuple[int | str, ...], root: type[BaseModel]) -> tuple[str, lis
         elif part != "[key]":
             location += f".{part}" if location else part
         if holders:
-            models = [inner for model in holders for inner in _models_in(model.model_fields[str(part)].annotation)]
+            models = [
+                inner for model in holders for inner in _pydantic_models_in(model.model_fields[str(part)].annotation)
+            ]
     return location, models
 
 
-def _models_in(annotation: object) -> list[type[BaseModel]]:
+def _pydantic_models_in(annotation: object) -> list[type[BaseModel]]:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return [annotation]
-    return [model for inner in get_args(annotation) for model in _models_in(inner)]
+    return [model for inner in get_args(annotation) for model in _pydantic_models_in(inner)]
 
 
-def _kind(model: type[BaseModel]) -> str | None:
+def _discriminator_value(model: type[BaseModel]) -> str | None:
     return model.model_fields["kind"].default if "kind" in model.model_fields else None

@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from geartrain.common.errors import PlacementError
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.measured import CollectiveCurve
+from geartrain.perf.cluster.measurements import CollectiveCurve
 from geartrain.perf.cluster.overrides import Straggler
-from geartrain.perf.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevel
-from geartrain.perf.cluster.topology import SWITCH, Link, Route, build_topology, switched_routes
+from geartrain.perf.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevelTopology
+from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX, Link, Route, build_topology, switched_routes
 
 
 @dataclass(frozen=True)
@@ -113,11 +113,11 @@ class Placement:
                 case "colocated":
                     slots.append(slots[service.colocated_with or 0])
                 case "switch":
-                    slots.append((SWITCH, 0))
+                    slots.append((SWITCH_NODE_INDEX, 0))
         self._slots = tuple(slots)
         self.nodes = tuple(node for node, _ in slots)
         self._groups = tuple(cluster.node(node)[0] for node in range(self.num_nodes))
-        self.contention = cluster.measured.contention_of(self.num_workers) if cluster.measured else None
+        self.contention = cluster.measured.host_contention(self.num_workers) if cluster.measured else None
         self._default_speed = DeviceSpeed(1 / self.contention.slowdown if self.contention else 1.0)
         self._speed_overrides = _resolve_speed_overrides(cluster, self._groups, self._default_speed.speed)
         self._topology = build_topology(cluster, self.num_nodes)
@@ -127,13 +127,13 @@ class Placement:
         self._routes: dict[tuple[int, int], Route] = {}
 
     def node(self, rank: int) -> int:
-        """Return the index of the node that `rank` runs on, or `SWITCH` (-1) for an in-switch service."""
+        """Return the index of the node that `rank` runs on, or `SWITCH_NODE_INDEX` (-1) for an in-switch service."""
         return self.nodes[rank]
 
     def node_name(self, rank: int) -> str:
         """Return the name of the node that `rank` runs on, such as "node-3" or "switch"."""
         node = self.node(rank)
-        return "switch" if node == SWITCH else self.cluster.node_name(node)
+        return "switch" if node == SWITCH_NODE_INDEX else self.cluster.node_name(node)
 
     def device_index(self, rank: int) -> int:
         """Return the index of the rank's device within its node."""
@@ -142,7 +142,7 @@ class Placement:
     def device(self, rank: int) -> Device:
         """Return the rank's device. Raises `PlacementError` for an in-switch service."""
         node = self.node(rank)
-        if node == SWITCH:
+        if node == SWITCH_NODE_INDEX:
             raise PlacementError(f"rank {rank} ({self.role(rank)}) is at the switch, which has no compute device")
         return self._groups[node].device
 
@@ -167,9 +167,9 @@ class Placement:
         """Compute seconds lost per second of overlapped communication, or 0 if not measured."""
         return self.contention.overlap_slowdown if self.contention else 0.0
 
-    def curve(self, kind: str, num_ranks: int) -> CollectiveCurve | None:
+    def collective_time_curve(self, kind: str, num_ranks: int) -> CollectiveCurve | None:
         """Return the measured curve for a collective type and group size, or None."""
-        return self.cluster.measured.curve_of(kind, num_ranks) if self.cluster.measured else None
+        return self.cluster.measured.collective_time_curve(kind, num_ranks) if self.cluster.measured else None
 
     @cached_property
     def distinct_ranks(self) -> tuple[int, ...]:
@@ -288,7 +288,7 @@ def _place_racks(
     if service_racks != sorted(service_racks) or {*service_racks} != {*range(len({*service_racks}))}:
         raise PlacementError(f"services name the racks {service_racks}; number them from 0 and give them in that order")
     racks, topology = len({*service_racks}), cluster.topology
-    leaf = topology.nodes_per_switch if isinstance(topology, TwoLevel) else None
+    leaf = topology.nodes_per_switch if isinstance(topology, TwoLevelTopology) else None
     if racks < 2 or leaf is None:
         workers = _allocate_devices(cluster, 0, num_workers)
         node, service_slots = workers[-1][0] + 1, list[_DeviceSlot]()
@@ -307,7 +307,7 @@ def _place_racks(
 def _allocate_devices(cluster: Cluster, first: int, count: int) -> list[_DeviceSlot]:
     """Return `count` consecutive device slots, starting at node `first`."""
     slots: list[_DeviceSlot] = []
-    for group, span in cluster.group_ranges():
+    for group, span in cluster.node_group_ranges():
         for node in range(max(first, span.start), span.stop):
             slots.extend((node, device) for device in range(group.devices_per_node))
             if len(slots) >= count:

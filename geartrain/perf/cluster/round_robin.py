@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-Pairs = tuple[tuple[int, int], ...]
+RankPairs = tuple[tuple[int, int], ...]
 
 
-def round_robin_pairs(size: int) -> Iterator[Pairs]:
+def round_robin_pairs(size: int) -> Iterator[RankPairs]:
     """Yield rounds of disjoint pairs that cover every pair of `size` ranks exactly once.
 
     Example:

@@ -26,28 +26,28 @@ from pydantic import (
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.perf.cluster.device import Device, load_device
-from geartrain.perf.cluster.event_targets import event_problems
-from geartrain.perf.cluster.events import InjectedFault, Recovery
-from geartrain.perf.cluster.fields import (
-    UNREACHABLE,
+from geartrain.perf.cluster.fault_targets import fault_target_errors
+from geartrain.perf.cluster.field_types import (
+    ZERO_BANDWIDTH_REASON,
     ArrivalRate,
-    BandwidthCell,
-    Count,
+    BandwidthMatrixCell,
+    DurationSeconds,
     FrozenSpec,
-    HeaderSize,
+    IdentifierStr,
+    LatencyMatrixCell,
     LinkBandwidth,
     MemoryBandwidth,
-    Name,
     NodeCount,
     NonEmptyStr,
+    PacketHeaderBytes,
+    PositiveCount,
     Price,
-    Size,
-    Time,
-    TimeCell,
+    SizeInBytes,
     Watts,
     not_empty,
 )
-from geartrain.perf.cluster.measured import Measurements, Origin, origin_problems
+from geartrain.perf.cluster.injected_faults import InjectedFault, RecoveryTimes
+from geartrain.perf.cluster.measurements import Measurements, ProvenanceStr, provenance_errors
 from geartrain.perf.cluster.overrides import Overrides
 
 
@@ -74,7 +74,7 @@ class Host(FrozenSpec):
         source: Source of the figures.
     """
 
-    memory: Size | None = None
+    memory: SizeInBytes | None = None
     link_bandwidth: MemoryBandwidth | None = None
     optimizer_bandwidth: MemoryBandwidth | None = None
     source: NonEmptyStr
@@ -91,10 +91,10 @@ class NodeGroup(FrozenSpec):
         price: Price of a node with its devices, e.g. "32.77 USD/h", if known.
     """
 
-    name: Name = "node"
+    name: IdentifierStr = "node"
     count: NodeCount
     device: Annotated[Device, BeforeValidator(_resolve_device)]
-    devices_per_node: Count = 1
+    devices_per_node: PositiveCount = 1
     host: Host | None = None
     power: Watts | None = None
     price: Price | None = None
@@ -115,7 +115,7 @@ class Transport(FrozenSpec):
 
     name: NonEmptyStr
     efficiency: Annotated[float, Field(gt=0, le=1)] = 1.0
-    message_overhead: Time = 0.0
+    message_overhead: DurationSeconds = 0.0
     source: NonEmptyStr
 
 
@@ -138,10 +138,10 @@ class LinkSpec(FrozenSpec):
     """
 
     bandwidth: LinkBandwidth
-    latency: Time
-    mtu: Size | None = None
-    header: HeaderSize = 52
-    framing: HeaderSize = 38
+    latency: DurationSeconds
+    mtu: SizeInBytes | None = None
+    header: PacketHeaderBytes = 52
+    framing: PacketHeaderBytes = 38
     transport: Transport | None = None
 
     @model_validator(mode="after")
@@ -153,7 +153,7 @@ class LinkSpec(FrozenSpec):
         return self
 
     @model_serializer(mode="wrap")
-    def _without_unused(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+    def _serialize_used_fields(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         data: dict[str, Any] = handler(self)
         unused = () if self.mtu is not None else ("mtu", "header", "framing")
         return {key: value for key, value in data.items() if key not in unused}
@@ -175,7 +175,7 @@ class LinkSpec(FrozenSpec):
         return self.bandwidth * self.efficiency
 
 
-class Switched(FrozenSpec):
+class SwitchedTopology(FrozenSpec):
     """Base class for topologies with switches.
 
     Args:
@@ -191,7 +191,7 @@ class Switched(FrozenSpec):
     kind: str
     link: LinkSpec
     link_per: Literal["node", "device"] = "node"
-    nics: Count | None = None
+    nics: PositiveCount | None = None
     intra_node: LinkSpec | None = None
     intra_node_pair_bandwidth: LinkBandwidth | None = None
 
@@ -209,7 +209,7 @@ class Switched(FrozenSpec):
         return self
 
 
-class Star(Switched):
+class Star(SwitchedTopology):
     """A topology that connects every node to one non-blocking, zero-latency switch.
 
     The latency between two nodes equals that of the link: half on the uplink and half on the downlink.
@@ -218,7 +218,7 @@ class Star(Switched):
     kind: Literal["star"] = "star"
 
 
-class TwoLevel(Switched):
+class TwoLevelTopology(SwitchedTopology):
     """A topology of leaf switches connected by one ideal core switch.
 
         leaf uplink capacity per direction = nodes_per_switch * (links per node) * goodput / oversubscription
@@ -230,12 +230,12 @@ class TwoLevel(Switched):
     """
 
     kind: Literal["two_level"] = "two_level"
-    nodes_per_switch: Count | None = None
+    nodes_per_switch: PositiveCount | None = None
     oversubscription: Annotated[float, Field(ge=1)] = 1.0
-    core_latency: Time = 0.0
+    core_latency: DurationSeconds = 0.0
 
     @model_validator(mode="after")
-    def _check_core(self) -> Self:
+    def _check_core_switch_options(self) -> Self:
         if self.nodes_per_switch is None and (self.oversubscription != 1 or self.core_latency != 0):
             raise ValueError("`oversubscription` and `core_latency` need `nodes_per_switch`: one leaf has no uplink")
         return self
@@ -249,8 +249,8 @@ class Matrix(FrozenSpec):
     """
 
     kind: Literal["matrix"] = "matrix"
-    bandwidth: tuple[tuple[BandwidthCell, ...], ...]
-    latency: tuple[tuple[TimeCell, ...], ...]
+    bandwidth: tuple[tuple[BandwidthMatrixCell, ...], ...]
+    latency: tuple[tuple[LatencyMatrixCell, ...], ...]
     intra_node: LinkSpec | None = None
 
     @model_validator(mode="after")
@@ -263,21 +263,21 @@ class Matrix(FrozenSpec):
                 continue
             cells = ((i, j) for i in range(size) for j in range(size) if (table[i][j] is None) != (i == j))
             for i, j in cells:
-                means = 'the way of a node to itself; write "-"' if i == j else UNREACHABLE
+                means = 'the way of a node to itself; write "-"' if i == j else ZERO_BANDWIDTH_REASON
                 problems.append(f"{key}[{i}][{j}] is {means}")
         if problems:
             raise ValueError("\n".join(problems))
         return self
 
 
-TopologySpec = Annotated[Star | TwoLevel | Matrix, Field(discriminator="kind")]
+TopologySpec = Annotated[Star | TwoLevelTopology | Matrix, Field(discriminator="kind")]
 
 
 class CollectivesConfig(FrozenSpec):
     """The algorithms and overheads of the cluster's collective communication library.
 
     Algorithm names come from `geartrain.perf.comm.collectives`, which by default selects by size, and from
-    `geartrain.perf.comm.channels` ("double_tree", "rings"), the default for nodes with several NICs.
+    `geartrain.perf.comm.nccl_channels` ("double_tree", "rings"), the default for nodes with several NICs.
 
     Args:
         launch_overhead: Fixed software overhead per collective. Defaults to 0 s.
@@ -296,9 +296,9 @@ class CollectivesConfig(FrozenSpec):
     gather: Literal["linear", "tree"] | None = None
     scatter: Literal["linear", "tree"] | None = None
     all_to_all: Literal["pairwise", "linear"] | None = None
-    launch_overhead: Time | None = None
-    step_overhead: Time | None = None
-    segment_size: Size | None = None
+    launch_overhead: DurationSeconds | None = None
+    step_overhead: DurationSeconds | None = None
+    segment_size: SizeInBytes | None = None
     staging_copy: bool | None = None
     source: NonEmptyStr | None = None
 
@@ -329,7 +329,7 @@ class Cluster(FrozenSpec):
         measured: Raw measurements from `geartrain calibrate`.
     """
 
-    name: Name
+    name: IdentifierStr
     summary: str = ""
     source: NonEmptyStr
     nodes: Annotated[tuple[NodeGroup, ...], AfterValidator(not_empty)]
@@ -338,10 +338,10 @@ class Cluster(FrozenSpec):
     overrides: Overrides = Overrides()
     arrival_rate: ArrivalRate | None = None
     events: tuple[InjectedFault, ...] = ()
-    recovery: Recovery = Recovery()
+    recovery: RecoveryTimes = RecoveryTimes()
     event_time_scale: Annotated[float, Field(gt=0)] = 1.0
     batch_split: Literal["equal", "speed"] = "equal"
-    origins: Mapping[str, Origin] = {}
+    origins: Mapping[str, ProvenanceStr] = {}
     measured: Measurements | None = None
 
     def __hash__(self) -> int:
@@ -350,11 +350,11 @@ class Cluster(FrozenSpec):
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
         # References to nodes are checked only if the node groups are valid.
-        problems = [*_group_problems(self)] or [*_topology_problems(self), *_override_problems(self)]
-        problems = problems or [*_overrides_without_effect(self), *event_problems(self, self.events)]
+        problems = [*_node_group_errors(self)] or [*_topology_errors(self), *_override_errors(self)]
+        problems = problems or [*_overrides_without_effect(self), *fault_target_errors(self, self.events)]
         if self.origins and not problems:
             data = self.model_dump(mode="json", exclude_none=True, exclude={"origins"})
-            problems = [*origin_problems(data, self.origins)]
+            problems = [*provenance_errors(data, self.origins)]
         if problems:
             raise ValueError("\n".join(problems))
         return self
@@ -367,10 +367,10 @@ class Cluster(FrozenSpec):
     @property
     def num_nodes(self) -> int | None:
         """The number of nodes, or None if the cluster grows to fit the run."""
-        _, last = self.group_ranges()[-1]
+        _, last = self.node_group_ranges()[-1]
         return None if last.stop == sys.maxsize else last.stop
 
-    def group_ranges(self) -> tuple[tuple[NodeGroup, range], ...]:
+    def node_group_ranges(self) -> tuple[tuple[NodeGroup, range], ...]:
         """Return each node group with its range of node indices, unbounded for count "any"."""
         spans, first = [], 0
         for group in self.nodes:
@@ -381,7 +381,7 @@ class Cluster(FrozenSpec):
 
     def node(self, index: int) -> tuple[NodeGroup, int]:
         """Return a node's group and its index within that group."""
-        for group, span in self.group_ranges():
+        for group, span in self.node_group_ranges():
             if index in span:
                 return group, index - span.start
         raise ClusterError(f"cluster {self.name!r} has no node {index}; it has {self.num_nodes}, numbered from 0")
@@ -393,28 +393,28 @@ class Cluster(FrozenSpec):
 
     def find(self, ref: int | str) -> range:
         """Resolve an index, node name, group name or "all" to node indices, or raise `UnknownNameError`."""
-        all_nodes = range(self.group_ranges()[-1][1].stop)
+        all_nodes = range(self.node_group_ranges()[-1][1].stop)
         matched = all_nodes if ref == "all" else range(0)
         if isinstance(ref, int):
             matched = all_nodes[ref : ref + 1]
-        for group, span in self.group_ranges():
+        for group, span in self.node_group_ranges():
             number = re.fullmatch(re.escape(group.name) + r"-(0|[1-9]\d{0,9})", str(ref))
             if ref == group.name:
                 matched = span
             elif number:
                 matched = span[int(number[1]) : int(number[1]) + 1]
         if not matched:
-            raise UnknownNameError(f"node of cluster {self.name!r}", str(ref), self._example_refs())
+            raise UnknownNameError(f"node of cluster {self.name!r}", str(ref), self._example_node_names())
         return matched
 
-    def _example_refs(self) -> Iterator[str]:
+    def _example_node_names(self) -> Iterator[str]:
         yield "all"
-        for group, span in self.group_ranges():
+        for group, span in self.node_group_ranges():
             yield group.name
             yield from (f"{group.name}-{number}" for number in range(min(len(span), 8)))
 
 
-def _group_problems(cluster: Cluster) -> Iterator[str]:
+def _node_group_errors(cluster: Cluster) -> Iterator[str]:
     names = [group.name for group in cluster.nodes]
     for i, group in enumerate(cluster.nodes):
         if group.name in names[:i] or group.name == "all":
@@ -425,7 +425,7 @@ def _group_problems(cluster: Cluster) -> Iterator[str]:
             yield f'nodes[{i}].count: only the last group may have "any" number of nodes; put it last'
 
 
-def _topology_problems(cluster: Cluster) -> Iterator[str]:
+def _topology_errors(cluster: Cluster) -> Iterator[str]:
     topology = cluster.topology
     for i, group in enumerate(cluster.nodes):
         if group.devices_per_node > 1 and topology.intra_node is None:
@@ -433,7 +433,7 @@ def _topology_problems(cluster: Cluster) -> Iterator[str]:
                 f"topology.intra_node: missing; nodes[{i}] has {group.devices_per_node} devices per node, "
                 "and `intra_node` is the link that joins them"
             )
-        num_nics = topology.nics if isinstance(topology, Switched) else None
+        num_nics = topology.nics if isinstance(topology, SwitchedTopology) else None
         if num_nics is not None and group.devices_per_node % num_nics:
             yield (
                 f"topology.nics: {num_nics} NICs cannot serve the {group.devices_per_node} device(s) of a node of "
@@ -444,18 +444,18 @@ def _topology_problems(cluster: Cluster) -> Iterator[str]:
         yield f"topology.bandwidth: has {len(topology.bandwidth)} rows, but there are {have}; give one row per node"
 
 
-def _override_problems(cluster: Cluster) -> Iterator[str]:
+def _override_errors(cluster: Cluster) -> Iterator[str]:
     overrides, is_matrix = cluster.overrides, isinstance(cluster.topology, Matrix)
     if overrides.links and is_matrix:
         yield "overrides.links: a matrix has no link per node; use `overrides.pairs`"
     if overrides.pairs and not is_matrix:
         yield "overrides.pairs: only a matrix has a link per pair of nodes; use `overrides.links`"
     for i, node in enumerate(overrides.nodes):
-        yield from _ref_problems(cluster, f"overrides.nodes[{i}].node", node.node, node.device)
+        yield from _node_reference_errors(cluster, f"overrides.nodes[{i}].node", node.node, node.device)
     for i, wire in enumerate(overrides.links):
-        yield from _ref_problems(cluster, f"overrides.links[{i}].node", wire.node)
+        yield from _node_reference_errors(cluster, f"overrides.links[{i}].node", wire.node)
     for i, pair in enumerate(overrides.pairs):
-        ends = [list(_ref_problems(cluster, f"overrides.pairs[{i}].pair", ref)) for ref in pair.pair]
+        ends = [list(_node_reference_errors(cluster, f"overrides.pairs[{i}].pair", ref)) for ref in pair.pair]
         yield from (problem for end in ends for problem in end)
         if not any(ends) and (
             any(len(cluster.find(ref)) != 1 for ref in pair.pair) or _is_same_node(cluster, pair.pair)
@@ -479,13 +479,13 @@ def _is_same_node(cluster: Cluster, pair: tuple[int | str, int | str]) -> bool:
     return cluster.find(pair[0]) == cluster.find(pair[1])
 
 
-def _ref_problems(cluster: Cluster, key_path: str, ref: int | str, device: int | None = None) -> Iterator[str]:
+def _node_reference_errors(cluster: Cluster, key_path: str, ref: int | str, device: int | None = None) -> Iterator[str]:
     try:
         matched = cluster.find(ref)
     except UnknownNameError as error:
         yield f"{key_path}: {error}".replace("\n  known:", "; known:")
         return
-    for group, span in cluster.group_ranges():
+    for group, span in cluster.node_group_ranges():
         overlap = range(max(span.start, matched.start), min(span.stop, matched.stop))
         if device is not None and overlap and device >= group.devices_per_node:
             yield (

@@ -18,9 +18,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.errors import ClusterError, PlacementError
-from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, Star, Switched, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, Star, SwitchedTopology, TwoLevelTopology
 
-SWITCH = -1
+SWITCH_NODE_INDEX = -1
 """Pseudo node index of the central switch (the core, if there are several leaf switches)."""
 
 
@@ -65,23 +65,23 @@ class Topology:
 
     num_nodes: int
     links: tuple[Link, ...]
-    _find: Callable[[int, int, int, int], tuple[str, ...]]
+    _find_route_links: Callable[[int, int, int, int], tuple[str, ...]]
     _routes: dict[tuple[int, int, int, int], Route] = field(default_factory=dict)
 
     @cached_property
-    def _index(self) -> Mapping[str, int]:
+    def _link_index_by_name(self) -> Mapping[str, int]:
         return {link.name: index for index, link in enumerate(self.links)}
 
     def route(self, node_a: int, device_a: int, node_b: int, device_b: int) -> Route:
-        """Return the route between two devices. Either node may be `SWITCH`, with device 0."""
+        """Return the route between two devices. Either node may be `SWITCH_NODE_INDEX`, with device 0."""
         key = (node_a, device_a, node_b, device_b)
         route = self._routes.get(key)
         if route is None:
             same = node_a == node_b and device_a == device_b
-            links = () if same else tuple([self._index[name] for name in self._find(*key)])
+            links = () if same else tuple([self._link_index_by_name[name] for name in self._find_route_links(*key)])
             hops = [self.links[link] for link in links]
-            send_overhead = hops[0].message_overhead if hops and node_a != SWITCH else 0.0
-            receive_overhead = hops[-1].message_overhead if hops and node_b != SWITCH else 0.0
+            send_overhead = hops[0].message_overhead if hops and node_a != SWITCH_NODE_INDEX else 0.0
+            receive_overhead = hops[-1].message_overhead if hops and node_b != SWITCH_NODE_INDEX else 0.0
             latency = math.fsum([*(link.latency for link in hops), receive_overhead])
             route = self._routes[key] = Route(links, latency, send_overhead)
         return route
@@ -102,17 +102,17 @@ def build_topology(cluster: Cluster, num_nodes: int) -> Topology:
     topology = cluster.topology
     inner = _intra_node_links(topology.intra_node, names, devices)
     if (
-        isinstance(topology, Switched)
+        isinstance(topology, SwitchedTopology)
         and topology.intra_node is not None
         and topology.intra_node_pair_bandwidth is not None
     ):
-        inner += _pair_links(topology.intra_node_pair_bandwidth * topology.intra_node.efficiency, names, devices)
+        inner += _device_pair_links(topology.intra_node_pair_bandwidth * topology.intra_node.efficiency, names, devices)
     if isinstance(topology, Matrix):
-        links, find = _build_matrix(cluster, topology, names)
+        links, find = _build_matrix_topology(cluster, topology, names)
     else:
-        links, find = _build_switched(cluster, topology, names, devices)
+        links, find = _build_switched_topology(cluster, topology, names, devices)
 
-    paired = isinstance(topology, Switched) and topology.intra_node_pair_bandwidth is not None
+    paired = isinstance(topology, SwitchedTopology) and topology.intra_node_pair_bandwidth is not None
 
     def find_any(node_a: int, device_a: int, node_b: int, device_b: int) -> tuple[str, ...]:
         if node_a == node_b:
@@ -125,7 +125,10 @@ def build_topology(cluster: Cluster, num_nodes: int) -> Topology:
 
 
 def switched_routes(
-    topology: Star | TwoLevel, devices: NDArray[np.int64], sources: NDArray[np.int64], targets: NDArray[np.int64]
+    topology: Star | TwoLevelTopology,
+    devices: NDArray[np.int64],
+    sources: NDArray[np.int64],
+    targets: NDArray[np.int64],
 ) -> NDArray[np.int64]:
     """Return the links of many routes at once, from the order in which `build_topology` creates the links.
 
@@ -138,7 +141,7 @@ def switched_routes(
         Link indices of shape `(routes, 4)`. The middle two are -1 unless a route crosses the core.
     """
     ports = devices if topology.link_per == "device" else np.full_like(devices, topology.nics or 1)
-    per_leaf = (topology.nodes_per_switch if isinstance(topology, TwoLevel) else None) or len(devices)
+    per_leaf = (topology.nodes_per_switch if isinstance(topology, TwoLevelTopology) else None) or len(devices)
     leaves, inner = math.ceil(len(devices) / per_leaf), np.where(devices > 1, devices, 0)
     first_port, first_leaf = ports.cumsum() - ports, ports.sum()
     first_inner = first_leaf + (leaves if leaves > 1 else 0) + inner.cumsum() - inner
@@ -167,7 +170,7 @@ def _intra_node_links(inner: LinkSpec | None, names: list[str], devices: list[in
     ]
 
 
-def _pair_links(bandwidth: float, names: list[str], devices: list[int]) -> list[Link]:
+def _device_pair_links(bandwidth: float, names: list[str], devices: list[int]) -> list[Link]:
     return [
         Link(f"{name}.{source}>{target}", bandwidth, 0.0)
         for name, count in zip(names, devices, strict=True)
@@ -177,8 +180,8 @@ def _pair_links(bandwidth: float, names: list[str], devices: list[int]) -> list[
     ]
 
 
-def _build_switched(
-    cluster: Cluster, topology: Star | TwoLevel, names: list[str], devices: list[int]
+def _build_switched_topology(
+    cluster: Cluster, topology: Star | TwoLevelTopology, names: list[str], devices: list[int]
 ) -> tuple[list[Link], _RouteFinder]:
     """Build a star or two-level topology. Routes cross the core only between different leaves."""
     per_device, num_nics = topology.link_per == "device", topology.nics or 1
@@ -196,10 +199,10 @@ def _build_switched(
         for port in ports(node)
         for direction, (bandwidth, latency) in directions[node].items()
     ]
-    per_leaf = topology.nodes_per_switch if isinstance(topology, TwoLevel) else None
+    per_leaf = topology.nodes_per_switch if isinstance(topology, TwoLevelTopology) else None
     per_leaf = per_leaf or len(names)
     leaves = math.ceil(len(names) / per_leaf)
-    if isinstance(topology, TwoLevel) and leaves > 1:
+    if isinstance(topology, TwoLevelTopology) and leaves > 1:
         links_per_node = max(group.devices_per_node for group in cluster.nodes) if per_device else num_nics
         capacity = per_leaf * links_per_node * topology.link.goodput / topology.oversubscription
         ends = (f"{leaf}.{direction}" for leaf in range(leaves) for direction in ("up", "down"))
@@ -207,14 +210,14 @@ def _build_switched(
 
     @cache
     def half_route(node: int, device: int, direction: str, crosses: bool) -> tuple[str, ...]:
-        if node == SWITCH:
+        if node == SWITCH_NODE_INDEX:
             return ()
         node_ports = ports(node)
         link = f"{node_ports[device * len(node_ports) // devices[node]]}.{direction}"
         return (link, f"switch/leaf-{node // per_leaf}.{direction}") if crosses else (link,)
 
     def find(node_a: int, device_a: int, node_b: int, device_b: int) -> tuple[str, ...]:
-        crosses = leaves > 1 and (SWITCH in (node_a, node_b) or node_a // per_leaf != node_b // per_leaf)
+        crosses = leaves > 1 and (SWITCH_NODE_INDEX in (node_a, node_b) or node_a // per_leaf != node_b // per_leaf)
         return (*half_route(node_a, device_a, "up", crosses), *reversed(half_route(node_b, device_b, "down", crosses)))
 
     return links, find
@@ -235,7 +238,7 @@ def _node_link_properties(cluster: Cluster, link: LinkSpec, num_nodes: int) -> l
     return directions
 
 
-def _build_matrix(cluster: Cluster, topology: Matrix, names: list[str]) -> tuple[list[Link], _RouteFinder]:
+def _build_matrix_topology(cluster: Cluster, topology: Matrix, names: list[str]) -> tuple[list[Link], _RouteFinder]:
     """Build a matrix topology, with one link per ordered pair of nodes."""
     num_nodes = len(names)
     pairs = {
@@ -254,7 +257,7 @@ def _build_matrix(cluster: Cluster, topology: Matrix, names: list[str]) -> tuple
     links = [Link(f"{names[a]}>{names[b]}", *pair) for (a, b), pair in pairs.items()]
 
     def find(node_a: int, device_a: int, node_b: int, device_b: int) -> tuple[str, ...]:
-        if SWITCH in (node_a, node_b):
+        if SWITCH_NODE_INDEX in (node_a, node_b):
             raise PlacementError(
                 f"cluster {cluster.name!r} is a matrix of links and has no switch; give the service a node of its own"
             )

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 MessageSpec = tuple[int, int, int]
 """A message as `(sender, receiver, bytes)`."""
 
-Rounds = tuple[list[list[MessageSpec]], int]
+MessageRounds = tuple[list[list[MessageSpec]], int]
 """The messages of each round, and the number of leading rounds that reduce the received data."""
 
 
@@ -63,18 +63,18 @@ class AlgorithmCost:
 
     Attributes:
         latency_terms: Number of messages on the critical path.
-        critical_bytes: Bytes sent on the critical path.
+        critical_path_bytes: Bytes sent on the critical path.
         reduced_bytes: Bytes reduced on the critical path.
         messages: Number of messages sent by each rank.
-        pairs: `(sender, receiver, bytes)`, with one entry per pair of ranks.
-        bytes_per_target: For all-to-all, instead of `pairs`: bytes that each rank receives from every other rank.
+        rank_pair_bytes: `(sender, receiver, bytes)`, with one entry per pair of ranks.
+        bytes_per_target: For all-to-all, instead of `rank_pair_bytes`: bytes each rank gets from every other.
     """
 
     latency_terms: int
-    critical_bytes: int
+    critical_path_bytes: int
     reduced_bytes: int
     messages: tuple[int, ...]
-    pairs: tuple[MessageSpec, ...] = ()
+    rank_pair_bytes: tuple[MessageSpec, ...] = ()
     bytes_per_target: tuple[int, ...] = ()
 
 
@@ -85,22 +85,22 @@ def _ring_all_reduce(call: CollectiveArgs) -> AlgorithmCost:
     """Return the ring cost. Rank r skips shard r + 1 in the reduce-scatter, r + 2 in the all-gather."""
     n, shards = call.num_ranks, call.shard_sizes
     sizes = [2 * call.nbytes - shards[(rank + 1) % n] - shards[(rank + 2) % n] for rank in range(n)]
-    return _ring(2 * (n - 1), max(shards), (n - 1) * max(shards), sizes)
+    return _ring_cost(2 * (n - 1), max(shards), (n - 1) * max(shards), sizes)
 
 
 def _ring_reduce_scatter(call: CollectiveArgs) -> AlgorithmCost:
     """Return the ring reduce-scatter cost. Rank r ends with shard r, the only one it never sends."""
     n, shards = call.num_ranks, call.shard_sizes
-    return _ring(n - 1, max(shards), (n - 1) * max(shards), [call.nbytes - shard for shard in shards])
+    return _ring_cost(n - 1, max(shards), (n - 1) * max(shards), [call.nbytes - shard for shard in shards])
 
 
 def _ring_all_gather(call: CollectiveArgs) -> AlgorithmCost:
     """Return the ring all-gather cost. Rank r starts with shard r and never sends shard r + 1."""
     n, shards = call.num_ranks, call.shard_sizes
-    return _ring(n - 1, max(shards), 0, [call.nbytes - shards[(rank + 1) % n] for rank in range(n)])
+    return _ring_cost(n - 1, max(shards), 0, [call.nbytes - shards[(rank + 1) % n] for rank in range(n)])
 
 
-def _ring(num_steps: int, largest: int, reduced_bytes: int, sizes: Sequence[int]) -> AlgorithmCost:
+def _ring_cost(num_steps: int, largest: int, reduced_bytes: int, sizes: Sequence[int]) -> AlgorithmCost:
     n = len(sizes)
     pairs = tuple((rank, (rank + 1) % n, size) for rank, size in enumerate(sizes))
     return AlgorithmCost(num_steps, num_steps * largest, reduced_bytes, (num_steps,) * n, pairs)
@@ -122,9 +122,9 @@ def _pipeline_reduce(call: CollectiveArgs) -> AlgorithmCost:
     broadcast = _pipeline_broadcast(call)
     messages = list(broadcast.messages)
     messages[call.root], messages[call.rank(call.num_ranks - 1)] = 0, broadcast.messages[call.root]
-    pairs = tuple((target, source, size) for source, target, size in broadcast.pairs)
+    pairs = tuple((target, source, size) for source, target, size in broadcast.rank_pair_bytes)
     return AlgorithmCost(
-        broadcast.latency_terms, broadcast.critical_bytes, broadcast.critical_bytes, tuple(messages), pairs
+        broadcast.latency_terms, broadcast.critical_path_bytes, broadcast.critical_path_bytes, tuple(messages), pairs
     )
 
 
@@ -183,60 +183,60 @@ def _tree_rounds(call: CollectiveArgs, size: Callable[[int, int], int]) -> list[
     return rounds
 
 
-def _full_buffer_tree(call: CollectiveArgs) -> list[list[MessageSpec]]:
+def _full_buffer_tree_rounds(call: CollectiveArgs) -> list[list[MessageSpec]]:
     return _tree_rounds(call, lambda position, end: call.nbytes)
 
 
-def _sharded_tree(call: CollectiveArgs) -> list[list[MessageSpec]]:
+def _sharded_tree_rounds(call: CollectiveArgs) -> list[list[MessageSpec]]:
     shards, offsets = call.shard_sizes, [0]
     for position in range(call.num_ranks):
         offsets.append(offsets[-1] + shards[call.rank(position)])
     return _tree_rounds(call, lambda position, end: offsets[end] - offsets[position])
 
 
-def _tree_all_reduce(call: CollectiveArgs) -> Rounds:
-    rounds = _full_buffer_tree(call)
+def _tree_all_reduce(call: CollectiveArgs) -> MessageRounds:
+    rounds = _full_buffer_tree_rounds(call)
     return [*rounds, *_reverse_rounds(rounds)], len(rounds)
 
 
-def _tree_reduce(call: CollectiveArgs) -> Rounds:
-    rounds = _full_buffer_tree(call)
+def _tree_reduce(call: CollectiveArgs) -> MessageRounds:
+    rounds = _full_buffer_tree_rounds(call)
     return rounds, len(rounds)
 
 
-def _tree_broadcast(call: CollectiveArgs) -> Rounds:
-    return _reverse_rounds(_full_buffer_tree(call)), 0
+def _tree_broadcast(call: CollectiveArgs) -> MessageRounds:
+    return _reverse_rounds(_full_buffer_tree_rounds(call)), 0
 
 
 def _tree_gather(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _sharded_tree(call))
+    return _cost_of_rounds(call.num_ranks, _sharded_tree_rounds(call))
 
 
 def _tree_scatter(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_sharded_tree(call)))
+    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_sharded_tree_rounds(call)))
 
 
-def _to_root(call: CollectiveArgs, sizes: Sequence[int]) -> list[list[MessageSpec]]:
+def _messages_to_root(call: CollectiveArgs, sizes: Sequence[int]) -> list[list[MessageSpec]]:
     return [[(rank, call.root, size) for rank, size in enumerate(sizes) if rank != call.root]]
 
 
 def _linear_reduce(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _to_root(call, [call.nbytes] * call.num_ranks), 1)
+    return _cost_of_rounds(call.num_ranks, _messages_to_root(call, [call.nbytes] * call.num_ranks), 1)
 
 
 def _linear_broadcast(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_to_root(call, [call.nbytes] * call.num_ranks)))
+    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_messages_to_root(call, [call.nbytes] * call.num_ranks)))
 
 
 def _linear_gather(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _to_root(call, call.shard_sizes))
+    return _cost_of_rounds(call.num_ranks, _messages_to_root(call, call.shard_sizes))
 
 
 def _linear_scatter(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_to_root(call, call.shard_sizes)))
+    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_messages_to_root(call, call.shard_sizes)))
 
 
-def _dissemination(call: CollectiveArgs) -> AlgorithmCost:
+def _dissemination_barrier(call: CollectiveArgs) -> AlgorithmCost:
     """Return the cost of a dissemination barrier: in round k, rank r notifies rank r + 2^k."""
     n = call.num_ranks
     distances = [1 << k for k in range((n - 1).bit_length())]
@@ -247,7 +247,10 @@ def _dissemination(call: CollectiveArgs) -> AlgorithmCost:
 
 
 def power_of_two_ranks(num_ranks: int) -> tuple[list[int], list[int]]:
-    """Return the ranks that run the recursion, and the surplus ranks that fold into their successor."""
+    """Split ranks into a power-of-two set for recursive all-reduce, and the surplus ranks.
+
+    Each surplus rank sends its data to the next rank.
+    """
     size = 1 << (num_ranks.bit_length() - 1)
     num_extra = num_ranks - size
     return [2 * index + 1 if index < num_extra else index + num_extra for index in range(size)], list(
@@ -255,9 +258,9 @@ def power_of_two_ranks(num_ranks: int) -> tuple[list[int], list[int]]:
     )
 
 
-def _add_fold_rounds(
+def _add_surplus_rank_rounds(
     call: CollectiveArgs, extras: Sequence[int], rounds: list[list[MessageSpec]], num_reducing: int
-) -> Rounds:
+) -> MessageRounds:
     """Add a first round that collects the surplus ranks' data and a last that returns the result."""
     if extras:
         fold = [(rank, rank + 1, call.nbytes) for rank in extras]
@@ -265,17 +268,17 @@ def _add_fold_rounds(
     return rounds, num_reducing
 
 
-def _recursive_doubling(call: CollectiveArgs) -> Rounds:
+def _recursive_doubling(call: CollectiveArgs) -> MessageRounds:
     """Return rounds in which partners at distance 2^k exchange their full buffers."""
     participants, extras = power_of_two_ranks(call.num_ranks)
     rounds, distance = [], 1
     while distance < len(participants):
         rounds.append([(rank, participants[index ^ distance], call.nbytes) for index, rank in enumerate(participants)])
         distance *= 2
-    return _add_fold_rounds(call, extras, rounds, len(rounds))
+    return _add_surplus_rank_rounds(call, extras, rounds, len(rounds))
 
 
-def _halving_doubling(call: CollectiveArgs) -> Rounds:
+def _halving_doubling(call: CollectiveArgs) -> MessageRounds:
     """Return the rounds of a recursive-halving reduce-scatter and a recursive-doubling all-gather."""
     participants, extras = power_of_two_ranks(call.num_ranks)
     shards, offsets = shard_sizes(call.nbytes, len(participants), call.element_size), [0]
@@ -291,10 +294,10 @@ def _halving_doubling(call: CollectiveArgs) -> Rounds:
             messages.append((rank, participants[partner], offsets[first + distance] - offsets[first]))
         halving.append(messages)
         distance //= 2
-    return _add_fold_rounds(call, extras, [*halving, *_reverse_rounds(halving)], len(halving))
+    return _add_surplus_rank_rounds(call, extras, [*halving, *_reverse_rounds(halving)], len(halving))
 
 
-ROUNDS: dict[str, dict[str, Callable[[CollectiveArgs], Rounds]]] = {
+MESSAGE_ROUND_BUILDERS: dict[str, dict[str, Callable[[CollectiveArgs], MessageRounds]]] = {
     "all_reduce": {
         "halving_doubling": _halving_doubling,
         "recursive_doubling": _recursive_doubling,
@@ -306,28 +309,28 @@ ROUNDS: dict[str, dict[str, Callable[[CollectiveArgs], Rounds]]] = {
 """Round generators by collective type and name, for the point-to-point algorithms except rings."""
 
 
-def _round_based(kind: str, name: str) -> Callable[[CollectiveArgs], AlgorithmCost]:
-    return lambda call: _cost_of_rounds(call.num_ranks, *ROUNDS[kind][name](call))
+def _cost_fn_from_rounds(kind: str, name: str) -> Callable[[CollectiveArgs], AlgorithmCost]:
+    return lambda call: _cost_of_rounds(call.num_ranks, *MESSAGE_ROUND_BUILDERS[kind][name](call))
 
 
-ALGORITHMS: dict[str, dict[str, Callable[[CollectiveArgs], AlgorithmCost]]] = {
+COLLECTIVE_COST_FNS: dict[str, dict[str, Callable[[CollectiveArgs], AlgorithmCost]]] = {
     "all_reduce": {
         "ring": _ring_all_reduce,
-        "halving_doubling": _round_based("all_reduce", "halving_doubling"),
-        "recursive_doubling": _round_based("all_reduce", "recursive_doubling"),
-        "tree": _round_based("all_reduce", "tree"),
+        "halving_doubling": _cost_fn_from_rounds("all_reduce", "halving_doubling"),
+        "recursive_doubling": _cost_fn_from_rounds("all_reduce", "recursive_doubling"),
+        "tree": _cost_fn_from_rounds("all_reduce", "tree"),
     },
     "reduce_scatter": {"ring": _ring_reduce_scatter},
     "all_gather": {"ring": _ring_all_gather},
     "broadcast": {
-        "tree": _round_based("broadcast", "tree"),
+        "tree": _cost_fn_from_rounds("broadcast", "tree"),
         "pipeline": _pipeline_broadcast,
         "linear": _linear_broadcast,
     },
-    "reduce": {"tree": _round_based("reduce", "tree"), "pipeline": _pipeline_reduce, "linear": _linear_reduce},
+    "reduce": {"tree": _cost_fn_from_rounds("reduce", "tree"), "pipeline": _pipeline_reduce, "linear": _linear_reduce},
     "gather": {"linear": _linear_gather, "tree": _tree_gather},
     "scatter": {"linear": _linear_scatter, "tree": _tree_scatter},
     "all_to_all": {"pairwise": _pairwise_all_to_all, "linear": _linear_all_to_all},
-    "barrier": {"dissemination": _dissemination},
+    "barrier": {"dissemination": _dissemination_barrier},
 }
 """Cost functions by collective type and algorithm name."""

@@ -24,12 +24,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.perf.comm.algorithms import ALGORITHMS, AlgorithmCost, CollectiveArgs, MessageSpec
+from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS, AlgorithmCost, CollectiveArgs, MessageSpec
 
-_RECURSIVE_LIMIT = 16 << 10  # largest all-reduce by recursive doubling (lowest latency)
-_HALVING_LIMIT = 1 << 20  # largest all-reduce by halving-doubling (low latency, few bytes)
-_TREE_LIMIT = 128 << 10  # largest broadcast, reduce, gather or scatter that uses a tree
-_LINEAR_LIMIT = 32 << 10  # largest all-to-all shard for which all messages are sent at once
+_RECURSIVE_DOUBLING_MAX_BYTES = 16 << 10  # largest all-reduce by recursive doubling (lowest latency)
+_HALVING_DOUBLING_MAX_BYTES = 1 << 20  # largest all-reduce by halving-doubling (low latency, few bytes)
+_TREE_MAX_BYTES = 128 << 10  # largest broadcast, reduce, gather or scatter that uses a tree
+_LINEAR_ALL_TO_ALL_MAX_BYTES = 32 << 10  # largest all-to-all shard for which all messages are sent at once
 PIPELINE_SEGMENT_SIZE = 128 << 10
 """Segment size in bytes of a pipelined broadcast or reduce (an assumption)."""
 
@@ -41,11 +41,11 @@ class CollectivePlan:
     Attributes:
         kind, algorithm, num_ranks, nbytes: Arguments of `plan_collective`.
         latency_terms: Number of messages on the critical path.
-        critical_bytes: Bytes sent on the critical path.
+        critical_path_bytes: Bytes sent on the critical path.
         reduced_bytes: Bytes reduced on the critical path.
         sent, received: Bytes per rank.
         messages: Number of messages sent by each rank.
-        pairs: `(sender, receiver, bytes)`, with one entry per pair of ranks. Empty if `bytes_per_target` is set.
+        rank_pair_bytes: `(sender, receiver, bytes)` per pair of ranks. Empty if `bytes_per_target` is set.
         bytes_per_target: For all-to-all, the bytes that rank j receives from every other rank. This avoids storing n (n
             - 1) pairs.
     """
@@ -55,22 +55,22 @@ class CollectivePlan:
     num_ranks: int
     nbytes: int
     latency_terms: int
-    critical_bytes: int
+    critical_path_bytes: int
     reduced_bytes: int
     sent: tuple[int, ...]
     received: tuple[int, ...]
     messages: tuple[int, ...]
-    pairs: tuple[MessageSpec, ...] = ()
+    rank_pair_bytes: tuple[MessageSpec, ...] = ()
     bytes_per_target: tuple[int, ...] = ()
 
     @property
-    def busiest_bytes(self) -> int:
+    def busiest_rank_bytes(self) -> int:
         """Bytes through the busiest rank, in its busier direction."""
         return max(max(self.sent), max(self.received))
 
     def traffic(self) -> Iterator[MessageSpec]:
         """Yield `(sender, receiver, bytes)` once per communicating pair. The byte count may be zero."""
-        yield from self.pairs
+        yield from self.rank_pair_bytes
         for target, nbytes in enumerate(self.bytes_per_target):
             for source in range(self.num_ranks):
                 if source != target:
@@ -97,7 +97,7 @@ class CollectivePlan:
             bandwidth: Bytes per second of each rank's link, per direction.
             gamma: Seconds to reduce one byte.
         """
-        return self.fixed_time(alpha, bandwidth, gamma) + self.busiest_bytes / bandwidth
+        return self.fixed_time(alpha, bandwidth, gamma) + self.busiest_rank_bytes / bandwidth
 
     def fixed_time(self, alpha: float, bandwidth: float, gamma: float = 0.0) -> float:
         """Return the part of `time` when the busiest link is idle. The simulator adds it to the flow.
@@ -105,7 +105,7 @@ class CollectivePlan:
         It covers latency, reduction and critical-path transfers on other links, as in a tree that reduces before it
         broadcasts.
         """
-        waiting = self.critical_bytes - self.busiest_bytes
+        waiting = self.critical_path_bytes - self.busiest_rank_bytes
         return self.latency_terms * alpha + waiting / bandwidth + self.reduced_bytes * gamma
 
 
@@ -122,7 +122,7 @@ def plan_collective(
     """Return the plan of a collective. Results are cached.
 
     Args:
-        kind: Collective type, a key of `ALGORITHMS`.
+        kind: Collective type, a key of `COLLECTIVE_COST_FNS`.
         num_ranks: Group size.
         nbytes: Size in bytes (see the module docstring); a multiple of `element_size`.
         element_size: Granularity of sharding, in bytes.
@@ -142,23 +142,23 @@ def plan_collective(
 
 def choose_algorithm(kind: str, num_ranks: int, nbytes: int, algorithm: str | None = None) -> str:
     """Return `algorithm` if given; otherwise favor latency for small sizes and bandwidth for large."""
-    if kind not in ALGORITHMS:
-        raise UnknownNameError("collective", kind, ALGORITHMS)
+    if kind not in COLLECTIVE_COST_FNS:
+        raise UnknownNameError("collective", kind, COLLECTIVE_COST_FNS)
     if algorithm is not None:
-        if algorithm not in ALGORITHMS[kind]:
-            raise UnknownNameError(f"algorithm of {kind}", algorithm, ALGORITHMS[kind])
+        if algorithm not in COLLECTIVE_COST_FNS[kind]:
+            raise UnknownNameError(f"algorithm of {kind}", algorithm, COLLECTIVE_COST_FNS[kind])
         return algorithm
     if kind == "all_reduce":
-        if nbytes <= _RECURSIVE_LIMIT:
+        if nbytes <= _RECURSIVE_DOUBLING_MAX_BYTES:
             return "recursive_doubling"
-        return "halving_doubling" if nbytes <= _HALVING_LIMIT else "ring"
+        return "halving_doubling" if nbytes <= _HALVING_DOUBLING_MAX_BYTES else "ring"
     if kind in ("broadcast", "reduce"):
-        return "tree" if nbytes <= _TREE_LIMIT or num_ranks <= 2 else "pipeline"
+        return "tree" if nbytes <= _TREE_MAX_BYTES or num_ranks <= 2 else "pipeline"
     if kind in ("gather", "scatter"):
-        return "tree" if nbytes <= _TREE_LIMIT else "linear"
+        return "tree" if nbytes <= _TREE_MAX_BYTES else "linear"
     if kind == "all_to_all":
-        return "linear" if nbytes <= _LINEAR_LIMIT * num_ranks else "pairwise"
-    return next(iter(ALGORITHMS[kind]))
+        return "linear" if nbytes <= _LINEAR_ALL_TO_ALL_MAX_BYTES * num_ranks else "pairwise"
+    return next(iter(COLLECTIVE_COST_FNS[kind]))
 
 
 @lru_cache(maxsize=4096)
@@ -173,9 +173,9 @@ def _build_plan(
     if num_ranks == 1:
         cost = AlgorithmCost(0, 0, 0, (0,))
     else:
-        cost = ALGORITHMS[kind][algorithm](CollectiveArgs(num_ranks, nbytes, element_size, root, segment_size))
+        cost = COLLECTIVE_COST_FNS[kind][algorithm](CollectiveArgs(num_ranks, nbytes, element_size, root, segment_size))
     sent, received = [0] * num_ranks, [0] * num_ranks
-    for source, target, size in cost.pairs:
+    for source, target, size in cost.rank_pair_bytes:
         sent[source] += size
         received[target] += size
     if cost.bytes_per_target:
@@ -187,11 +187,11 @@ def _build_plan(
         num_ranks=num_ranks,
         nbytes=nbytes,
         latency_terms=cost.latency_terms,
-        critical_bytes=cost.critical_bytes,
+        critical_path_bytes=cost.critical_path_bytes,
         reduced_bytes=cost.reduced_bytes,
         sent=tuple(sent),
         received=tuple(received),
         messages=cost.messages,
-        pairs=cost.pairs,
+        rank_pair_bytes=cost.rank_pair_bytes,
         bytes_per_target=cost.bytes_per_target,
     )

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.perf.comm.algorithms import ROUNDS, CollectiveArgs, MessageSpec, shard_sizes
+from geartrain.perf.comm.algorithms import MESSAGE_ROUND_BUILDERS, CollectiveArgs, MessageSpec, shard_sizes
 from geartrain.perf.comm.collectives import PIPELINE_SEGMENT_SIZE, plan_collective
 from geartrain.perf.step_cost import Traffic
 
@@ -59,19 +59,19 @@ class Hierarchy:
 
     Attributes:
         nodes: Ranks of each node, ordered by first rank.
-        width: Size of the smallest node, which is how many ranks per node join the rings.
+        min_ranks_per_node: Size of the smallest node, which is how many ranks per node join the rings.
     """
 
     nodes: tuple[tuple[int, ...], ...]
-    width: int
+    min_ranks_per_node: int
 
-    def folds(self) -> list[tuple[int, int]]:
+    def surplus_rank_pairs(self) -> list[tuple[int, int]]:
         """Return `(surplus rank, rank that receives its buffer)` pairs in receive order."""
         return [
-            (rank, node[index % self.width])
+            (rank, node[index % self.min_ranks_per_node])
             for node in self.nodes
             for index, rank in enumerate(node)
-            if index >= self.width
+            if index >= self.min_ranks_per_node
         ]
 
 
@@ -80,7 +80,7 @@ def build_hierarchy(nodes: Sequence[int]) -> Hierarchy:
 
     Example:
         >>> build_hierarchy((0, 0, 1, 1, 1))
-        Hierarchy(nodes=((0, 1), (2, 3, 4)), width=2)
+        Hierarchy(nodes=((0, 1), (2, 3, 4)), min_ranks_per_node=2)
     """
     ranks_by_node: dict[int, list[int]] = {}
     for rank, node in enumerate(nodes):
@@ -118,7 +118,9 @@ def p2p_traffic(
             len(skipped) * sum(nonempty) - sum(nonempty[(rank + k) % size] for k in skipped) for rank in range(size)
         ]
     else:
-        rounds, _ = ROUNDS[kind][algorithm](CollectiveArgs(size, nbytes, element_size, root, PIPELINE_SEGMENT_SIZE))
+        rounds, _ = MESSAGE_ROUND_BUILDERS[kind][algorithm](
+            CollectiveArgs(size, nbytes, element_size, root, PIPELINE_SEGMENT_SIZE)
+        )
         counted = Counter(source for round_messages in rounds for source, _, sent in round_messages if sent)
         messages = [counted[rank] for rank in range(size)]
     return tuple(Traffic(nbytes=sent, messages=count) for sent, count in zip(plan.sent, messages, strict=True))
@@ -138,7 +140,7 @@ def p2p_phases(
         reducing = _ring_phase([range(size)], [shard_sizes(nbytes, size, element_size)[0]], reduces=True)
         forwarding = CollectivePhase(reducing.messages, reducing.count)
         return {"all_reduce": (reducing, forwarding), "reduce_scatter": (reducing,), "all_gather": (forwarding,)}[kind]
-    rounds, num_reducing = ROUNDS[kind][algorithm](
+    rounds, num_reducing = MESSAGE_ROUND_BUILDERS[kind][algorithm](
         CollectiveArgs(size, nbytes, element_size, root, PIPELINE_SEGMENT_SIZE)
     )
     return tuple(
@@ -158,14 +160,14 @@ def _hierarchical_traffic(nbytes: int, element_size: int, ranks: Hierarchy) -> t
     """Return the per-rank traffic of a hierarchical all-reduce, summed over its phases."""
     sent = [Traffic() for node in ranks.nodes for _ in node]
     full_buffer = Traffic(nbytes=nbytes, messages=1) if nbytes else Traffic()
-    for rank, receiver in ranks.folds():
+    for rank, receiver in ranks.surplus_rank_pairs():
         sent[rank] += full_buffer
         sent[receiver] += full_buffer
     intra_node = [
-        p2p_traffic(kind, "ring", nbytes // element_size, element_size, range(ranks.width))
+        p2p_traffic(kind, "ring", nbytes // element_size, element_size, range(ranks.min_ranks_per_node))
         for kind in ("reduce_scatter", "all_gather")
     ]
-    for index, shard in enumerate(shard_sizes(nbytes, ranks.width, element_size)):
+    for index, shard in enumerate(shard_sizes(nbytes, ranks.min_ranks_per_node, element_size)):
         inter_node = p2p_traffic("all_reduce", "ring", shard // element_size, element_size, range(len(ranks.nodes)))
         for node, between in zip(ranks.nodes, inter_node, strict=True):
             sent[node[index]] += intra_node[0][index] + between + intra_node[1][index]
@@ -173,7 +175,7 @@ def _hierarchical_traffic(nbytes: int, element_size: int, ranks: Hierarchy) -> t
 
 
 def _hierarchical_phases(nbytes: int, element_size: int, ranks: Hierarchy) -> Iterator[CollectivePhase]:
-    width, num_nodes = ranks.width, len(ranks.nodes)
+    width, num_nodes = ranks.min_ranks_per_node, len(ranks.nodes)
     parts = shard_sizes(nbytes, width, element_size)
     layers: dict[int, list[MessageSpec]] = {}
     for node in ranks.nodes:

@@ -4,7 +4,7 @@ Messages that start together take the maximum, over messages, of the route's del
 busiest link. This is exact if all share the same busiest link or none contend.
 
 A collective takes `fixed` seconds followed by one flow over all its links. The simulator and the analytical models use
-the same `PlacedCollective`. For channels (`geartrain.perf.comm.channels`) with n messages on the critical path, k
+the same `PlacedCollective`. For channels (`geartrain.perf.comm.nccl_channels`) with n messages on the critical path, k
 segments, `busy` seconds on the busiest link and a send overhead o:
 
     fixed = launch + path delays + (n - 1) busy / k + (k - 1) o      with a fill phase, for the best allowed k
@@ -22,9 +22,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.cluster.spec import Switched
-from geartrain.perf.comm.channels import CHANNEL_ALGORITHMS, CHANNEL_SEGMENT_SIZE, ChannelPattern, build_channel_pattern
+from geartrain.perf.cluster.spec import SwitchedTopology
 from geartrain.perf.comm.collectives import plan_collective
+from geartrain.perf.comm.nccl_channels import (
+    CHANNEL_ALGORITHMS,
+    CHANNEL_SEGMENT_SIZE,
+    ChannelTrafficPattern,
+    build_channel_pattern,
+)
 from geartrain.perf.step_cost import Traffic
 
 TransferSpec = tuple[int, int, int]
@@ -79,17 +84,17 @@ class PlacedCollective:
 
     Attributes:
         algorithm: Algorithm name, e.g. "ring".
-        fixed: Seconds during which the busiest link is idle.
-        busy: Seconds of transmission on the busiest link without competing traffic.
-        loads: Bytes per link index.
-        sent: `(bytes, messages)` sent by each rank.
+        overhead_seconds: Seconds during which the busiest link is idle.
+        transmission_seconds: Seconds of transmission on the busiest link without competing traffic.
+        bytes_per_link: Bytes per link index.
+        traffic_per_rank: `(bytes, messages)` sent by each rank.
     """
 
     algorithm: str
-    fixed: float
-    busy: float
-    loads: dict[int, int]
-    sent: tuple[tuple[int, int], ...]
+    overhead_seconds: float
+    transmission_seconds: float
+    bytes_per_link: dict[int, int]
+    traffic_per_rank: tuple[tuple[int, int], ...]
 
 
 def place_collective(
@@ -112,24 +117,29 @@ def place_collective(
     library = placement.cluster.collectives
     chosen = algorithm or library.algorithm(kind) or _default_algorithm(placement, kind)
     if chosen is None or chosen not in CHANNEL_ALGORITHMS.get(kind, {}):
-        cost = _place_plan(placement, kind, chosen, ranks, nbytes, element_size, root)
+        cost = _route_single_channel_collective(placement, kind, chosen, ranks, nbytes, element_size, root)
     elif len(ranks) == 1:
         cost = PlacedCollective(chosen, 0.0, 0.0, {}, ((0, 0),))
     else:
-        cost = _place_channels(placement, kind, chosen, ranks, nbytes, element_size, root)
+        cost = _route_multi_channel_collective(placement, kind, chosen, ranks, nbytes, element_size, root)
     if algorithm is not None:
         return cost
-    return replace(cost, fixed=fixed_seconds(placement, kind, len(ranks), nbytes, cost.fixed, cost.busy))
+    return replace(
+        cost,
+        overhead_seconds=collective_overhead_seconds(
+            placement, kind, len(ranks), nbytes, cost.overhead_seconds, cost.transmission_seconds
+        ),
+    )
 
 
 def _default_algorithm(placement: Placement, kind: str) -> str | None:
     """Return the multi-channel algorithm if nodes have several NICs, or None to select by size."""
     topology = placement.cluster.topology
-    has_multiple_nics = isinstance(topology, Switched) and (topology.nics or 1) > 1
+    has_multiple_nics = isinstance(topology, SwitchedTopology) and (topology.nics or 1) > 1
     return next(iter(CHANNEL_ALGORITHMS[kind])) if has_multiple_nics and kind in CHANNEL_ALGORITHMS else None
 
 
-def _place_plan(
+def _route_single_channel_collective(
     placement: Placement,
     kind: str,
     algorithm: str | None,
@@ -153,7 +163,7 @@ def _place_plan(
     )
 
 
-def _place_channels(
+def _route_multi_channel_collective(
     placement: Placement, kind: str, algorithm: str, ranks: Sequence[int], nbytes: int, element_size: int, root: int
 ) -> PlacedCollective:
     cache_key = ("channels", kind, algorithm, tuple(ranks), root)
@@ -178,7 +188,7 @@ def _place_channels(
         pattern, busy, routed.send_overhead, max(1.0, stream / (library.segment_size or CHANNEL_SEGMENT_SIZE))
     )
     fixed = _launch_overhead(placement, ranks) + routed.path_delay + steps + segmentation
-    return PlacedCollective(algorithm, fixed, busy, loads, tuple(zip(sent, routed.counts, strict=True)))
+    return PlacedCollective(algorithm, fixed, busy, loads, tuple(zip(sent, routed.messages_per_rank, strict=True)))
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -187,20 +197,22 @@ class _RoutedChannels:
 
     Attributes:
         links, messages: Parallel arrays of link and message indices, with one entry per hop.
-        counts: Number of messages sent by each rank.
+        messages_per_rank: Number of messages sent by each rank.
         path_delay: Total delay of the messages on the critical path.
         send_overhead: Seconds to send a message; the inter-node value if there are several nodes.
     """
 
-    pattern: ChannelPattern
+    pattern: ChannelTrafficPattern
     links: NDArray[np.int64]
     messages: NDArray[np.int64]
-    counts: tuple[int, ...]
+    messages_per_rank: tuple[int, ...]
     path_delay: float
     send_overhead: float
 
     @classmethod
-    def from_pattern(cls, placement: Placement, ranks: Sequence[int], pattern: ChannelPattern) -> _RoutedChannels:
+    def from_pattern(
+        cls, placement: Placement, ranks: Sequence[int], pattern: ChannelTrafficPattern
+    ) -> _RoutedChannels:
         sources, targets = np.take(ranks, pattern.sources), np.take(ranks, pattern.targets)
         links, (_, latencies, overheads) = placement.route_links(sources, targets), placement.link_table
         delays = latencies[links].sum(axis=1) + overheads[links[:, 0]] + overheads[links[:, -1]]
@@ -222,7 +234,9 @@ class _RoutedChannels:
         )
 
 
-def _segmentation_overhead(pattern: ChannelPattern, busy: float, send_overhead: float, min_segments: float) -> float:
+def _segmentation_overhead(
+    pattern: ChannelTrafficPattern, busy: float, send_overhead: float, min_segments: float
+) -> float:
     """Return the seconds that a channel loses by sending its data in at least `min_segments` segments."""
     path = pattern.inter_node_hops + pattern.intra_node_hops
     if not pattern.has_fill_phase:
@@ -256,9 +270,9 @@ def native_collective_cost(
         return 0.0, (Traffic(),)
     cache_key = ("native collective", kind, nbytes, element_size, members)
     if cache_key not in placement.cache:
-        seconds, sent = _homogeneous_cost(placement, kind, members, nbytes, element_size) or _general_cost(
+        seconds, sent = _uniform_network_cost(
             placement, kind, members, nbytes, element_size
-        )
+        ) or _routed_collective_cost(placement, kind, members, nbytes, element_size)
         kinds = {entry: Traffic(nbytes=entry[0], messages=entry[1]) for entry in set(sent)}  # few distinct values
         placement.cache[cache_key] = (seconds, tuple(kinds[entry] for entry in sent))
     cost: tuple[float, tuple[Traffic, ...]] = placement.cache[cache_key]
@@ -269,14 +283,14 @@ _TimeAndTraffic = tuple[float, Sequence[tuple[int, int]]]
 """Seconds, and the bytes and messages that each rank sends."""
 
 
-def _general_cost(
+def _routed_collective_cost(
     placement: Placement, kind: str, ranks: Sequence[int], nbytes: int, element_size: int
 ) -> _TimeAndTraffic:
     collective = place_collective(placement, kind, ranks, nbytes, element_size=element_size)
-    return collective.fixed + collective.busy, collective.sent
+    return collective.overhead_seconds + collective.transmission_seconds, collective.traffic_per_rank
 
 
-def _homogeneous_cost(
+def _uniform_network_cost(
     placement: Placement, kind: str, ranks: Sequence[int], nbytes: int, element_size: int
 ) -> _TimeAndTraffic | None:
     """Return the cost if all routes are equivalent, else None. Handles 100,000 ranks in seconds."""
@@ -293,7 +307,7 @@ def _homogeneous_cost(
     busy = max(max(plan.sent) / up, max(plan.received) / down)
     planned = max(0.0, plan.fixed_time(route.delay, min(up, down))) + _launch_overhead(placement, ranks)
     sent = list(zip(plan.sent, plan.messages, strict=True))
-    return fixed_seconds(placement, kind, len(ranks), nbytes, planned, busy) + busy, sent
+    return collective_overhead_seconds(placement, kind, len(ranks), nbytes, planned, busy) + busy, sent
 
 
 def concurrent_collectives_time(
@@ -317,12 +331,16 @@ def shared_links_time(placement: Placement, collectives: Sequence[PlacedCollecti
     """Return the seconds until placed collectives that start together have all finished."""
     loads: dict[int, int] = defaultdict(int)
     for collective in collectives:
-        for link, load in collective.loads.items():
+        for link, load in collective.bytes_per_link.items():
             loads[link] += load
-    return max((collective.fixed for collective in collectives), default=0.0) + _busiest_link_seconds(placement, loads)
+    return max((collective.overhead_seconds for collective in collectives), default=0.0) + _busiest_link_seconds(
+        placement, loads
+    )
 
 
-def fixed_seconds(placement: Placement, kind: str, num_ranks: int, nbytes: int, planned: float, busy: float) -> float:
+def collective_overhead_seconds(
+    placement: Placement, kind: str, num_ranks: int, nbytes: int, planned: float, busy: float
+) -> float:
     """Return the seconds of a collective during which its busiest link is idle.
 
     A measured curve, if any, sets the total time. The link's busy time stays the same, so competing traffic is still
@@ -332,5 +350,5 @@ def fixed_seconds(placement: Placement, kind: str, num_ranks: int, nbytes: int, 
         planned: Idle seconds according to the algorithm's model.
         busy: Seconds of transmission on the busiest link.
     """
-    curve = placement.curve(kind, num_ranks)
+    curve = placement.collective_time_curve(kind, num_ranks)
     return max(0.0, planned if curve is None else curve.seconds(nbytes) - busy)

@@ -3,7 +3,7 @@
 Roofline           uses the device's peak rates
 ConstantCompute    uses the same time for every kernel
 MeasuredCompute    uses a table measured on a host
-ProfiledCompute    uses a per-kernel device profile; see `geartrain.perf.compute.profile`
+ProfiledCompute    uses a per-kernel device profile; see `geartrain.perf.compute.device_profile`
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class ComputeModel(ABC):
         return ()
 
 
-_warned: set[tuple[str, str]] = set()
+_warned_missing_dtypes: set[tuple[str, str]] = set()
 
 
 def _warn(message: str) -> None:
@@ -131,8 +131,8 @@ def _peak_flops(device: Device, dtype: str) -> float:
         if known == dtype:
             return rate
     # Without a matrix unit, integers run at the fp32 rate on every device, so no warning is needed.
-    if (device.name, dtype) not in _warned and dtype not in ("fp32", "int8"):
-        _warned.add((device.name, dtype))
+    if (device.name, dtype) not in _warned_missing_dtypes and dtype not in ("fp32", "int8"):
+        _warned_missing_dtypes.add((device.name, dtype))
         MissingDtypeWarning.handler(
             f"device {device.name!r} gives no compute rate for {dtype}; its rate for fp32 is used"
         )
@@ -210,8 +210,8 @@ class MeasuredCompute(ComputeModel):
     table: TimingTable
     fallback: ComputeModel = field(default_factory=Roofline)
     path: str = ""
-    _estimated: dict[Any, float] = field(default_factory=dict, init=False, repr=False, compare=False)
-    _missed: dict[Any, str] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _estimated_seconds_cache: dict[Any, float] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _unmeasured_ops: dict[Any, str] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
         return f"table:{self.path}" if self.path else "measured"
@@ -224,17 +224,17 @@ class MeasuredCompute(ComputeModel):
         entry = self.table.entries.get(op_cost.key)
         if entry is not None:
             return entry.seconds
-        self._missed[op_cost if op_cost.key is None else op_cost.key] = op_cost.name
-        seconds = self._estimated.get(op_cost.key) if op_cost.key is not None else None
+        self._unmeasured_ops[op_cost if op_cost.key is None else op_cost.key] = op_cost.name
+        seconds = self._estimated_seconds_cache.get(op_cost.key) if op_cost.key is not None else None
         if seconds is None:
             estimate = self.table.estimate(op_cost.name, op_cost.flop, op_cost.nbytes, op_cost.num_kernels)
             seconds = self.fallback.seconds(op_cost, device) if estimate is None else estimate
             if op_cost.key is not None and estimate is not None:  # the fallback depends on the device
-                self._estimated[op_cost.key] = seconds
+                self._estimated_seconds_cache[op_cost.key] = seconds
         return seconds
 
     def report(self) -> tuple[str, ...]:
-        table, counts = self.table, Counter(self._missed.values())
+        table, counts = self.table, Counter(self._unmeasured_ops.values())
         lines = [f"times measured on {table.host}, {table.date}, {table.num_threads} thread(s): {table.description}"]
         if counts:
             shown = ", ".join(f"{name} ({count})" for name, count in counts.most_common(5))

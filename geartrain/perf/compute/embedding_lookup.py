@@ -27,17 +27,17 @@ from geartrain.perf.workload.spec import EmbeddingLookup
 _ELEMENT_BYTES = 4
 _SECTOR_BYTES = 32
 _USABLE_CACHE_FRACTION = 0.9
-_NUM_EXACT_ROWS = 1000  # the most popular rows get one bin each
+_NUM_UNBINNED_ROWS = 1000  # the most popular rows get one bin each
 
 
-def hit_rate(lookup: EmbeddingLookup, lookups: float, cache_rows: float) -> float:
+def cache_hit_rate(lookup: EmbeddingLookup, lookups: float, cache_rows: float) -> float:
     """Return the fraction of `lookups` lookups that hit a cache of `cache_rows` rows."""
-    _check(lookup)
+    _validate_lookup(lookup)
     if lookups <= 0:
         return 0.0
     capacity = min(max(cache_rows, 0.0), lookup.rows, lookups)
     bins = _popularity_bins(lookup.rows, lookup.skew)
-    touched = sum(count * _touch_probability(p, lookups) for count, p in bins)
+    touched = sum(count * _row_access_probability(p, lookups) for count, p in bins)
     if touched <= capacity:
         misses = touched
     else:
@@ -56,18 +56,18 @@ def lookup_seconds(
         rest: Additional bytes moved: indices and outputs.
     """
     lookups = samples * lookup.per_sample
-    hits = hit_rate(lookup, lookups, _USABLE_CACHE_FRACTION * cache / (_ELEMENT_BYTES * lookup.width))
+    hits = cache_hit_rate(lookup, lookups, _USABLE_CACHE_FRACTION * cache / (_ELEMENT_BYTES * lookup.width))
     rows = lookups * _SECTOR_BYTES * math.ceil(_ELEMENT_BYTES * lookup.width / _SECTOR_BYTES)
     narrow_row_penalty = 1.0 if lookup.width > 64 else 1.1 if lookup.width > 32 else 1.55
     return narrow_row_penalty * max((rest + (1.0 - hits) * rows) / memory_rate, hits * rows / cache_rate)
 
 
-def _check(lookup: EmbeddingLookup) -> None:
+def _validate_lookup(lookup: EmbeddingLookup) -> None:
     if lookup.rows < 1 or lookup.width < 1 or lookup.skew < 0:
         raise ConfigurationError(f"a table has at least one row and one element, and a skew of zero or more: {lookup}")
 
 
-def _touch_probability(p: float, lookups: float) -> float:
+def _row_access_probability(p: float, lookups: float) -> float:
     """Return the probability that a row is looked up at least once."""
     return 1.0 if p >= 1.0 else -math.expm1(lookups * math.log1p(-p))
 
@@ -80,7 +80,7 @@ def _popularity_bins(rows: int, skew: float) -> tuple[tuple[int, float], ...]:
     bins: list[tuple[int, float]] = []
     first = 1
     while first <= rows:
-        last = first if first <= _NUM_EXACT_ROWS else min(rows, int(first * 1.05))
+        last = first if first <= _NUM_UNBINNED_ROWS else min(rows, int(first * 1.05))
         bins.append((last - first + 1, math.sqrt(first * last) ** -skew))
         first = last + 1
     total = sum(count * weight for count, weight in bins)

@@ -22,7 +22,7 @@ KernelClass = Literal[
 COMPUTE_BOUND: tuple[KernelClass, ...] = ("product", "convolution", "attention")
 """The compute-bound kernel classes. All others are memory-bound."""
 
-_NAMES: Mapping[KernelClass, str] = {
+_OP_NAMES_BY_CLASS: Mapping[KernelClass, str] = {
     "product": "mm addmm linear bmm baddbmm mv addmv dot vdot ger addbmm _addmm_activation _grouped_mm",
     "normalisation": "_softmax _log_softmax _softmax_backward_data _log_softmax_backward_data",
     "reduction": "sum mean amax amin max min argmax argmin prod any all norm linalg_vector_norm var std var_mean "
@@ -37,7 +37,9 @@ _NAMES: Mapping[KernelClass, str] = {
     "max_pool2d_with_indices_backward masked_scatter",
     "update": "update",
 }
-_CLASSES: Mapping[str, KernelClass] = {name: kind for kind, names in _NAMES.items() for name in names.split()}
+_CLASS_BY_OP_NAME: Mapping[str, KernelClass] = {
+    name: kind for kind, names in _OP_NAMES_BY_CLASS.items() for name in names.split()
+}
 
 
 def kernel_class(op: str) -> KernelClass:
@@ -50,8 +52,8 @@ def kernel_class(op: str) -> KernelClass:
         ('normalisation', 'elementwise')
     """
     base = op.split(".")[1] if "." in op else op
-    if base in _CLASSES:
-        return _CLASSES[base]
+    if base in _CLASS_BY_OP_NAME:
+        return _CLASS_BY_OP_NAME[base]
     if "conv" in base:
         return "convolution"
     if "attention" in base:

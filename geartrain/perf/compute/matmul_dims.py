@@ -1,6 +1,6 @@
 """Dimensions of the matmul equivalent to an operator, derived from the shapes in `OpCost.key`.
 
-matmul        (m, k) by (k, n), in a batch of `count`; for `needs_linear_optimizer`, the weight is (n, k)
+matmul        (m, k) by (k, n), in a batch of `count`; for `aten.linear`, the weight is (n, k)
 convolution   per group: m = batch * output size, n = output channels, k = input channels * kernel size
 attention     m, n = query and key lengths, k = head_dim, count = batch * heads
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from geartrain.perf.compute.timing_table import OpSignature
 
-_FIRST_OPERAND: Mapping[str, int] = {
+_LEFT_OPERAND_INDEX: Mapping[str, int] = {
     **dict.fromkeys(("mm", "linear", "bmm", "mv", "dot", "vdot"), 0),
     **dict.fromkeys(("addmm", "baddbmm", "addmv", "_addmm_activation"), 1),
 }
@@ -50,7 +50,7 @@ def op_base_name(op: str) -> str:
 def matmul_dims(key: OpSignature) -> MatmulDims | None:
     """Return the dimensions of a matmul, or None if the operator is not a known matmul."""
     op, shapes, _ = key
-    first = _FIRST_OPERAND.get(op_base_name(op))
+    first = _LEFT_OPERAND_INDEX.get(op_base_name(op))
     if first is None or len(shapes) < first + 2:
         return None
     left, right = shapes[first], shapes[first + 1]

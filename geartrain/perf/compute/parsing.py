@@ -9,7 +9,7 @@ from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.spec_string import parse_float, parse_key_values
 from geartrain.common.units import parse_time
 from geartrain.perf.compute.compute import ComputeModel, ConstantCompute, MeasuredCompute, Roofline
-from geartrain.perf.compute.profile import ProfiledCompute, load_profile
+from geartrain.perf.compute.device_profile import ProfiledCompute, load_profile
 from geartrain.perf.compute.stream_clocks import KernelLaunch as KernelLaunch
 from geartrain.perf.compute.timing_table import TimingTable
 

@@ -12,22 +12,22 @@ from typing import Annotated, Any, Literal
 from pydantic import ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_json, record_input_file, validate_data
+from geartrain.common.input_files import read_json, record_input_file, validate_data
+from geartrain.common.output_files import write_files_atomically
 from geartrain.common.units import TIME
-from geartrain.common.write import write_files_atomically
 from geartrain.perf.compute.kernel_class import kernel_class
 
 OpSignature = tuple[str, tuple[tuple[int, ...], ...], tuple[str, ...]]
 """An operator with the shapes and dtypes of its tensors, as in `OpCost.key`."""
 
-_FORMAT = "geartrain times 1"
+_FILE_FORMAT_TAG = "geartrain times 1"
 
 MAX_TIMING_FILE_BYTES = 2**28
 """Size limit of a timing table or profile file (an arbitrary choice)."""
 
 Seconds = Annotated[float, Field(ge=0, le=TIME.max_value)]
 """A time in seconds as stored in files, with range validation."""
-Amount = Annotated[float, Field(ge=0, le=1e30)]
+FlopOrByteCount = Annotated[float, Field(ge=0, le=1e30)]
 """FLOP or bytes of an operation."""
 DimSize = Annotated[int, Field(ge=0, le=2**62)]
 
@@ -46,7 +46,7 @@ class TimingEntry:
     nbytes: float
 
 
-def _rate_class(name: str) -> str:
+def _throughput_class(name: str) -> str:
     """Return an operator's throughput class: "convolution", "product" (matmul) or "memory"."""
     kind = kernel_class(name)
     return {"convolution": "convolution", "product": "product", "attention": "product"}.get(kind, "memory")
@@ -71,7 +71,7 @@ class TimingTable:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the table as JSON-compatible data for `from_dict`."""
-        head = {"format": _FORMAT, "host": self.host, "date": self.date, "num_threads": self.num_threads}
+        head = {"format": _FILE_FORMAT_TAG, "host": self.host, "date": self.date, "num_threads": self.num_threads}
         rows = [
             {"op": op, "shapes": shapes, "dtypes": dtypes, "seconds": e.seconds, "flop": e.flop, "bytes": e.nbytes}
             for (op, shapes, dtypes), e in self.entries.items()
@@ -103,26 +103,26 @@ class TimingTable:
         return cls.from_dict(data, repr(str(path)))
 
     @cached_property
-    def _rates(self) -> tuple[float, float, float]:
+    def _roofline_parameters(self) -> tuple[float, float, float]:
         """The best FLOP/s, the best bytes/s, and the shortest time as a proxy for launch overhead."""
         entries = [entry for entry in self.entries.values() if entry.seconds > 0]
         flops = max((e.flop / e.seconds for e in entries), default=0.0)
         memory = max((e.nbytes / e.seconds for e in entries), default=0.0)
         return flops, memory, min((e.seconds for e in entries), default=0.0)
 
-    def _roofline(self, flop: float, nbytes: float, num_kernels: int = 1) -> float:
-        flops, memory, launch = self._rates
+    def _roofline_seconds(self, flop: float, nbytes: float, num_kernels: int = 1) -> float:
+        flops, memory, launch = self._roofline_parameters
         return num_kernels * launch + max(flop / flops if flops else 0.0, nbytes / memory if memory else 0.0)
 
     @cached_property
-    def scales(self) -> Mapping[str, float]:
+    def measured_to_roofline_ratios(self) -> Mapping[str, float]:
         """The ratio of measured time to this host's roofline time, per operator class."""
         measured: dict[str, float] = {}
         ideal: dict[str, float] = {}
         for (op, _, _), entry in self.entries.items():
-            kind = _rate_class(op)
+            kind = _throughput_class(op)
             measured[kind] = measured.get(kind, 0.0) + entry.seconds
-            ideal[kind] = ideal.get(kind, 0.0) + self._roofline(entry.flop, entry.nbytes)
+            ideal[kind] = ideal.get(kind, 0.0) + self._roofline_seconds(entry.flop, entry.nbytes)
         return {kind: measured[kind] / ideal[kind] for kind in measured if ideal[kind] > 0}
 
     def estimate(self, name: str, flop: float, nbytes: float, num_kernels: int) -> float | None:
@@ -130,8 +130,8 @@ class TimingTable:
 
         seconds = scale of the class * (launches + max(flop / best FLOP rate, bytes / best memory rate))
         """
-        scale = self.scales.get(_rate_class(name))
-        return None if scale is None else scale * self._roofline(flop, nbytes, num_kernels)
+        scale = self.measured_to_roofline_ratios.get(_throughput_class(name))
+        return None if scale is None else scale * self._roofline_seconds(flop, nbytes, num_kernels)
 
 
 @dataclass(frozen=True)
@@ -142,8 +142,8 @@ class _TimingRow:
     shapes: tuple[tuple[DimSize, ...], ...]
     dtypes: tuple[str, ...]
     seconds: Seconds
-    flop: Amount
-    bytes: Amount
+    flop: FlopOrByteCount
+    bytes: FlopOrByteCount
 
 
 @with_config(ConfigDict(extra="forbid"))

@@ -8,14 +8,14 @@ from functools import lru_cache
 from itertools import zip_longest
 
 from geartrain.perf.cluster.batch_split import even_split_size
-from geartrain.perf.graph.block_passes import block_pass
-from geartrain.perf.graph.local_model import LocalBlock, LocalChunk, LocalModel
-from geartrain.perf.graph.model_state import FlatBufferState, FullyShardState, ModelState, NodeRecorder
+from geartrain.perf.graph.block_forward_backward import build_block_subgraph
+from geartrain.perf.graph.model_state import FlatBufferState, FullyShardState, GraphNodeRecorder, ModelState
 from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
-from geartrain.perf.graph.schedule_actions import ActionKind, PipelineAction, actions_by_stage, prefetches_receives
-from geartrain.perf.layout import Axes, without
+from geartrain.perf.graph.partitioned_model import LocalBlock, LocalModelChunk, PartitionedModel
+from geartrain.perf.graph.pipeline_actions import ActionKind, PipelineAction, actions_by_stage, prefetches_receives
+from geartrain.perf.layout import MeshAxes, exclude_axes
 
-_cached_actions = lru_cache(maxsize=8)(actions_by_stage)
+_cached_pipeline_actions = lru_cache(maxsize=8)(actions_by_stage)
 
 
 @dataclass(frozen=True)
@@ -26,21 +26,21 @@ class StepGraph:
     host_memory: Mapping[str, int]
 
 
-def build_step_graph(model: LocalModel, stage: int, local_batch: int, staging_copy: bool = False) -> StepGraph:
+def build_step_graph(model: PartitionedModel, stage: int, local_batch: int, staging_copy: bool = False) -> StepGraph:
     """Return the graph of a rank of pipeline stage `stage` that loads `local_batch` samples per step.
 
     Args:
         staging_copy: Whether the backend copies the buffers of collectives, which takes memory.
     """
-    return _StageBuilder(model, stage, local_batch, staging_copy).build()
+    return _StageGraphBuilder(model, stage, local_batch, staging_copy).build()
 
 
-class _StageBuilder:
-    """Walks a stage's actions. An action that finds the same buffers as an earlier one reuses its subgraph."""
+class _StageGraphBuilder:
+    """Builds a pipeline stage's step graph. Passes that start with equal live buffers share a subgraph."""
 
-    def __init__(self, model: LocalModel, stage: int, local_batch: int, staging_copy: bool) -> None:
+    def __init__(self, model: PartitionedModel, stage: int, local_batch: int, staging_copy: bool) -> None:
         self._model, self._layout, self._stage, self._local_batch = model, model.layout, stage, local_batch
-        self._out = NodeRecorder()
+        self._out = GraphNodeRecorder()
         sharded = any(plan.param_shard or plan.grad_shard or plan.cpu_offload for plan in model.layout.plans)
         self._state: ModelState = (
             FlatBufferState(model, stage, self._out)
@@ -52,118 +52,128 @@ class _StageBuilder:
     def build(self) -> StepGraph:
         layout, nodes = self._layout, self._out.nodes
         schedule = layout.schedule if layout.pp > 1 else "1f1b"
-        actions = _cached_actions(schedule, layout.pp, layout.num_chunks, layout.num_microbatches)[self._stage]
+        actions = _cached_pipeline_actions(schedule, layout.pp, layout.num_chunks, layout.num_microbatches)[self._stage]
         receives, ahead = [self._receives(action) for action in actions], prefetches_receives(schedule)
         self._state.begin_step()
-        nodes.append(Allocate("buffers", self._module_buffers()))
+        nodes.append(Allocate("buffers", self._module_buffer_bytes()))
         if self._model.framework.keeps_receive_buffers:
             nodes.append(Allocate("buffers", sum(receive.nbytes for row in receives for receive in row)))
         nodes += receives[0] if ahead else ()
         for action, needed, following in zip_longest(actions, receives, receives[1:]):
             nodes += (following or ()) if ahead else needed
-            nodes += [*(WaitEvent(receive.tag) for receive in needed), self._action(action), *self._sends(action)]
+            nodes += [
+                *(WaitEvent(receive.tag) for receive in needed),
+                self._action_subgraph(action),
+                *self._sends(action),
+            ]
         self._state.end_step()
         return StepGraph(Subgraph(tuple(nodes)), dict(self._state.host))
 
-    def _module_buffers(self) -> int:
+    def _module_buffer_bytes(self) -> int:
         workload = self._model.workload
         frozen = workload.compute_element_size * sum(parameter.numel for parameter in workload.frozen_parameters)
         return max(0, workload.memory.buffers - frozen) // self._layout.pp if workload.memory else 0
 
-    def _samples(self, action: PipelineAction) -> int:
+    def _microbatch_size(self, action: PipelineAction) -> int:
         return even_split_size(self._local_batch, self._layout.num_microbatches, action.microbatch)
 
     def _receives(self, action: PipelineAction) -> list[StageRecv]:
-        return [StageRecv(*message) for message in self._messages(action, -1 if action.kind == "F" else 1)]
+        return [StageRecv(*message) for message in self._stage_messages(action, -1 if action.kind == "F" else 1)]
 
     def _sends(self, action: PipelineAction) -> list[StageSend]:
-        return [StageSend(*message) for message in self._messages(action, 1 if action.kind == "F" else -1)]
+        return [StageSend(*message) for message in self._stage_messages(action, 1 if action.kind == "F" else -1)]
 
-    def _messages(self, action: PipelineAction, offset: int) -> Iterator[tuple[int, int, int]]:
+    def _stage_messages(self, action: PipelineAction, offset: int) -> Iterator[tuple[int, int, int]]:
         """Yield the peer stage, bytes and tag of an action's message with the adjacent chunk, if there is one."""
         chunks, peer = self._model.chunks, action.chunk + offset
         if action.kind != "W" and 0 <= peer < len(chunks):
             boundary = min(peer, action.chunk)
             block = chunks[boundary].blocks[-1]
-            nbytes = self._samples(action) * block.source.block.numel * block.source.block.element_size
+            nbytes = self._microbatch_size(action) * block.unsharded.block.numel * block.unsharded.block.element_size
             if self._model.framework.splits_whole_sequence:
-                nbytes //= block.split.tp * block.split.cp
+                nbytes //= block.sharding.tp * block.sharding.cp
             tag = 2 * (action.microbatch * len(chunks) + boundary) + (action.kind != "F")
             yield peer % self._layout.pp, nbytes, tag
 
-    def _action(self, action: PipelineAction) -> Subgraph:
-        out, samples = self._out, self._samples(action)
+    def _action_subgraph(self, action: PipelineAction) -> Subgraph:
+        out, samples = self._out, self._microbatch_size(action)
         last = action.kind != "F" and action.microbatch == self._layout.num_microbatches - 1
-        key = action.kind, action.chunk, samples, last, frozenset(out.live)
+        key = action.kind, action.chunk, samples, last, frozenset(out.live_buffers)
         if key not in self._cache:
             outer, out.nodes = out.nodes, []
             if action.kind == "F":
                 self._forward(self._model.chunks[action.chunk], samples)
             else:
                 self._backward(self._model.chunks[action.chunk], samples, action.kind, last)
-            self._cache[key], out.nodes = (Subgraph(tuple(out.nodes)), out.live), outer
+            self._cache[key], out.nodes = (Subgraph(tuple(out.nodes)), out.live_buffers), outer
         subgraph, live = self._cache[key]
-        out.live = dict(live)
+        out.live_buffers = dict(live)
         return subgraph
 
-    def _forward(self, chunk: LocalChunk, samples: int) -> None:
+    def _forward(self, chunk: LocalModelChunk, samples: int) -> None:
         state, nodes, upcoming = self._state, self._out.nodes, list(chunk.units)
-        if chunk.root.numel:
+        if chunk.root_unit.numel:
             state.unshard(upcoming.pop(0), upcoming)
         for index, block in enumerate(chunk.blocks):
             for _ in block.units:
                 state.unshard(upcoming.pop(0), upcoming)
-            nodes.append(block_pass(block.split, self._block_samples(block, samples), "F"))
-            nodes += self._redistribution(chunk, index, samples, backward=False)
+            nodes.append(build_block_subgraph(block.sharding, self._block_microbatch_size(block, samples), "F"))
+            nodes += self._reshard_activations(chunk, index, samples, backward=False)
             for unit in block.units:
                 if upcoming or unit is not block.units[0]:  # Backward begins with the last block.
                     state.after_forward(unit)
 
-    def _backward(self, chunk: LocalChunk, samples: int, kind: ActionKind, last: bool) -> None:
+    def _backward(self, chunk: LocalModelChunk, samples: int, kind: ActionKind, last: bool) -> None:
         state, nodes = self._state, self._out.nodes
         upcoming = [unit for block in reversed(chunk.blocks) for unit in block.units]
         for index, block in reversed(list(enumerate(chunk.blocks))):
             for _ in block.units:
                 state.unshard(upcoming.pop(0), upcoming)
-            new_gradients = state.allocates_gradients(block.units[0] if block.units else chunk.root)
-            nodes.append(block_pass(block.split, self._block_samples(block, samples), kind, new_gradients))
-            nodes += self._redistribution(chunk, index, samples, backward=True) if kind != "W" else ()
+            new_gradients = state.allocates_gradients(block.units[0] if block.units else chunk.root_unit)
+            nodes.append(
+                build_block_subgraph(block.sharding, self._block_microbatch_size(block, samples), kind, new_gradients)
+            )
+            nodes += self._reshard_activations(chunk, index, samples, backward=True) if kind != "W" else ()
             if kind != "I":
-                state.keep_gradients(block, chunk.root)
+                state.keep_gradients(block, chunk.root_unit)
                 for unit in reversed(block.units):
                     state.after_backward(unit, last)
         if kind != "I":
-            state.after_backward(chunk.root, last)
+            state.after_backward(chunk.root_unit, last)
 
-    def _block_samples(self, block: LocalBlock, samples: int) -> float:
+    def _block_microbatch_size(self, block: LocalBlock, samples: int) -> float:
         """Return a block's micro-batch size, which differs from the default if its tensor-parallel degree does."""
-        return samples * block.split.tp / self._layout.size(self._layout.default.tensor)
+        return samples * block.sharding.tp / self._layout.size(self._layout.default.tensor)
 
-    def _activation_splits(self, chunk: LocalChunk, index: int) -> tuple[Axes, Axes, Axes, Axes]:
+    def _activation_shard_axes(
+        self, chunk: LocalModelChunk, index: int
+    ) -> tuple[MeshAxes, MeshAxes, MeshAxes, MeshAxes]:
         """Return the axes on which a block scatters the batch, gathers it, and splits the context and the sequence."""
         if not 0 <= index < len(chunk.blocks):
             return (), (), (), ()
-        plan, default = chunk.blocks[index].split.plan, self._layout.default.tensor
-        batch = without(default, plan.tensor), without(plan.tensor, default)
+        plan, default = chunk.blocks[index].sharding.plan, self._layout.default.tensor
+        batch = exclude_axes(default, plan.tensor), exclude_axes(plan.tensor, default)
         if self._model.framework.splits_whole_sequence:
             return *batch, (), ()
         return *batch, plan.context, plan.tensor if plan.sequence_parallel else ()
 
-    def _redistribution(self, chunk: LocalChunk, index: int, samples: int, backward: bool) -> Iterator[GraphNode]:
+    def _reshard_activations(
+        self, chunk: LocalModelChunk, index: int, samples: int, backward: bool
+    ) -> Iterator[GraphNode]:
         """Yield the collectives where a run of blocks with equally split activations begins or ends."""
-        splits = scattered, gathered, context, sequence = self._activation_splits(chunk, index)
+        splits = scattered, gathered, context, sequence = self._activation_shard_axes(chunk, index)
         if not any(splits):
             return
         block, step = chunk.blocks[index], -1 if backward else 1
-        size = block.source.block.element_size
-        hidden = block.source.block.numel * size
-        local = round(self._block_samples(block, samples) * hidden)
+        size = block.unsharded.block.element_size
+        hidden = block.unsharded.block.numel * size
+        local = round(self._block_microbatch_size(block, samples) * hidden)
         if gathered and not backward:  # the ranks compare shapes and agree on a seed
             yield MeshCollective("all_gather", gathered, 8 * self._layout.size(gathered), 4)
-        if context and backward and splits != self._activation_splits(chunk, index + 1):
+        if context and backward and splits != self._activation_shard_axes(chunk, index + 1):
             yield MeshCollective("reduce_scatter", context, local, size)
-        gathers = [(gathered, local)] if splits != self._activation_splits(chunk, index - step) else []
-        if splits != self._activation_splits(chunk, index + step):
-            gathers += [(sequence, local // block.split.cp), (() if backward else context, local)]
+        gathers = [(gathered, local)] if splits != self._activation_shard_axes(chunk, index - step) else []
+        if splits != self._activation_shard_axes(chunk, index + step):
+            gathers += [(sequence, local // block.sharding.cp), (() if backward else context, local)]
             gathers.append((scattered, samples * hidden))
         yield from (MeshCollective("all_gather", axes, nbytes, size) for axes, nbytes in gathers if axes)

@@ -13,15 +13,15 @@ from geartrain.perf.cluster.batch_split import even_split_size, split_proportion
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.graph.builder import StepGraph, build_step_graph
-from geartrain.perf.graph.local_model import LocalModel, divide_workload
-from geartrain.perf.graph.network import MeshNetwork
+from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.perf.graph.scheduler import DeviceTimer, schedule
-from geartrain.perf.layout import Axes, ParallelLayout
+from geartrain.perf.layout import MeshAxes, ParallelLayout
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.workload.spec import Workload
 
-_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
+_MEMORY_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
 
 
 def layout_cost(
@@ -31,7 +31,7 @@ def layout_cost(
     batch: int,
     compute_model: ComputeModel = ROOFLINE,
     framework: str = "eager",
-    unreduced: Axes = (),
+    unreduced: MeshAxes = (),
 ) -> Cost:
     """Build and schedule the step graph of a layout.
 
@@ -46,9 +46,9 @@ def layout_cost(
     Raises:
         StrategyError: If the layout does not suit the workload or the batch.
     """
-    model = divide_workload(workload, layout, framework, unreduced)
-    _check_features(model)
-    local_batches, network = _local_batches(layout, placement, batch), MeshNetwork(layout, placement)
+    model = partition_workload(workload, layout, framework, unreduced)
+    _check_layout_applies_to_model(model)
+    local_batches, network = _local_batch_sizes(layout, placement, batch), MeshNetwork(layout, placement)
     timers = _device_timers(placement, compute_model)
     staging_copy, sent = bool(placement.cluster.collectives.staging_copy), np.zeros((layout.world_size, 2))
     slowest, fullest = list[tuple[StepGraph, DeviceTimer]](), list[StepGraph]()
@@ -61,7 +61,7 @@ def layout_cost(
             )
             sent[members] = network.traffic(graph.nodes.communication, stage)[members]
             candidates += [(graph, timer) for timer in dict.fromkeys(timers[rank] for rank in members.tolist())]
-        slowest.append(max(candidates, key=lambda pair: pair[1](pair[0].nodes).from_idle))
+        slowest.append(max(candidates, key=lambda pair: pair[1](pair[0].nodes).seconds_if_device_idle))
         fullest.append(candidates[-1][0])
     compute, bubble, exposed, hidden = _time_breakdown(slowest, network)
     peak = max((graph.nodes.memory.peak for graph in fullest), key=total_bytes)
@@ -72,16 +72,16 @@ def layout_cost(
         exposed_communication=exposed,
         hidden_communication=hidden,
         sent=tuple(map(traffic, *sent.T.tolist())),
-        memory=dict.fromkeys(_CATEGORIES, 0) | {category: nbytes for category, nbytes in peak.items() if nbytes},
+        memory=dict.fromkeys(_MEMORY_CATEGORIES, 0) | {category: nbytes for category, nbytes in peak.items() if nbytes},
         host=dict(max((graph.host_memory for graph in fullest), key=total_bytes)),
-        notes=tuple(_notes(model, placement, int(local_batches.max()), framework)),
+        notes=tuple(_describe_layout(model, placement, int(local_batches.max()), framework)),
     )
 
 
 def _time_breakdown(stages: Sequence[tuple[StepGraph, DeviceTimer]], network: MeshNetwork) -> tuple[float, ...]:
     """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication."""
     graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
-    compute, busiest = max((timers[stage](graph).from_idle, stage) for stage, graph in enumerate(graphs))
+    compute, busiest = max((timers[stage](graph).seconds_if_device_idle, stage) for stage, graph in enumerate(graphs))
     bubble = max(0.0, schedule(graphs, timers, None) - compute) if len(stages) > 1 else 0.0
     communication = sum(count * network.seconds(node, busiest) for node, count in graphs[busiest].communication.items())
     exposed = max(0.0, schedule(graphs, timers, network) - compute - bubble) if communication else 0.0
@@ -97,7 +97,7 @@ def _device_timers(placement: Placement, compute_model: ComputeModel) -> list[De
     return [timers[key] for key in keys]
 
 
-def _local_batches(layout: ParallelLayout, placement: Placement, batch: int) -> NDArray[np.int64]:
+def _local_batch_sizes(layout: ParallelLayout, placement: Placement, batch: int) -> NDArray[np.int64]:
     """Return the number of samples that each rank loads per step."""
     if layout.world_size != placement.num_workers:
         raise StrategyError(f"the layout has {layout.world_size} ranks, but there are {placement.num_workers} workers")
@@ -116,9 +116,9 @@ def _local_batches(layout: ParallelLayout, placement: Placement, batch: int) -> 
     return local_batches
 
 
-def _check_features(model: LocalModel) -> None:
+def _check_layout_applies_to_model(model: PartitionedModel) -> None:
     """Raise `StrategyError` for a feature of the layout that would apply to no block of the model."""
-    plans, splits, name = model.layout.plans, set(model.splits), model.workload.name
+    plans, splits, name = model.layout.plans, set(model.block_shardings), model.workload.name
     model.layout.check_overrides([module for block in model.workload.blocks for module in block.modules])
     if any(plan.sequence_parallel for plan in plans) and not any(split.plan.sequence_parallel for split in splits):
         raise StrategyError(
@@ -140,12 +140,18 @@ def _check_features(model: LocalModel) -> None:
             )
 
 
-def _notes(model: LocalModel, placement: Placement, local_batch: int, framework: str) -> Iterator[str]:
+def _describe_layout(model: PartitionedModel, placement: Placement, local_batch: int, framework: str) -> Iterator[str]:
     layout, count = model.layout, model.layout.num_microbatches
     mesh = " x ".join(f"{axis}={layout.size((axis,))}" for axis in layout.axes) or "one rank"
     chunks = f"; {'+'.join(str(len(chunk.blocks)) for chunk in model.chunks)} blocks" if layout.pp > 1 else ""
     yield f"{mesh}{chunks}; {count} micro-batch(es) of {-(-local_batch // count)} sample(s)"
-    rows = [s.is_tensor_parallel(x) for s in model.splits if s.tp > 1 for x in s.template.layers if x.role == "rows"]
+    rows = [
+        s.is_tensor_parallel(x)
+        for s in model.block_shardings
+        if s.tp > 1
+        for x in s.template.layers
+        if x.role == "rows"
+    ]
     if any(plan.tensor for plan in layout.plans) and not (rows and all(rows)):
         yield f"only {sum(rows)} of {len(rows)} pair(s) of linear layers are split; TP ranks repeat the rest"
     if any(plan.expert for plan in layout.plans):

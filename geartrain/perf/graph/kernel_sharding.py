@@ -15,7 +15,7 @@ from math import prod
 from typing import Literal
 
 from geartrain.perf.compute.matmul_dims import op_base_name
-from geartrain.perf.workload.spec import BatchExtent, BatchLine, Kernel, Layer, ParameterSpec, PeakMemory
+from geartrain.perf.workload.spec import BatchDependentDim, Kernel, Layer, LinearInBatchSize, ParameterSpec, PeakMemory
 
 ShardStyle = Literal["columns", "between", "rows", "sequence", "weights"]
 
@@ -30,12 +30,12 @@ def find_matmul(layer: Layer) -> Kernel | None:
     return next(filter(is_matmul, layer.forward_kernels), None)
 
 
-def sample_numel(shape: Sequence[BatchExtent]) -> int:
+def numel_per_sample(shape: Sequence[BatchDependentDim]) -> int:
     """Return the number of elements of a tensor at batch size 1."""
     return prod(fixed + per_sample for fixed, per_sample in shape)
 
 
-def is_batched(shape: Sequence[BatchExtent]) -> bool:
+def is_batched(shape: Sequence[BatchDependentDim]) -> bool:
     """Return whether a tensor grows with the batch size."""
     return any(per_sample for _, per_sample in shape)
 
@@ -67,7 +67,9 @@ def with_kernels(layer: Layer, forward: Sequence[Kernel], backward: Sequence[Ker
 def shard_parameter(parameter: ParameterSpec, style: ShardStyle, degree: float) -> ParameterSpec:
     """Return one rank's shard of an `(out, in)` weight or a bias. Row-parallel biases stay unsharded."""
     dim = {"columns": 0, "weights": 0, "rows": 1}.get(style)
-    shape = tuple(_divide(size, degree) if index == dim else size for index, size in enumerate(parameter.shape))
+    shape = tuple(
+        _sharded_dim_size(size, degree) if index == dim else size for index, size in enumerate(parameter.shape)
+    )
     return ParameterSpec(parameter.name, shape, parameter.index)
 
 
@@ -83,12 +85,12 @@ def shard_layer(layer: Layer, style: ShardStyle, degree: float, seq_len: int = 0
         parameters=tuple(shard_parameter(parameter, style, degree) for parameter in layer.parameters),
         activation=layer.activation / (1 if style in ("columns", "weights") else degree),
         fixed_activation=layer.fixed_activation * scale[0],
-        forward_held=_scale(layer.forward_held, scale),
-        backward_held=_scale(layer.backward_held, scale),
+        forward_held=_scale_peak_memory(layer.forward_held, scale),
+        backward_held=_scale_peak_memory(layer.backward_held, scale),
     )
 
 
-def _scale(peak: PeakMemory, factors: BatchLine) -> PeakMemory:
+def _scale_peak_memory(peak: PeakMemory, factors: LinearInBatchSize) -> PeakMemory:
     return tuple((fixed * factors[0], per_sample * factors[1]) for fixed, per_sample in peak)
 
 
@@ -97,24 +99,25 @@ def _activation_fraction(layer: Layer, style: ShardStyle, degree: float) -> floa
     matmul = find_matmul(layer)
     if style not in ("columns", "rows") or matmul is None:
         return 1.0 if style == "weights" else 1 / degree
-    inputs, outputs = sample_numel(matmul.shapes[-3]), sample_numel(matmul.shapes[-1])
+    inputs, outputs = numel_per_sample(matmul.shapes[-3]), numel_per_sample(matmul.shapes[-1])
     return (outputs / degree + inputs if style == "columns" else outputs + inputs / degree) / (outputs + inputs)
 
 
-def _divide(size: int, degree: float) -> int:
+def _sharded_dim_size(size: int, degree: float) -> int:
     return size and max(1, round(size / degree))
 
 
 def _shard_kernel(kernel: Kernel, style: ShardStyle, degree: float, backward: bool, seq_len: int) -> Kernel:
     shapes = tuple(
         tuple(
-            (_divide(a, degree), _divide(b, degree)) if index == dim else (a, b) for index, (a, b) in enumerate(shape)
+            (_sharded_dim_size(a, degree), _sharded_dim_size(b, degree)) if index == dim else (a, b)
+            for index, (a, b) in enumerate(shape)
         )
         for shape, dim in zip(kernel.shapes, _shard_dims(kernel, style, backward, seq_len), strict=True)
     )
     fixed, per_sample = (
-        sum(sample_numel(shape) for shape in shapes if is_batched(shape) == batched)
-        / max(1, sum(sample_numel(shape) for shape in kernel.shapes if is_batched(shape) == batched))
+        sum(numel_per_sample(shape) for shape in shapes if is_batched(shape) == batched)
+        / max(1, sum(numel_per_sample(shape) for shape in kernel.shapes if is_batched(shape) == batched))
         for batched in (False, True)
     )
     flop = 1 / degree if is_matmul(kernel) or style == "sequence" else per_sample
@@ -147,7 +150,7 @@ def _shard_dims(kernel: Kernel, style: ShardStyle, backward: bool, seq_len: int)
         yield from (None if replicated else len(shape) - 1 for shape in kernel.shapes)
 
 
-def _feature_dim(shape: Sequence[BatchExtent]) -> int | None:
+def _feature_dim(shape: Sequence[BatchDependentDim]) -> int | None:
     """Return the head or feature dim: first if merged with the batch in 3D, second from 4D, else last."""
     if not is_batched(shape):
         return None
@@ -156,7 +159,7 @@ def _feature_dim(shape: Sequence[BatchExtent]) -> int | None:
     return 0 if len(shape) == 3 and shape[0][1] > 1 else len(shape) - 1
 
 
-def _sequence_dim(shape: Sequence[BatchExtent], seq_len: int) -> int | None:
+def _sequence_dim(shape: Sequence[BatchDependentDim], seq_len: int) -> int | None:
     """Return the sequence dimension, which may be merged with the batch dimension."""
     if not is_batched(shape):
         return None

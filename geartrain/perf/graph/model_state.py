@@ -8,34 +8,34 @@ from dataclasses import dataclass, field, replace
 
 from geartrain.perf.compute.compute import OpCost, update_op_cost
 from geartrain.perf.compute.offload import host_copy_cost, host_update_cost
-from geartrain.perf.graph.block_passes import local_layers
-from geartrain.perf.graph.kernel_sharding import find_matmul, sample_numel
-from geartrain.perf.graph.local_model import LocalBlock, LocalModel, ParameterUnit
+from geartrain.perf.graph.block_forward_backward import local_layers
+from geartrain.perf.graph.kernel_sharding import find_matmul, numel_per_sample
 from geartrain.perf.graph.nodes import Allocate, AsyncCollective, CollectiveKind, GraphNode, MeshCollective, WaitEvent
-from geartrain.perf.layout import Axes, without
+from geartrain.perf.graph.partitioned_model import LocalBlock, ParameterUnit, PartitionedModel
+from geartrain.perf.layout import MeshAxes, exclude_axes
 
 _ELEMENT_SIZES: dict[str | None, int] = {"fp32": 4, "bf16": 2, "fp16": 2}
-_UNSHARDED = "unsharded blocks"
-_STEP_STATISTICS = 5
+_UNSHARDED_MEMORY_CATEGORY = "unsharded blocks"
+_NUM_ALL_REDUCED_SCALARS = 5
 """Numbers, such as the loss, that the worker all-reduces after backward along with one flag per parameter."""
 
 
 @dataclass
-class NodeRecorder:
+class GraphNodeRecorder:
     """Collects nodes, and tracks named buffers so that each is allocated and freed once."""
 
     nodes: list[GraphNode] = field(default_factory=list)
-    live: dict[Hashable, Allocate] = field(default_factory=dict)
+    live_buffers: dict[Hashable, Allocate] = field(default_factory=dict)
 
-    def hold(self, name: Hashable, category: str, nbytes: int) -> None:
+    def allocate(self, name: Hashable, category: str, nbytes: int) -> None:
         """Allocate a buffer unless it is live."""
-        if name not in self.live:
-            self.nodes.append(self.live.setdefault(name, Allocate(category, nbytes)))
+        if name not in self.live_buffers:
+            self.nodes.append(self.live_buffers.setdefault(name, Allocate(category, nbytes)))
 
     def free(self, *names: Hashable) -> None:
         """Free those of the buffers that are live."""
         for name in names:
-            if buffer := self.live.pop(name, None):
+            if buffer := self.live_buffers.pop(name, None):
                 self.nodes.append(Allocate(buffer.category, -buffer.nbytes))
 
 
@@ -46,8 +46,8 @@ class ModelState:
         host: Bytes per category in host memory.
     """
 
-    def __init__(self, model: LocalModel, stage: int, out: NodeRecorder) -> None:
-        self._model, self._stage, self._out, self._units = model, stage, out, model.stage_units(stage)
+    def __init__(self, model: PartitionedModel, stage: int, out: GraphNodeRecorder) -> None:
+        self._model, self._stage, self._out, self._units = model, stage, out, model.stage_fsdp_units(stage)
         self._workload, self._layout = model.workload, model.layout
         self._stored_size = model.workload.element_size
         self._param_size = _ELEMENT_SIZES.get(model.layout.precision.param_dtype, model.workload.compute_element_size)
@@ -61,26 +61,26 @@ class ModelState:
         """Make a unit's parameters available, and prefetch the next of the `upcoming` units."""
 
     def after_forward(self, unit: ParameterUnit) -> None:
-        """Release a unit that backward will not need at once."""
+        """Reshard an FSDP unit after forward, unless backward needs it at once."""
 
     def allocates_gradients(self, unit: ParameterUnit) -> bool:
         """Return whether the next backward pass creates new gradients, rather than adding to existing ones."""
         return False
 
     def keep_gradients(self, block: LocalBlock, root: ParameterUnit) -> None:
-        """Take over the gradients that a block's backward pass has produced."""
+        """Record the memory of the gradients that a block's backward pass has produced."""
 
     def after_backward(self, unit: ParameterUnit, last: bool) -> None:
-        """Release a unit and reduce its gradients. `last` marks the step's last micro-batch."""
+        """Reshard an FSDP unit and reduce its gradients. `last` marks the step's last micro-batch."""
 
     def end_step(self) -> None:
         """Complete the gradient reduction and run the optimizer."""
 
-    def _communicate(self, kind: CollectiveKind, axes: Axes, numel: int, size: int) -> None:
+    def _add_collective(self, kind: CollectiveKind, axes: MeshAxes, numel: int, size: int) -> None:
         if axes and numel:
             self._out.nodes.append(MeshCollective(kind, axes, numel * size, size))
 
-    def _move(self, nbytes: float, op: str = "copy", kernels: int = 1) -> None:
+    def _add_memory_bound_op(self, nbytes: float, op: str = "copy", kernels: int = 1) -> None:
         if nbytes:
             self._out.nodes.append(OpCost(op, 0.0, nbytes, self._workload.dtype, kernels))
 
@@ -88,33 +88,33 @@ class ModelState:
         tied = {name for block in self._workload.blocks for name in block.tied_parameters}
         holders, numels = dict[str, set[int]](), dict[str, int]()
         for index, chunk in enumerate(self._model.chunks):
-            for parameter in (parameter for parameter in chunk.root.trainable if parameter.name in tied):
+            for parameter in (parameter for parameter in chunk.root_unit.trainable if parameter.name in tied):
                 holders.setdefault(parameter.name, set()).add(index % self._layout.pp)
-                numels[parameter.name] = chunk.root.shard_numel(parameter)
+                numels[parameter.name] = chunk.root_unit.shard_numel(parameter)
         for stages in sorted({tuple(sorted(stages)) for stages in holders.values()}):
             if len(stages) > 1 and self._stage in stages:
                 nbytes = self._stored_size * sum(numels[name] for name in holders if holders[name] == set(stages))
                 self._out.nodes.append(MeshCollective("all_reduce", ("pp",), nbytes, self._stored_size, stages))
 
     def _reduce_scalars(self, count: int) -> None:
-        if axes := without(self._layout.axes, self._model.unreduced):
+        if axes := exclude_axes(self._layout.axes, self._model.unreduced_axes):
             stages = tuple(range(self._layout.pp)) if "pp" in axes else ()
             size = max(4, self._stored_size)
             self._out.nodes.append(MeshCollective("all_reduce", axes, size * count, size, stages))
 
-    def _update(self, numel: int, tensors: int) -> None:
+    def _add_optimizer_step(self, numel: int, tensors: int) -> None:
         """Run the optimizer on the device."""
         workload = self._workload
         if "optimizer" in self._model.framework.fused:
-            self._move(numel * self._stored_size, "squares")  # the gradient norm
+            self._add_memory_bound_op(numel * self._stored_size, "squares")  # the gradient norm
             passes = 4 + 2 * workload.optimizer_state  # the fourth reads the new weights to cast them
-            self._move(numel * (passes * self._stored_size + self._param_size), "update")
+            self._add_memory_bound_op(numel * (passes * self._stored_size + self._param_size), "update")
         elif numel:
             kernels = max(1, round(workload.update_kernels * tensors / len(workload.parameters)))
             self._out.nodes.append(replace(update_op_cost(workload, numel), num_kernels=kernels))
-            self._out.hold("update", "temporaries", self._update_temporaries(numel))
+            self._out.allocate("update", "temporaries", self._optimizer_temporary_bytes(numel))
 
-    def _update_temporaries(self, numel: int) -> int:
+    def _optimizer_temporary_bytes(self, numel: int) -> int:
         memory = self._workload.memory
         return round(memory.update * numel / self._workload.num_parameters) if memory else 0
 
@@ -123,36 +123,42 @@ class FlatBufferState(ModelState):
     """Megatron-LM's distributed optimizer: full 16-bit parameters and gradients, and sharded master weights."""
 
     def begin_step(self) -> None:
-        hold, trained = self._out.hold, sum(unit.grad_numel for unit in self._units)
+        hold, trained = self._out.allocate, sum(unit.grad_numel for unit in self._units)
         hold("parameters", "parameters", self._param_size * sum(u.numel * u.num_shards for u in self._units))
         hold("gradients", "gradients", self._reduce_size * sum(u.grad_numel * u.num_shards for u in self._units))
         hold("optimizer", "optimizer", round(trained * self._stored_size * (1 + self._workload.optimizer_state)))
         # A matmul that accumulates its weight gradient in place hands autograd a placeholder, cached for each shape.
-        splits = {block.split for chunk in self._model.chunks[self._stage :: self._layout.pp] for block in chunk.blocks}
+        splits = {
+            block.sharding for chunk in self._model.chunks[self._stage :: self._layout.pp] for block in chunk.blocks
+        }
         matmuls = (find_matmul(item.layer) for split in splits for item in local_layers(split))
         shapes = {matmul.shapes[-2] for matmul in matmuls if matmul}
-        hold("placeholders", "temporaries", self._param_size * sum(map(sample_numel, shapes)))
+        hold("placeholders", "temporaries", self._param_size * sum(map(numel_per_sample, shapes)))
 
     def keep_gradients(self, block: LocalBlock, root: ParameterUnit) -> None:
         unfused = [
-            p for item in local_layers(block.split) if not find_matmul(item.layer) for p in item.layer.parameters
+            p for item in local_layers(block.sharding) if not find_matmul(item.layer) for p in item.layer.parameters
         ]
-        self._move(sum(p.numel for p in unfused) * (self._param_size + 2 * self._reduce_size), "add", len(unfused))
+        self._add_memory_bound_op(
+            sum(p.numel for p in unfused) * (self._param_size + 2 * self._reduce_size), "add", len(unfused)
+        )
 
     def end_step(self) -> None:
-        buffers = Counter[tuple[Axes, Axes]]()
+        buffers = Counter[tuple[MeshAxes, MeshAxes]]()
         for unit in self._units:
-            buffers[unit.plan.optim_shard, unit.replicas] += unit.grad_numel
+            buffers[unit.plan.optim_shard, unit.replica_axes] += unit.grad_numel
         for (shards, replicas), numel in buffers.items():
             full = numel * self._layout.size(shards)
-            self._move(full * self._reduce_size * (3 if shards or replicas else 1), "merge")  # zeroing and scaling
-            self._communicate("reduce_scatter", shards, full, self._reduce_size)
-            self._communicate("all_reduce", replicas, numel, self._reduce_size)
+            self._add_memory_bound_op(
+                full * self._reduce_size * (3 if shards or replicas else 1), "merge"
+            )  # zeroing and scaling
+            self._add_collective("reduce_scatter", shards, full, self._reduce_size)
+            self._add_collective("all_reduce", replicas, numel, self._reduce_size)
         self._reduce_tied_gradients()
         self._reduce_scalars(1)
-        self._update(buffers.total(), len(buffers))
+        self._add_optimizer_step(buffers.total(), len(buffers))
         for (shards, _), numel in buffers.items():
-            self._communicate("all_gather", shards, numel * self._layout.size(shards), self._param_size)
+            self._add_collective("all_gather", shards, numel * self._layout.size(shards), self._param_size)
 
 
 class FullyShardState(ModelState):
@@ -164,7 +170,7 @@ class FullyShardState(ModelState):
         staging_copy: Whether the backend copies the buffer of an all-gather or reduce-scatter, as Gloo does.
     """
 
-    def __init__(self, model: LocalModel, stage: int, out: NodeRecorder, staging_copy: bool) -> None:
+    def __init__(self, model: PartitionedModel, stage: int, out: GraphNodeRecorder, staging_copy: bool) -> None:
         super().__init__(model, stage, out)
         self._staging_copy, self._pipelined = staging_copy, model.layout.pp > 1
 
@@ -174,74 +180,74 @@ class FullyShardState(ModelState):
             optimizer = round(trained * self._workload.optimizer_state)
             if unit.plan.cpu_offload:
                 self.host.update(parameters=unit.numel * self._stored_size, gradients=trained, optimizer=optimizer)
-                self.host.update(temporaries=self._update_temporaries(unit.grad_numel))
+                self.host.update(temporaries=self._optimizer_temporary_bytes(unit.grad_numel))
             else:
                 self._out.nodes.append(Allocate("parameters", unit.numel * self._stored_size))
                 self._out.nodes.append(Allocate("optimizer", optimizer))
 
     def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
         out = self._out
-        if ("parameters", unit) not in out.live:
+        if ("parameters", unit) not in out.live_buffers:
             self._start_gather(unit)
             nbytes = unit.numel * unit.num_shards * self._param_size
             if unit.plan.optim_shard:
                 out.nodes.append(WaitEvent(("gather", unit)))
-                self._move(2 * nbytes)
+                self._add_memory_bound_op(2 * nbytes)
             out.free(("staging", unit))
             copied = unit.plan.optim_shard or unit.plan.cpu_offload or self._param_size != self._stored_size
-            out.hold(("parameters", unit), _UNSHARDED, nbytes if copied else 0)
+            out.allocate(("parameters", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes if copied else 0)
             out.free(("gather", unit))
         for other in upcoming[: self._layout.overlap.prefetch]:
             self._start_gather(other)
 
     def _start_gather(self, unit: ParameterUnit) -> None:
         out, plan, size = self._out, unit.plan, self._param_size
-        if ("parameters", unit) in out.live or ("gather", unit) in out.live:
+        if ("parameters", unit) in out.live_buffers or ("gather", unit) in out.live_buffers:
             return
         axes = plan.optim_shard if self._pipelined else plan.param_shard or plan.optim_shard
         if plan.cpu_offload:
             out.nodes.append(host_copy_cost(unit.numel * self._stored_size))
-        self._move(unit.numel * (self._stored_size + size) if size != self._stored_size else 0)
-        if (outer := without(plan.optim_shard, axes)) and ("group shard", unit) not in out.live:
-            out.hold(("group shard", unit), "parameters", unit.numel * self._layout.size(outer) * size)
-            self._communicate("all_gather", outer, unit.numel * self._layout.size(outer), size)
+        self._add_memory_bound_op(unit.numel * (self._stored_size + size) if size != self._stored_size else 0)
+        if (outer := exclude_axes(plan.optim_shard, axes)) and ("group shard", unit) not in out.live_buffers:
+            out.allocate(("group shard", unit), "parameters", unit.numel * self._layout.size(outer) * size)
+            self._add_collective("all_gather", outer, unit.numel * self._layout.size(outer), size)
         nbytes = unit.numel * unit.num_shards * size if axes else 0
-        out.hold(("gather", unit), _UNSHARDED, nbytes)
+        out.allocate(("gather", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes)
         if axes:
-            self._move(2 * unit.numel * size)
-            out.hold(("staging", unit), _UNSHARDED, nbytes * self._staging_copy)
+            self._add_memory_bound_op(2 * unit.numel * size)
+            out.allocate(("staging", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes * self._staging_copy)
             out.nodes.append(AsyncCollective(MeshCollective("all_gather", axes, nbytes, size), ("gather", unit)))
 
     def after_forward(self, unit: ParameterUnit) -> None:
-        if self._reshards(unit) and unit.plan.reshard_after_forward:
+        if self._should_reshard(unit) and unit.plan.reshard_after_forward:
             self._out.free(("parameters", unit))
 
-    def _reshards(self, unit: ParameterUnit) -> bool:
+    def _should_reshard(self, unit: ParameterUnit) -> bool:
         return not self._pipelined and bool(unit.plan.param_shard or (unit.plan.cpu_offload and unit.num_shards == 1))
 
     def allocates_gradients(self, unit: ParameterUnit) -> bool:
-        return ("accumulated", unit) not in self._out.live or self._param_size != self._reduce_size
+        return ("accumulated", unit) not in self._out.live_buffers or self._param_size != self._reduce_size
 
     def keep_gradients(self, block: LocalBlock, root: ParameterUnit) -> None:
         for unit in filter(self.allocates_gradients, block.units):
-            self._out.hold(("new", unit), "gradients", unit.grad_numel * unit.num_shards * self._param_size)
+            self._out.allocate(("new", unit), "gradients", unit.grad_numel * unit.num_shards * self._param_size)
         for parameter in block.root_parameters if self.allocates_gradients(root) else ():
             if parameter.index >= 0:
-                self._out.hold(parameter.name, "gradients", parameter.numel * self._param_size)
+                self._out.allocate(parameter.name, "gradients", parameter.numel * self._param_size)
 
     def after_backward(self, unit: ParameterUnit, last: bool) -> None:
         out, numel = self._out, unit.grad_numel * unit.num_shards
-        if self._reshards(unit) or (last and not self._pipelined):
+        if self._should_reshard(unit) or (last and not self._pipelined):
             out.free(("parameters", unit))
-        if ("accumulated", unit) in out.live:
-            self._move(numel * (self._param_size + 2 * self._reduce_size), "add", len(unit.trainable))
+        if ("accumulated", unit) in out.live_buffers:
+            self._add_memory_bound_op(numel * (self._param_size + 2 * self._reduce_size), "add", len(unit.trainable))
         if not self._pipelined and (last or unit.plan.grad_shard):
-            self._reduce(unit, last)
+            self._reduce_gradients(unit, last)
         else:
             out.free(("new", unit), *(parameter.name for parameter in unit.trainable))
-            out.hold(("accumulated", unit), "gradients", numel * self._reduce_size)
+            out.allocate(("accumulated", unit), "gradients", numel * self._reduce_size)
 
-    def _reduce(self, unit: ParameterUnit, last: bool) -> None:
+    def _reduce_gradients(self, unit: ParameterUnit, last: bool) -> None:
         out, plan, size = self._out, unit.plan, self._reduce_size
         axes = plan.optim_shard if self._pipelined else plan.grad_shard or plan.optim_shard
         full, shard = unit.grad_numel * unit.num_shards * size, unit.grad_numel * size
@@ -249,27 +255,27 @@ class FullyShardState(ModelState):
             return
         if axes:
             self._wait_for_reduce_scatter()
-            out.hold("reduce-scatter", _UNSHARDED, full * (1 + self._staging_copy))
-        self._move(2 * full if axes or unit.replicas else 0)
+            out.allocate("reduce-scatter", _UNSHARDED_MEMORY_CATEGORY, full * (1 + self._staging_copy))
+        self._add_memory_bound_op(2 * full if axes or unit.replica_axes else 0)
         out.free(("new", unit), ("accumulated", unit), *(parameter.name for parameter in unit.trainable))
         kept = full // self._layout.size(axes)
-        self._move(3 * kept if ("reduced", unit) in out.live else 0, "add")
-        out.hold(("reduced", unit), "gradients", 0 if plan.cpu_offload else kept * self._stored_size // size)
+        self._add_memory_bound_op(3 * kept if ("reduced", unit) in out.live_buffers else 0, "add")
+        out.allocate(("reduced", unit), "gradients", 0 if plan.cpu_offload else kept * self._stored_size // size)
         if axes:
             out.nodes.append(AsyncCollective(MeshCollective("reduce_scatter", axes, full, size), "reduce-scatter"))
         previous: Hashable = "reduce-scatter" if axes else None
-        across_groups = MeshCollective("reduce_scatter", without(plan.optim_shard, axes), kept, size)
-        for collective in (across_groups, MeshCollective("all_reduce", unit.replicas, shard, size)) if last else ():
+        across_groups = MeshCollective("reduce_scatter", exclude_axes(plan.optim_shard, axes), kept, size)
+        for collective in (across_groups, MeshCollective("all_reduce", unit.replica_axes, shard, size)) if last else ():
             if collective.axes:
                 out.nodes.append(AsyncCollective(collective, ("reduction", unit), previous))
                 previous = "reduction", unit
-                out.hold(previous, "gradients", 0)
+                out.allocate(previous, "gradients", 0)
         if plan.cpu_offload:
             out.nodes.append(host_copy_cost(unit.grad_numel * self._stored_size))
 
     def _wait_for_reduce_scatter(self) -> None:
         """Keep at most one reduce-scatter in flight, which bounds the memory of their inputs."""
-        if "reduce-scatter" in self._out.live:
+        if "reduce-scatter" in self._out.live_buffers:
             self._out.nodes.append(WaitEvent("reduce-scatter"))
             self._out.free("reduce-scatter")
 
@@ -277,17 +283,17 @@ class FullyShardState(ModelState):
         out = self._out
         for unit in self._units if self._pipelined else ():
             out.free(("parameters", unit))
-            self._reduce(unit, last=True)
+            self._reduce_gradients(unit, last=True)
         self._wait_for_reduce_scatter()
         for unit in self._units:
-            if ("reduction", unit) in out.live:
+            if ("reduction", unit) in out.live_buffers:
                 out.nodes.append(WaitEvent(("reduction", unit)))
             out.free(("group shard", unit), ("reduced", unit))
         on_device = [unit for unit in self._units if not unit.plan.cpu_offload]
         numel = sum(unit.grad_numel for unit in on_device)
-        out.hold("gradients", "gradients", numel * self._stored_size)
+        out.allocate("gradients", "gradients", numel * self._stored_size)
         self._reduce_tied_gradients()
-        self._reduce_scalars(_STEP_STATISTICS + len(self._workload.parameters))
-        self._update(numel, sum(len(unit.trainable) for unit in on_device))
+        self._reduce_scalars(_NUM_ALL_REDUCED_SCALARS + len(self._workload.parameters))
+        self._add_optimizer_step(numel, sum(len(unit.trainable) for unit in on_device))
         if self.host:
             out.nodes.append(host_update_cost(self.host["gradients"], self._workload.optimizer_state))

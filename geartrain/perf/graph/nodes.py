@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 from geartrain.perf.compute.compute import OpCost
-from geartrain.perf.layout import Axes
+from geartrain.perf.layout import MeshAxes
 
 CollectiveKind = Literal["all_reduce", "all_gather", "reduce_scatter", "all_to_all"]
 
@@ -27,7 +27,7 @@ class MeshCollective(NamedTuple):
     """
 
     kind: CollectiveKind
-    axes: Axes
+    axes: MeshAxes
     nbytes: int
     element_size: int
     stages: tuple[int, ...] = ()

@@ -15,7 +15,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ComputeModel, OpCost
 from geartrain.perf.compute.offload import HOST_COPY_OP, HOST_UPDATE_OP, host_share
 from geartrain.perf.compute.stream_clocks import StreamClocks
-from geartrain.perf.graph.network import MeshNetwork
+from geartrain.perf.graph.mesh_network import MeshNetwork
 from geartrain.perf.graph.nodes import (
     Allocate,
     AsyncCollective,
@@ -27,23 +27,23 @@ from geartrain.perf.graph.nodes import (
 )
 
 
-class BusyTime(NamedTuple):
+class StreamBusyTime(NamedTuple):
     """Consecutive work on the compute stream, in seconds.
 
     Attributes:
         host: Time that the host needs to launch it.
         device: Time on the device if the host is far ahead.
-        from_idle: Time until it ends if the device was idle, and so has to wait for launches.
+        seconds_if_device_idle: Time until it ends if the device was idle, and so has to wait for launches.
     """
 
     host: float
     device: float
-    from_idle: float
+    seconds_if_device_idle: float
 
-    def then(self, other: BusyTime) -> BusyTime:
+    def followed_by(self, other: StreamBusyTime) -> StreamBusyTime:
         """Return the time of this work followed by `other`."""
-        from_idle = max(self.from_idle + other.device, self.host + other.from_idle)
-        return BusyTime(self.host + other.host, self.device + other.device, from_idle)
+        from_idle = max(self.seconds_if_device_idle + other.device, self.host + other.seconds_if_device_idle)
+        return StreamBusyTime(self.host + other.host, self.device + other.device, from_idle)
 
 
 class DeviceTimer:
@@ -51,23 +51,23 @@ class DeviceTimer:
 
     def __init__(self, placement: Placement, rank: int, compute_model: ComputeModel) -> None:
         self._placement, self._rank, self._compute_model = placement, rank, compute_model
-        self._cache = dict[OpCost | Subgraph, BusyTime]()
+        self._cache = dict[OpCost | Subgraph, StreamBusyTime]()
 
-    def __call__(self, node: OpCost | Subgraph) -> BusyTime:
+    def __call__(self, node: OpCost | Subgraph) -> StreamBusyTime:
         """Return the time of an operator, or of all operators of a subgraph."""
         time = self._cache.get(node)
         if time is None:
-            time = self._cache[node] = self._time_op(node) if isinstance(node, OpCost) else self._time_all(node)
+            time = self._cache[node] = self._time_op(node) if isinstance(node, OpCost) else self._time_subgraph(node)
         return time
 
-    def _time_all(self, graph: Subgraph) -> BusyTime:
-        total = BusyTime(0.0, 0.0, 0.0)
+    def _time_subgraph(self, graph: Subgraph) -> StreamBusyTime:
+        total = StreamBusyTime(0.0, 0.0, 0.0)
         for node in graph.nodes:
             if isinstance(node, (OpCost, Subgraph)):
-                total = total.then(self(node))
+                total = total.followed_by(self(node))
         return total
 
-    def _time_op(self, op: OpCost) -> BusyTime:
+    def _time_op(self, op: OpCost) -> StreamBusyTime:
         device, speed = self._placement.device(self._rank), self._placement.speed(self._rank)
         if op.name in (HOST_COPY_OP, HOST_UPDATE_OP):
             seconds = host_share(self._placement, self._rank).seconds(op) or 0.0
@@ -75,10 +75,12 @@ class DeviceTimer:
             clocks, launches = StreamClocks(), self._compute_model.launches(op, device)
             for launch in launches:
                 clocks.run(launch)
-            return BusyTime(clocks.host / speed, sum(item.device for item in launches) / speed, clocks.device / speed)
+            return StreamBusyTime(
+                clocks.host / speed, sum(item.device for item in launches) / speed, clocks.device / speed
+            )
         else:
             seconds = self._compute_model.seconds(op, device) / speed
-        return BusyTime(0.0, seconds, seconds)
+        return StreamBusyTime(0.0, seconds, seconds)
 
 
 def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network: MeshNetwork | None) -> float:
@@ -98,7 +100,7 @@ def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network:
     return max(stage.now for stage in stages)
 
 
-_Instruction = BusyTime | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent
+_Instruction = StreamBusyTime | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent
 
 
 class _StageClock:
@@ -117,9 +119,9 @@ class _StageClock:
 
     def run(self, graph: Subgraph) -> Iterator[bool]:
         """Run the graph, yielding True whenever it has to wait for another stage."""
-        for node in self._compile(graph):
-            if isinstance(node, BusyTime):
-                self.now = max(self.now + node.device, self._host + node.from_idle)
+        for node in self._flatten_subgraph(graph):
+            if isinstance(node, StreamBusyTime):
+                self.now = max(self.now + node.device, self._host + node.seconds_if_device_idle)
                 self._host += node.host
             elif isinstance(node, WaitEvent):
                 if node.event in self._receives:
@@ -128,33 +130,37 @@ class _StageClock:
             elif isinstance(node, AsyncCollective):
                 axes = node.collective.axes
                 start = max(self.now, self._streams[axes], self._events[node.after])
-                self._events[node.event] = self._streams[axes] = start + self._seconds(node.collective, self._stage)
+                self._events[node.event] = self._streams[axes] = start + self._comm_seconds(
+                    node.collective, self._stage
+                )
             elif isinstance(node, StageSend):
                 self._posted[node.tag] = self.now
             elif isinstance(node, StageRecv):
                 self._receives[node.tag] = node, self.now
             else:
-                yield from self._join_stages(node)
+                yield from self._run_cross_stage_collective(node)
 
-    def _seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
+    def _comm_seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
         return self._network.seconds(node, stage) if self._network else 0.0
 
     def _receive(self, node: StageRecv, posted: float) -> Iterator[bool]:
         while node.tag not in self._posted:
             yield True
         start = max(posted, self._posted[node.tag], self._streams[node.stage])
-        seconds, latency = (self._seconds(StageSend(self._stage, size, 0), node.stage) for size in (node.nbytes, 1))
+        seconds, latency = (
+            self._comm_seconds(StageSend(self._stage, size, 0), node.stage) for size in (node.nbytes, 1)
+        )
         self._events[node.tag], self._streams[node.stage] = start + seconds, start + seconds - latency
 
-    def _join_stages(self, node: MeshCollective) -> Iterator[bool]:
+    def _run_cross_stage_collective(self, node: MeshCollective) -> Iterator[bool]:
         self._rounds[node.stages] += 1
         keys = {stage: (node.stages, self._rounds[node.stages], stage) for stage in node.stages}
         self._posted[keys[self._stage]] = self.now
         while not all(key in self._posted for key in keys.values()):
             yield True
-        self.now = max(self._posted[key] for key in keys.values()) + self._seconds(node, self._stage)
+        self.now = max(self._posted[key] for key in keys.values()) + self._comm_seconds(node, self._stage)
 
-    def _compile(self, graph: Subgraph) -> list[_Instruction]:
+    def _flatten_subgraph(self, graph: Subgraph) -> list[_Instruction]:
         """Flatten a subgraph, merging each run of operators and blocking collectives into one instruction."""
         if graph in self._compiled:
             return self._compiled[graph]
@@ -163,14 +169,14 @@ class _StageClock:
             if isinstance(node, Allocate):
                 continue
             if isinstance(node, Subgraph):
-                part = self._compile(node)
+                part = self._flatten_subgraph(node)
             elif isinstance(node, MeshCollective) and not node.stages:
-                seconds = self._seconds(node, self._stage)
-                part = [BusyTime(0.0, seconds, seconds)]
+                seconds = self._comm_seconds(node, self._stage)
+                part = [StreamBusyTime(0.0, seconds, seconds)]
             else:
                 part = [self._timer(node) if isinstance(node, OpCost) else node]
-            if program and part and isinstance(program[-1], BusyTime) and isinstance(part[0], BusyTime):
-                program[-1:] = [program[-1].then(part[0]), *part[1:]]
+            if program and part and isinstance(program[-1], StreamBusyTime) and isinstance(part[0], StreamBusyTime):
+                program[-1:] = [program[-1].followed_by(part[0]), *part[1:]]
             else:
                 program += part
         return program

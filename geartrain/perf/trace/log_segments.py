@@ -14,9 +14,9 @@ from operator import attrgetter
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import validate_data
+from geartrain.common.input_files import validate_data
 from geartrain.common.tagged_json import dump_tagged_json, load_tagged_json
-from geartrain.perf.trace.log import BlockedInterval, CommOp, OpKey, RankLog, RunRecord, StepMark
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, OpKey, RankLog, RunRecord, StepLogEntry
 
 
 @dataclass(frozen=True)
@@ -63,21 +63,21 @@ class LogSegmenter:
 
     process: int = 0
     since: float = 0.0
-    _seen: tuple[int, int, int, int] = (0, 0, 0, 0)
-    _ops: list[CommOp] = field(default_factory=list)
-    _blocked: list[BlockedInterval] = field(default_factory=list)
-    _steps: list[StepMark] = field(default_factory=list)
+    _consumed_entry_counts: tuple[int, int, int, int] = (0, 0, 0, 0)
+    _unfinished_ops: list[CommOp] = field(default_factory=list)
+    _unfinished_stalls: list[BlockedInterval] = field(default_factory=list)
+    _unfinished_steps: list[StepLogEntry] = field(default_factory=list)
 
     def next_segment(self, log: RankLog, link_bytes: dict[str, float]) -> LogSegment:
         """Return the entries completed since the last call. Unfinished ones carry over to the next."""
-        num_ops, num_blocked, num_steps, num_spans = self._seen
-        ops = [*self._ops, *log.ops[num_ops:]]
-        blocked = [*self._blocked, *log.blocked[num_blocked:]]
-        steps = [*self._steps, *log.steps[num_steps:]]
-        self._seen = (len(log.ops), len(log.blocked), len(log.steps), len(log.spans))
-        self._ops = [op for op in ops if op.done < 0]
-        self._blocked = [interval for interval in blocked if interval.end < interval.begin]
-        self._steps = [mark for mark in steps if mark.end < mark.begin]
+        num_ops, num_blocked, num_steps, num_spans = self._consumed_entry_counts
+        ops = [*self._unfinished_ops, *log.ops[num_ops:]]
+        blocked = [*self._unfinished_stalls, *log.blocked[num_blocked:]]
+        steps = [*self._unfinished_steps, *log.steps[num_steps:]]
+        self._consumed_entry_counts = (len(log.ops), len(log.blocked), len(log.steps), len(log.spans))
+        self._unfinished_ops = [op for op in ops if op.done < 0]
+        self._unfinished_stalls = [interval for interval in blocked if interval.end < interval.begin]
+        self._unfinished_steps = [mark for mark in steps if mark.end < mark.begin]
         ended = RankLog(
             log.rank,
             log.role,
@@ -87,7 +87,7 @@ class LogSegmenter:
             steps=[mark for mark in steps if mark.end >= mark.begin],
             counts=dict(log.counts),
         )
-        return LogSegment(self.process, self.since, ended, tuple(self._ops), dict(link_bytes))
+        return LogSegment(self.process, self.since, ended, tuple(self._unfinished_ops), dict(link_bytes))
 
 
 def merge_log_segments(cuts: Sequence[Sequence[LogSegment]], since: float, record: RunRecord) -> RunRecord:

@@ -10,20 +10,20 @@ from typing import Any
 from rich.table import Table
 
 from geartrain.common.units import format_size, format_time
-from geartrain.perf.trace.breakdown import RankBreakdown, RunBreakdown
-from geartrain.perf.trace.log import RunRecord
-from geartrain.perf.trace.text import format_table_time
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.table_format import format_table_time
+from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown
 
 MAX_RANK_ROWS = 16
 """Maximum number of ranks listed individually. Larger runs show minimum, median and maximum."""
 
 _TIE_TOLERANCE = 0.01  # ranks that end within this fraction of the run time are tied for last
-_COLUMNS = ("time", "compute", "exposed_communication", "wait", "bytes_sent", "messages")
+_TABLE_COLUMNS = ("time", "compute", "exposed_communication", "wait", "bytes_sent", "messages")
 
 
 def summarise(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
     """Summarize a run in SI units. `time` is when the last rank ended, in virtual time if simulated."""
-    slowest = _slowest(breakdown)
+    slowest = _slowest_rank(breakdown)
     lost = [f"Rank {rank} {cause}; the others continued." for rank, cause in record.lost.items()]
     return {
         "engine": record.engine,
@@ -32,9 +32,9 @@ def summarise(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
         "wall": record.wall,
         "interrupted": record.interrupted,
         "lost": {str(rank): cause for rank, cause in record.lost.items()},
-        "ranks": [_row(rank) for rank in breakdown.ranks],
+        "ranks": [_rank_summary(rank) for rank in breakdown.ranks],
         "slowest": _stall_reasons(breakdown, slowest) if slowest else None,
-        "sentence": " ".join([*lost, _describe_slowest(breakdown, slowest) if slowest else "No rank has run."]),
+        "sentence": " ".join([*lost, _describe_slowest_rank(breakdown, slowest) if slowest else "No rank has run."]),
     }
 
 
@@ -45,20 +45,20 @@ def summary_table(summary: dict[str, Any]) -> Table:
     table = Table(title=title, title_justify="left")
     for name in ("rank", "time", "compute", "exposed comm.", "wait", "bytes sent", "messages"):
         table.add_column(name, justify="left" if name == "rank" else "right", no_wrap=True)
-    for label, row in _rows(summary["ranks"]):
-        times = [format_table_time(row[name]) for name in _COLUMNS[:4]]
+    for label, row in _table_rows(summary["ranks"]):
+        times = [format_table_time(row[name]) for name in _TABLE_COLUMNS[:4]]
         table.add_row(label, *times, format_size(row["bytes_sent"]), f"{row['messages']:.6g}")
     return table
 
 
-def _rows(ranks: Sequence[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
+def _table_rows(ranks: Sequence[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
     if len(ranks) <= MAX_RANK_ROWS:
         return [(f"{row['rank']}" if row["role"] == "worker" else f"{row['rank']} {row['role']}", row) for row in ranks]
     kinds = (("min", min), ("median", median), ("max", max))
-    return [(label, {name: pick(row[name] for row in ranks) for name in _COLUMNS}) for label, pick in kinds]
+    return [(label, {name: pick(row[name] for row in ranks) for name in _TABLE_COLUMNS}) for label, pick in kinds]
 
 
-def _row(rank: RankBreakdown) -> dict[str, Any]:
+def _rank_summary(rank: RankBreakdown) -> dict[str, Any]:
     total = rank.total
     return {
         "rank": rank.rank,
@@ -73,7 +73,7 @@ def _row(rank: RankBreakdown) -> dict[str, Any]:
     }
 
 
-def _slowest(breakdown: RunBreakdown) -> RankBreakdown | None:
+def _slowest_rank(breakdown: RunBreakdown) -> RankBreakdown | None:
     """Return the rank that ended last, breaking ties by the least stall time."""
     if not breakdown.ranks:
         return None
@@ -98,7 +98,7 @@ def _stall_reasons(breakdown: RunBreakdown, slowest: RankBreakdown) -> dict[str,
     }
 
 
-def _describe_slowest(breakdown: RunBreakdown, slowest: RankBreakdown) -> str:
+def _describe_slowest_rank(breakdown: RunBreakdown, slowest: RankBreakdown) -> str:
     reasons = _stall_reasons(breakdown, slowest)
     total = slowest.total
     share = f"{total.compute / total.time:.0%} of it computing" if total.time > 0 else "doing nothing"

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-BatchLine = tuple[float, float]
+LinearInBatchSize = tuple[float, float]
 """A linear function of the batch size b, as `(fixed, per_sample)`: `fixed + b * per_sample`."""
 
-BatchExtent = tuple[int, int]
+BatchDependentDim = tuple[int, int]
 """The size of one tensor dimension as a function of the batch size: `(fixed, per_sample)`."""
 
-PeakMemory = tuple[BatchLine, ...]
-"""Peak bytes as the maximum of several lines, since the batch size decides where the peak occurs."""
+PeakMemory = tuple[LinearInBatchSize, ...]
+"""Peak memory in bytes, as the maximum of several linear functions of the batch size."""
 
-UNUSED = "(unused)"
+UNUSED_PARAMS_LAYER = "(unused)"
 """Name of the layer that holds trainable tensors which take no part in the step: they never get a gradient."""
 
 
@@ -71,10 +71,10 @@ class Kernel:
     """
 
     op: str
-    shapes: tuple[tuple[BatchExtent, ...], ...]
+    shapes: tuple[tuple[BatchDependentDim, ...], ...]
     dtypes: tuple[str, ...]
-    flop: BatchLine
-    nbytes: BatchLine
+    flop: LinearInBatchSize
+    nbytes: LinearInBatchSize
     dtype: str = "fp32"
     count: int = 1
     lookup: EmbeddingLookup | None = None
@@ -198,10 +198,10 @@ class TPPair:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SequenceBlock:
+class SequenceParallelBlock:
     """A block that is position-wise outside its TP pairs, so sequence parallelism can shard it.
 
-    See `geartrain.perf.capture.sp_analysis`.
+    See `geartrain.perf.capture.sequence_parallel_analysis`.
 
     Attributes:
         module: Module name.
@@ -259,7 +259,7 @@ class Workload:
     update_operations: tuple[Kernel, ...] = ()
     blocks: tuple[Block, ...] = ()
     tp_pairs: tuple[TPPair, ...] = ()
-    sequence_blocks: tuple[SequenceBlock, ...] = ()
+    sequence_blocks: tuple[SequenceParallelBlock, ...] = ()
     gradient_dtype: str | None = None
     memory: StepMemory | None = None
     frozen_parameters: tuple[ParameterSpec, ...] = ()

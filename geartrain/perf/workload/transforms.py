@@ -15,12 +15,12 @@ from functools import lru_cache
 from itertools import accumulate
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.perf.workload.spec import BatchLine, Block, Kernel, Layer, PeakMemory, StepMemory, Workload
+from geartrain.perf.workload.spec import Block, Kernel, Layer, LinearInBatchSize, PeakMemory, StepMemory, Workload
 
 DTYPES = ("fp32", "tf32", "bf16", "fp16", "bf16_mixed")
 CHECKPOINTING_MODES = ("none", "blocks", "all")
 
-_TORCH_NAMES = {"bf16": "bfloat16", "fp16": "float16"}
+_TORCH_DTYPE_NAMES = {"bf16": "bfloat16", "fp16": "float16"}
 _MATMUL_OPS = re.compile(r"\b(mm|addmm|bmm|baddbmm|_addmm_activation|convolution|convolution_backward)\b")
 ELEMENT_SIZES = {"float64": 8, "int64": 8, "float32": 4, "int32": 4, "bfloat16": 2, "float16": 2}
 """Bytes per element. Unlisted dtypes (bool, int8) take one byte."""
@@ -91,9 +91,9 @@ def _to_half_precision(workload: Workload, dtype: str) -> Workload:
     if memory is not None:
         memory = StepMemory(
             buffers=memory.buffers // 2,
-            forward=_adjust_peak(memory.forward, factor=0.5),
-            backward_fresh=_adjust_peak(memory.backward_fresh, factor=0.5),
-            backward_kept=_adjust_peak(memory.backward_kept, factor=0.5),
+            forward=_adjust_peak_memory(memory.forward, factor=0.5),
+            backward_fresh=_adjust_peak_memory(memory.backward_fresh, factor=0.5),
+            backward_kept=_adjust_peak_memory(memory.backward_kept, factor=0.5),
             update=memory.update // 2,
         )
     half_blocks = tuple(_block_to_half_precision(block, dtype) for block in workload.blocks)
@@ -103,24 +103,30 @@ def _to_half_precision(workload: Workload, dtype: str) -> Workload:
 
 
 def _block_to_half_precision(block: Block, dtype: str) -> Block:
-    return replace(block, dtype=_TORCH_NAMES[dtype], element_size=2) if block.dtype == "float32" else block
+    return replace(block, dtype=_TORCH_DTYPE_NAMES[dtype], element_size=2) if block.dtype == "float32" else block
 
 
 def _layer_to_half_precision(layer: Layer, dtype: str) -> Layer:
     def halved(kernel: Kernel) -> Kernel:
         # Only float traffic is halved. Indices and masks are moved once and keep their size.
-        rest = _sum(_tensor_bytes(kernel, index) for index, kind in enumerate(kernel.dtypes) if kind != "float32")
+        rest = _sum_linear_costs(
+            _tensor_bytes(kernel, index) for index, kind in enumerate(kernel.dtypes) if kind != "float32"
+        )
         fixed, slope = (total - other for total, other in zip(kernel.nbytes, rest, strict=True))
         return replace(
             kernel,
-            dtypes=tuple(_TORCH_NAMES[dtype] if kind == "float32" else kind for kind in kernel.dtypes),
+            dtypes=tuple(_TORCH_DTYPE_NAMES[dtype] if kind == "float32" else kind for kind in kernel.dtypes),
             nbytes=(max(fixed, 0.0) / 2 + rest[0], max(slope, 0.0) / 2 + rest[1]),
             dtype=dtype if kernel.dtype == "fp32" else kernel.dtype,
         )
 
     changed = _map_kernels(layer, halved)
-    forward = _traffic(changed.forward_kernels) or _halves(layer.forward_fixed_bytes, layer.forward_bytes)
-    backward = _traffic(changed.backward_kernels) or _halves(layer.backward_fixed_bytes, layer.backward_bytes)
+    forward = _total_memory_traffic(changed.forward_kernels) or _halve_linear_cost(
+        layer.forward_fixed_bytes, layer.forward_bytes
+    )
+    backward = _total_memory_traffic(changed.backward_kernels) or _halve_linear_cost(
+        layer.backward_fixed_bytes, layer.backward_bytes
+    )
     return replace(
         changed,
         forward_fixed_bytes=forward[0],
@@ -130,16 +136,16 @@ def _layer_to_half_precision(layer: Layer, dtype: str) -> Layer:
         activation=layer.activation / 2,
         fixed_activation=layer.fixed_activation / 2,
         recomputed_activation=layer.recomputed_activation / 2,
-        forward_held=_adjust_peak(layer.forward_held, factor=0.5),
-        backward_held=_adjust_peak(layer.backward_held, factor=0.5),
+        forward_held=_adjust_peak_memory(layer.forward_held, factor=0.5),
+        backward_held=_adjust_peak_memory(layer.backward_held, factor=0.5),
     )
 
 
-def _traffic(kernels: Sequence[Kernel]) -> BatchLine | None:
-    return _sum(_scaled(kernel.nbytes, kernel.count) for kernel in kernels) if kernels else None
+def _total_memory_traffic(kernels: Sequence[Kernel]) -> LinearInBatchSize | None:
+    return _sum_linear_costs(_scale_linear_cost(kernel.nbytes, kernel.count) for kernel in kernels) if kernels else None
 
 
-def _halves(fixed: float, slope: float) -> BatchLine:
+def _halve_linear_cost(fixed: float, slope: float) -> LinearInBatchSize:
     return fixed / 2, slope / 2
 
 
@@ -156,21 +162,21 @@ def with_master_weights(workload: Workload) -> Workload:
     if memory is not None:
         memory = replace(
             memory,
-            forward=_adjust_peak(memory.forward, fixed=2 * numel),
-            backward_fresh=_adjust_peak(memory.backward_fresh, fixed=4 * numel),
-            backward_kept=_adjust_peak(memory.backward_kept, fixed=2 * numel),
+            forward=_adjust_peak_memory(memory.forward, fixed=2 * numel),
+            backward_fresh=_adjust_peak_memory(memory.backward_fresh, fixed=4 * numel),
+            backward_kept=_adjust_peak_memory(memory.backward_kept, fixed=2 * numel),
             update=2 * memory.update,
         )
-    layers = tuple(_with_casts(layer, workload.dtype) for layer in workload.layers)
+    layers = tuple(_with_weight_casts(layer, workload.dtype) for layer in workload.layers)
     return replace(workload, layers=layers, element_size=4, gradient_dtype="fp32", memory=memory, update_operations=())
 
 
-def _with_casts(layer: Layer, dtype: str) -> Layer:
+def _with_weight_casts(layer: Layer, dtype: str) -> Layer:
     if not layer.parameters or not layer.num_kernels:
         return layer
-    half_dtype = _TORCH_NAMES[dtype]
+    half_dtype = _TORCH_DTYPE_NAMES[dtype]
     down, up = (
-        tuple(_cast(parameter.shape, dtypes) for parameter in layer.parameters)
+        tuple(_cast_kernel(parameter.shape, dtypes) for parameter in layer.parameters)
         for dtypes in (("float32", half_dtype), (half_dtype, "float32"))
     )
     moved = sum(6.0 * parameter.numel for parameter in layer.parameters)
@@ -185,7 +191,7 @@ def _with_casts(layer: Layer, dtype: str) -> Layer:
     )
 
 
-def _cast(shape: tuple[int, ...], dtypes: tuple[str, str]) -> Kernel:
+def _cast_kernel(shape: tuple[int, ...], dtypes: tuple[str, str]) -> Kernel:
     extents = tuple((extent, 0) for extent in shape)
     numel = 1.0
     for extent in shape:
@@ -195,7 +201,7 @@ def _cast(shape: tuple[int, ...], dtypes: tuple[str, str]) -> Kernel:
     )
 
 
-def with_skew(workload: Workload, skew: float) -> Workload:
+def with_embedding_skew(workload: Workload, skew: float) -> Workload:
     """Return the workload with Zipf-distributed embedding lookups: P(row i) is proportional to i^-skew."""
 
     def skewed(kernel: Kernel) -> Kernel:
@@ -226,9 +232,9 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
         raise UnknownNameError("choice of checkpointing", mode, [*CHECKPOINTING_MODES, "0-11+20"])
     if mode == "none":
         return workload
-    segments = _segments(workload.layers, everything=mode == "all")
+    segments = _recompute_segments(workload.layers, everything=mode == "all")
     if mode not in CHECKPOINTING_MODES:
-        segments = _select_segments(segments, mode, workload.name)
+        segments = _select_recompute_segments(segments, mode, workload.name)
     if not any(_block_name(workload.layers[segment[0]].name) for segment in segments):
         raise ConfigurationError(
             f"{workload.name} has no blocks to checkpoint: no module with a number in its name holds several layers"
@@ -236,7 +242,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
     layers = list(workload.layers)
     done, freed = 0, 0.0  # bytes per sample that the segments so far no longer hold
     for segment in [*segments, range(len(layers), len(layers))]:
-        layers[done : segment.stop] = [_reduce_held_memory(layer, freed) for layer in layers[done : segment.stop]]
+        layers[done : segment.stop] = [_reduce_peak_memory(layer, freed) for layer in layers[done : segment.stop]]
         if segment_layers := layers[segment.start : segment.stop]:
             layers[segment.start : segment.stop] = _with_recomputation(segment_layers)
             done, freed = (
@@ -253,10 +259,10 @@ def is_checkpointing_mode(text: str) -> bool:
 
 def checkpointable_blocks(workload: Workload) -> list[range]:
     """Return the layer range of each block that can be checkpointed, in forward order."""
-    return _segments(workload.layers, everything=False)
+    return _recompute_segments(workload.layers, everything=False)
 
 
-def _select_segments(segments: Sequence[range], mode: str, name: str) -> list[range]:
+def _select_recompute_segments(segments: Sequence[range], mode: str, name: str) -> list[range]:
     indices: set[int] = set()
     for run in mode.split("+"):
         first, _, last = run.partition("-")
@@ -266,7 +272,7 @@ def _select_segments(segments: Sequence[range], mode: str, name: str) -> list[ra
     return [segments[index] for index in sorted(indices)]
 
 
-def _segments(layers: Sequence[Layer], everything: bool) -> list[range]:
+def _recompute_segments(layers: Sequence[Layer], everything: bool) -> list[range]:
     """Return the layer ranges recomputed as units: blocks and, with `everything`, the gaps between."""
     segments: list[range] = []
     start = 0
@@ -297,12 +303,12 @@ def _block_name(name: str) -> str:
     return ".".join(parts[: end + 1]) if end + 1 < len(parts) else ""
 
 
-def _reduce_held_memory(layer: Layer, per_sample: float) -> Layer:
+def _reduce_peak_memory(layer: Layer, per_sample: float) -> Layer:
     """Return the layer with its peak memory reduced by `per_sample` bytes per sample."""
     if not per_sample or not layer.forward_held:
         return layer
     forward, backward = (
-        _adjust_peak(peak, per_sample=-per_sample) for peak in (layer.forward_held, layer.backward_held)
+        _adjust_peak_memory(peak, per_sample=-per_sample) for peak in (layer.forward_held, layer.backward_held)
     )
     return replace(layer, forward_held=forward, backward_held=backward)
 
@@ -314,7 +320,7 @@ def _with_recomputation(layers: Sequence[Layer]) -> list[Layer]:
             layer,
             activation=0.0,
             recomputed_activation=layer.activation,
-            forward_held=_adjust_peak(layer.forward_held, per_sample=-held),
+            forward_held=_adjust_peak_memory(layer.forward_held, per_sample=-held),
         )
         for layer, held in zip(layers, before, strict=False)
     ]
@@ -369,7 +375,7 @@ def _checkpointed_memory(workload: Workload, segments: Sequence[range]) -> StepM
         for nbytes, segment in zip(held, segments, strict=True)
     )
 
-    def reduce_line(line: BatchLine) -> BatchLine:
+    def reduce_line(line: LinearInBatchSize) -> LinearInBatchSize:
         return line[0], max(line[1] - min(1.0, line[1] / total) * (sum(held) - sum(inputs)), 0.0)
 
     later_gradients, all_gradients = (
@@ -379,14 +385,14 @@ def _checkpointed_memory(workload: Workload, segments: Sequence[range]) -> StepM
     last, first, gradients = sum(inputs) + recomputed, inputs[0] + recomputed, float(workload.gradient_bytes)
     return replace(
         memory,
-        forward=_map_lines(memory.forward, reduce_line),
+        forward=_map_peak_memory(memory.forward, reduce_line),
         backward_fresh=(
-            *_map_lines(memory.backward_fresh, reduce_line),
+            *_map_peak_memory(memory.backward_fresh, reduce_line),
             (later_gradients, last),
             (all_gradients, first),
             (gradients, 0.0),
         ),
-        backward_kept=(*_map_lines(memory.backward_kept, reduce_line), (0.0, last)),
+        backward_kept=(*_map_peak_memory(memory.backward_kept, reduce_line), (0.0, last)),
     )
 
 
@@ -398,11 +404,11 @@ def _largest_tensor(layers: Iterable[Layer]) -> float:
     )
 
 
-def _map_lines(peak: PeakMemory, fn: Callable[[BatchLine], BatchLine]) -> PeakMemory:
+def _map_peak_memory(peak: PeakMemory, fn: Callable[[LinearInBatchSize], LinearInBatchSize]) -> PeakMemory:
     return tuple(fn(line) for line in peak)
 
 
-def _tensor_bytes(kernel: Kernel, index: int) -> BatchLine:
+def _tensor_bytes(kernel: Kernel, index: int) -> LinearInBatchSize:
     """Return the `(fixed, per_sample)` bytes of a kernel's tensor, assuming at most linear growth."""
     fixed, both = 1, 1
     for start, slope in kernel.shapes[index]:
@@ -411,15 +417,17 @@ def _tensor_bytes(kernel: Kernel, index: int) -> BatchLine:
     return float(size * fixed), float(size * (both - fixed))
 
 
-def _sum(lines: Iterable[BatchLine]) -> BatchLine:
+def _sum_linear_costs(lines: Iterable[LinearInBatchSize]) -> LinearInBatchSize:
     pairs = list(lines)
     return sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
 
 
-def _scaled(line: BatchLine, factor: float) -> BatchLine:
+def _scale_linear_cost(line: LinearInBatchSize, factor: float) -> LinearInBatchSize:
     return line[0] * factor, line[1] * factor
 
 
-def _adjust_peak(peak: PeakMemory, *, factor: float = 1.0, fixed: float = 0.0, per_sample: float = 0.0) -> PeakMemory:
-    """Scale each line of `peak` by `factor`, then add `fixed` and `per_sample`."""
+def _adjust_peak_memory(
+    peak: PeakMemory, *, factor: float = 1.0, fixed: float = 0.0, per_sample: float = 0.0
+) -> PeakMemory:
+    """Scale a peak-memory estimate by `factor`, then add `fixed` bytes and `per_sample` bytes per sample."""
     return tuple((intercept * factor + fixed, max(slope * factor + per_sample, 0.0)) for intercept, slope in peak)

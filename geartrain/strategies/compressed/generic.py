@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Annotated
 
-from geartrain.common.errors import IncompatibleParts
+from geartrain.common.errors import IncompatibleComponents
 from geartrain.distributed.compression.base import Codec
 from geartrain.distributed.compression.qsgd import QSGDCodec
 from geartrain.distributed.compression.random_k import RandomK
@@ -16,8 +16,8 @@ from geartrain.distributed.exchange.compressed_strategy import (
     CodecName,
     CompressedStrategy,
     CompressionConfig,
+    ErrorFeedbackMode,
     ExchangeName,
-    Feedback,
 )
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Equivalence, Proportion, Range, Requirements, Size
@@ -93,12 +93,12 @@ class Compressed(CompressedStrategy):
         for key, supported_codecs in (("density", ("top_k", "random_k")), ("levels", ("qsgd",))):
             value = getattr(self, key)
             if value is not None and self.codec not in supported_codecs:
-                raise IncompatibleParts(
+                raise IncompatibleComponents(
                     f"{key}={value} means nothing to codec={self.codec}.\n"
                     f"  fits:   codec={' or '.join(supported_codecs)}"
                 )
         if self.error_feedback and self.momentum_correction:
-            raise IncompatibleParts(
+            raise IncompatibleComponents(
                 "momentum correction is error feedback already.\n"
                 "  fits:   momentum_correction=true with error_feedback=false, or the other way round"
             )
@@ -106,7 +106,7 @@ class Compressed(CompressedStrategy):
     @property
     def compression(self) -> CompressionConfig:
         """The codec, exchange and feedback selected by the options."""
-        feedback: Feedback = "error_feedback" if self.error_feedback else "none"
+        feedback: ErrorFeedbackMode = "error_feedback" if self.error_feedback else "none"
         return CompressionConfig(
             codec=self._build_codec(),
             exchange=EXCHANGES[self.exchange],

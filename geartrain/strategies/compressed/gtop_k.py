@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.distributed.compression import top_k
-from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig, Feedback
+from geartrain.distributed.exchange.compressed_strategy import CompressedStrategy, CompressionConfig, ErrorFeedbackMode
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Equivalence, Proportion, Requirements, Size
@@ -62,7 +62,7 @@ class GTopK(CompressedStrategy):
     requirements = Requirements(background_tasks=True, attachable=True)
 
     density: Proportion = 0.01
-    feedback: Feedback = "error_feedback"
+    feedback: ErrorFeedbackMode = "error_feedback"
     bucket_size: Size | None = 25 * 2**20
     overlap: bool = True
 

@@ -18,7 +18,7 @@ from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Place
 from geartrain.distributed.exchange.all_reduce import start_all_reduce, sum_traffic_by_rank
 from geartrain.distributed.exchange.compressed_reduce import BucketCost, shared_generator
 from geartrain.distributed.exchange.cost import bucketed_step_cost, make_time_estimator
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.training.authoring import (
@@ -123,17 +123,17 @@ class PowerSGD(Strategy):
 
 
 @dataclass(frozen=True)
-class _Matrix:
+class _LowRankMatrix:
     """A compressed tensor: its slice of the gradient bucket, and views of its factors P and Q."""
 
-    span: slice
+    bucket_slice: slice
     rows: int
     columns: int
     p: Tensor
     q: Tensor
 
-    def view_in(self, flat: Tensor) -> Tensor:
-        return flat[self.span].view(self.rows, self.columns)
+    def view_in_bucket(self, flat: Tensor) -> Tensor:
+        return flat[self.bucket_slice].view(self.rows, self.columns)
 
 
 class LowRankBucket:
@@ -179,7 +179,7 @@ class LowRankBucket:
         ps = self.p_buffer[num_dense:].split([n * r for _, n, _, r in matrices])
         qs = self.q_buffer.split([m * r for _, _, m, r in matrices])
         self._matrices = [
-            _Matrix(span, n, m, p.view(n, r), q.view(m, r))
+            _LowRankMatrix(span, n, m, p.view(n, r), q.view(m, r))
             for (span, n, m, r), p, q in zip(matrices, ps, qs, strict=True)
         ]
         self.residual = zeros(sum(n * m for _, n, m, _ in matrices) * strategy.error_feedback)
@@ -208,20 +208,20 @@ class LowRankBucket:
             torch.cat([flat[span] for span in self._vectors], out=self._dense)
         for k, matrix in enumerate(self._matrices):
             if self._strategy.error_feedback:
-                flat[matrix.span].add_(self._errors[k])
-            torch.mm(matrix.view_in(flat), matrix.q, out=matrix.p)
+                flat[matrix.bucket_slice].add_(self._errors[k])
+            torch.mm(matrix.view_in_bucket(flat), matrix.q, out=matrix.p)
 
     def compute_q(self, flat: Tensor) -> None:
         """Orthonormalize the all-reduced P and fill `q_buffer` with this worker's M^T P."""
         for matrix in self._matrices:
             wide = matrix.p.to(at_least_fp32(matrix.p.dtype))  # QR does not support half precision
             matrix.p.copy_(torch.linalg.qr(wide).Q)
-            torch.mm(matrix.view_in(flat).t(), matrix.p, out=matrix.q)
+            torch.mm(matrix.view_in_bucket(flat).t(), matrix.p, out=matrix.q)
 
     def reconstruct(self, flat: Tensor, num_workers: int) -> None:
         """Write the summed vectors and P Q^T into `flat`, and set the residual to M - P Q^T / W."""
         for k, matrix in enumerate(self._matrices):
-            target = matrix.view_in(flat)
+            target = matrix.view_in_bucket(flat)
             if self._strategy.error_feedback:
                 error = self._errors[k].view(matrix.rows, matrix.columns)
                 error.copy_(target)

@@ -19,7 +19,7 @@ from geartrain.distributed.compression.dense import Dense
 from geartrain.distributed.compression.error_feedback import ErrorFeedback
 from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.exchange.compressed_reduce import bucket_specs, load_codec_state, shared_generator
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
@@ -137,18 +137,18 @@ class _SASGHooks(GradientSyncHooks):
         self._squared_norms = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        uploads = self._age >= self._strategy.delay or self._has_changed()
+        uploads = self._age >= self._strategy.delay or self._gradient_has_changed()
         with torch.no_grad():
             if uploads:
                 self._prepare_upload()
             self._age += 1
             self._send(uploads)
             with self._ctx.trace.span("decompress"), repeated_region(self, "sum"):
-                self._sum_messages()
+                self._sum_latest_gradients()
             self._squared_norms.append(_squared_norm(self._buckets.flat_buffers))
         optimizer_step()
 
-    def _sum_messages(self) -> None:
+    def _sum_latest_gradients(self) -> None:
         """Fill the buckets with the sum of every worker's most recent message."""
         for index, flat in enumerate(self._buckets.flat_buffers):
             flat.zero_()
@@ -156,7 +156,7 @@ class _SASGHooks(GradientSyncHooks):
                 payload = Payload(unpack_bytes(messages[index], self._payload_templates[index]))
                 self._codec.add(payload, self._shapes[index], flat)
 
-    def _has_changed(self) -> bool:
+    def _gradient_has_changed(self) -> bool:
         workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
         pairs = zip(self._buckets.flat_buffers, self._gradients_at_upload_weights(), strict=True)
         change = workers**2 * _squared_norm(now - before for now, before in pairs)

@@ -139,13 +139,13 @@ class ABSSGD(Strategy):
         update = cost_terms.slowest_worker_compute(workload, placement, workers, compute_model).update
         # A worker votes at the end of a micro-batch; the result arrives during the next one.
         vote_starts = [
-            self._microbatches_until(max(seconds, self.min_microbatches * microbatch_time), microbatch_time)
+            self._microbatches_until_deadline(max(seconds, self.min_microbatches * microbatch_time), microbatch_time)
             * microbatch_time
             for microbatch_time in microbatch_times
         ]
         vote_end = max(vote_starts) + vote_seconds
         counts = [
-            min(self.max_microbatches, self._microbatches_until(vote_end, microbatch_time))
+            min(self.max_microbatches, self._microbatches_until_deadline(vote_end, microbatch_time))
             for microbatch_time in microbatch_times
         ]
         ends = [count * microbatch_time for count, microbatch_time in zip(counts, microbatch_times, strict=True)]
@@ -169,7 +169,7 @@ class ABSSGD(Strategy):
         times = step_times(workload, place.device(rank), self.microbatch_size, model)
         return (sum(times.forward) + sum(times.backward)) / place.speed(rank)
 
-    def _microbatches_until(self, deadline: float, microbatch_time: float) -> int:
+    def _microbatches_until_deadline(self, deadline: float, microbatch_time: float) -> int:
         """Return the number of micro-batches needed to reach `deadline`, capped at the per-round maximum."""
         return min(self.max_microbatches, math.ceil(deadline / microbatch_time * (1 - 1e-9)))
 
@@ -204,12 +204,12 @@ class _GradientAccumulator:
         for flat in self.flats:
             flat.zero_()
 
-    def install(self) -> None:
+    def bind_parameter_grads(self) -> None:
         """Point each parameter's `.grad` at its view of the buffers."""
         for parameter, view in self._views:
             parameter.grad = view
 
-    def divide(self) -> None:
+    def divide_by_item_count(self) -> None:
         """Divide the gradient sums by the number of loss items, which may be zero."""
         count = self.count.clamp(min=torch.finfo(self.count.dtype).tiny)
         for flat in self.flats:
@@ -226,19 +226,19 @@ class _ABSSGDWorker(Worker):
         self._strategy, self._ctx, self._task = strategy, ctx, task
         self.model = task.build_model(ctx.seed).to(ctx.device)
         parameters = trainable_parameters(self.model)
-        self._check_types(parameters)
+        self._check_parameter_dtypes(parameters)
         self._nonfinite_flag = find_nonfinite_flag_param(self.model)
         self._optimizer = OptimizerStep(task, self.model, lr_scale=strategy.lr_scale)
         self._accumulating, self._in_flight = _GradientAccumulator(parameters), _GradientAccumulator(parameters)
         self._items, self._has_gradients = 0.0, False  # loss items accumulated; whether any are unsent
         self._vote = torch.zeros(2, dtype=torch.float32, device=ctx.device)  # [samples, at its limit]
-        if ctx.meta and strategy.target_batch is not None:
+        if ctx.uses_meta_tensors and strategy.target_batch is not None:
             raise StrategyError(
                 f"{strategy} counts samples at run time, which a timing-only run cannot; leave target_batch out"
             )
         self._queues = [self._make_queue(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
 
-    def _check_types(self, parameters: Sequence[nn.Parameter]) -> None:
+    def _check_parameter_dtypes(self, parameters: Sequence[nn.Parameter]) -> None:
         half = next((p.dtype for p in parameters if p.element_size() < 4), None)
         if half is not None:
             raise StrategyError(
@@ -254,14 +254,14 @@ class _ABSSGDWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         sending = self._has_gradients
         if sending:
-            self._send()
-        loss, samples = self._compute(batches)
+            self._start_gradient_all_reduce()
+        loss, samples = self._run_microbatches(batches)
         if sending:
-            self._apply()
-        self._accumulating.install()
+            self._apply_reduced_gradients()
+        self._accumulating.bind_parameter_grads()
         return StepResult(loss, samples, updates=int(sending), staleness=1.0 if sending else None)
 
-    def _send(self) -> None:
+    def _start_gradient_all_reduce(self) -> None:
         """Start all-reducing the previous round's gradients, and accumulate into the other buffer."""
         self._accumulating, self._in_flight = self._in_flight, self._accumulating
         self._in_flight.count.fill_(self._items)
@@ -270,21 +270,21 @@ class _ABSSGDWorker(Worker):
         for flat in self._in_flight.flats if self._queues else ():
             self._queues[0].start(flat)
 
-    def _compute(self, batches: Batches) -> tuple[float | None, int]:
+    def _run_microbatches(self, batches: Batches) -> tuple[float | None, int]:
         """Run micro-batches until the round ends. Return the mean loss and the number of samples."""
         strategy, total, count, vote_pending, ended = self._strategy, 0.0, 0, False, False
-        self._accumulating.install()
+        self._accumulating.bind_parameter_grads()
         while not ended:
             if count < strategy.max_microbatches:
                 loss, items = self._run_microbatch(batches)
                 # item() synchronizes with the device. Otherwise the host would run ahead and queue too many
                 # micro-batches.
-                total += 0.0 if self._ctx.meta else loss.item() * items
+                total += 0.0 if self._ctx.uses_meta_tensors else loss.item() * items
                 self._items += items
                 count += 1
             vote_pending, ended = self._poll_round_end(count, vote_pending)
         self._has_gradients = True
-        return None if self._ctx.meta else total / (self._items or 1), count * strategy.microbatch_size
+        return None if self._ctx.uses_meta_tensors else total / (self._items or 1), count * strategy.microbatch_size
 
     def _run_microbatch(self, batches: Batches) -> tuple[Tensor, float]:
         """Accumulate the gradients of one micro-batch and return its mean loss and its number of items."""
@@ -306,7 +306,7 @@ class _ABSSGDWorker(Worker):
         """
         samples, at_limit = count * self._strategy.microbatch_size, count >= self._strategy.max_microbatches
         if not self._queues:
-            return False, count >= self._strategy.min_microbatches and self._target_reached(samples, at_limit)
+            return False, count >= self._strategy.min_microbatches and self._target_batch_reached(samples, at_limit)
         sums, counts = self._queues
         if at_limit:
             sums.wait()
@@ -319,25 +319,25 @@ class _ABSSGDWorker(Worker):
             counts.wait()
         if not counts.ready():
             return True, False
-        return False, self._strategy.target_batch is None or self._target_reached(*self._vote.tolist())
+        return False, self._strategy.target_batch is None or self._target_batch_reached(*self._vote.tolist())
 
-    def _target_reached(self, samples: float, at_limit: float) -> bool:
+    def _target_batch_reached(self, samples: float, at_limit: float) -> bool:
         target = self._strategy.target_batch
         return target is None or samples >= target or at_limit == self._ctx.num_workers
 
-    def _apply(self) -> None:
+    def _apply_reduced_gradients(self) -> None:
         """Take an optimizer step with the mean of the all-reduced gradients."""
-        self._in_flight.divide()
-        self._in_flight.install()
+        self._in_flight.divide_by_item_count()
+        self._in_flight.bind_parameter_grads()
         self._optimizer.step()
 
     def finish(self) -> None:
         """All-reduce and apply the gradients of the final round."""
         if self._has_gradients:
-            self._send()
+            self._start_gradient_all_reduce()
             for queue in self._queues:
                 queue.wait()
-            self._apply()
+            self._apply_reduced_gradients()
 
     def state_dict(self) -> dict[str, Any]:
         return {

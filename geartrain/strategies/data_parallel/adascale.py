@@ -129,11 +129,11 @@ class AdaScale(Strategy):
             exposed_communication=sync_cost.exposed_communication + seconds,
             hidden_communication=sync_cost.hidden_communication,
             sent=tuple(before + more for before, more in zip(sync_cost.sent, traffic, strict=True)),
-            memory=self._memory(workload, placement, batch),
+            memory=self._peak_memory(workload, placement, batch),
             notes=sync_cost.notes,
         )
 
-    def _memory(self, workload: Workload, placement: Placement, batch: int) -> dict[str, int]:
+    def _peak_memory(self, workload: Workload, placement: Placement, batch: int) -> dict[str, int]:
         """Return a worker's peak memory in bytes, by category.
 
         In all but the last accumulation step, gradients are allocated in addition to the buckets. Squares are computed
@@ -229,7 +229,7 @@ class _SquaredNormTracker:
     def _add(self, gradient: Tensor) -> None:
         self._sum += gradient.detach().to(self._sum.dtype).square().sum()
 
-    def take(self, factor: float) -> Tensor:
+    def pop_total(self, factor: float) -> Tensor:
         """Return the accumulated sum times `factor`, and reset it."""
         taken = self._sum * factor
         self._sum.zero_()
@@ -240,7 +240,7 @@ class _SquaredNormTracker:
             hook.remove()
 
 
-class _GainMeter:
+class _AdaScaleGainMeter:
     """Measures the gain from squared gradient norms before and after the all-reduce."""
 
     def __init__(
@@ -260,7 +260,7 @@ class _GainMeter:
     def backward_ended(self, factor: float) -> None:
         """Record the squared gradient norm of the finished backward pass, scaled by `factor`."""
         if self._squares:
-            squares = self._squares.take(factor)
+            squares = self._squares.pop_total(factor)
             self._total = squares if self._total is None else self._total + squares
 
     def rescale(self, factor: float) -> None:
@@ -280,7 +280,7 @@ class _GainMeter:
         square = torch.stack([mean.to(self._total.dtype).square().sum() for mean in means]).sum()
         if self._work is not None:
             self._work.wait()
-        if not self._ctx.meta:
+        if not self._ctx.uses_meta_tensors:
             self.gain.update(self._total.item(), square.item(), self.batches, self._scale)
         self._total = self._work = None
 
@@ -290,11 +290,11 @@ class _GainMeter:
 
 
 class _AdaScaleHooks(GradientSyncHooks):
-    """Step hooks for AdaScale. They expose the last step's `gain`, and tau as `progress`."""
+    """Step hooks for AdaScale. They expose the learning-rate `gain`, and `progress` in small-batch steps."""
 
     def __init__(self, strategy: AdaScale, ctx: Context, loop: TrainingLoop) -> None:
         parameters = trainable_parameters(loop.model)
-        self._meter = _GainMeter(strategy, ctx, parameters, loop.num_microbatches)
+        self._meter = _AdaScaleGainMeter(strategy, ctx, parameters, loop.num_microbatches)
         layouts = bucket_layouts(parameters, strategy.bucket_size)
         exchange = (
             make_grad_reducer(ctx, strategy.exchange, overlap=strategy.overlap)

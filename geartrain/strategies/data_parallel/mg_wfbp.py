@@ -15,8 +15,8 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.compressed_reduce import BucketCost
 from geartrain.distributed.exchange.cost import grouped_step_cost
-from geartrain.distributed.exchange.fusion import fuse_tensors
 from geartrain.distributed.exchange.grad_reduce import AsyncGradReducer
+from geartrain.distributed.exchange.tensor_fusion import fuse_tensors
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
@@ -33,10 +33,10 @@ from geartrain.training.authoring import (
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
 
-MEASURED_STEPS = 2
+NUM_PROFILED_STEPS = 2
 """Number of initial steps that are profiled."""
 
-_PROBES = 5
+_NUM_TIMING_REPEATS = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +45,7 @@ class MGWFBP(Strategy):
 
         measured:  r_k when the gradient of tensor k is ready;  a + b n for a message of n bytes
         merge:     tensor k+1 joins the group of k if it is ready before that group would have gone, and either the link
-                   is busy until then or waiting takes less than a          (`geartrain.distributed.exchange.fusion`)
+                   is busy until then or waiting takes less than a          (`exchange.tensor_fusion`)
         then:      each group is all-reduced when its last member is ready, one after another
 
     The first step sends all gradients in one message after backward and then measures message times. After the second
@@ -93,7 +93,7 @@ class MGWFBP(Strategy):
     ) -> Cost:
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         if placement.num_workers == 1:
-            memory = cost_terms.worker_memory(workload, compute.samples, gradients="moved")
+            memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="moved")
             return Cost(compute=compute.forward_backward + compute.update, sent=(Traffic(),), memory=memory)
         size = workload.element_size
 
@@ -112,11 +112,11 @@ class MGWFBP(Strategy):
         groups = [[order[j] for j in group] for group in fuse_tensors(ready, nbytes, alpha, beta)]
         return replace(
             grouped_step_cost(workload, placement, compute, groups, True, bucket_cost),
-            memory=_memory(workload, compute.samples),
+            memory=_peak_memory(workload, compute.max_local_batch_size),
         )
 
 
-def _memory(workload: Workload, samples: int) -> dict[str, int]:
+def _peak_memory(workload: Workload, samples: int) -> dict[str, int]:
     """Return the peak memory by category of the first or a later step, whichever is larger.
 
     The first step has no optimizer state and no groups. It is followed by a probe message as large as the model.
@@ -136,7 +136,7 @@ def _running_max(ready_times: Sequence[float]) -> list[float]:
     return list(accumulate(ready_times, max))
 
 
-class _MergeProfiler:
+class _GradientFusionProfiler:
     """Measures gradient-ready times and message costs, and derives the merged groups from them."""
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
@@ -159,7 +159,7 @@ class _MergeProfiler:
         nbytes = [parameter.nbytes for parameter in self._order]
         costs = self.costs or self._message_costs(sum(nbytes))
         numbers = [*costs, *(ready_time - min(ready_times) for ready_time in ready_times)]
-        device = "cpu" if self._ctx.meta else self._ctx.device  # meta tensors cannot hold the timings
+        device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
         totals = torch.tensor(numbers, dtype=torch.float64, device=device)
         dist.all_reduce(totals, group=self._ctx.workers)
         min_seconds, max_seconds, *ready = [total / self._ctx.num_workers for total in totals.tolist()]
@@ -176,7 +176,7 @@ class _MergeProfiler:
     def _time_all_reduce(self, tensor: Tensor) -> float:
         """Return the minimum seconds of several all-reduces, after one that synchronizes the workers."""
         times = []
-        for _ in range(_PROBES + 1):
+        for _ in range(_NUM_TIMING_REPEATS + 1):
             before = self._ctx.clock.now()
             dist.all_reduce(tensor, group=self._ctx.workers)
             times.append(self._ctx.clock.now() - before)
@@ -213,7 +213,7 @@ class _MGWFBPHooks(StepHooks):
     def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
         self._ctx, self._loop = ctx, loop
         self._parameters = trainable_parameters(loop.model)
-        self._profiler = _MergeProfiler(ctx, self._parameters)
+        self._profiler = _GradientFusionProfiler(ctx, self._parameters)
         self._steps, self._merged = 0, False
         self._set_layouts(bucket_layouts(self._parameters, None), overlap=False)
 
@@ -227,7 +227,7 @@ class _MGWFBPHooks(StepHooks):
         self._inner.flag_nonfinite(parameter, value)
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
-        if last and self._steps < MEASURED_STEPS:
+        if last and self._steps < NUM_PROFILED_STEPS:
             self._profiler.on_grad_ready(parameter)
         self._inner.on_grad_ready(parameter, last=last)
 
@@ -236,7 +236,7 @@ class _MGWFBPHooks(StepHooks):
 
     def after_step(self) -> None:
         self._steps += 1
-        if self._steps <= MEASURED_STEPS:
+        if self._steps <= NUM_PROFILED_STEPS:
             self._set_layouts(self._profiler.layouts(), overlap=True)
             self._profiler.reset()
 

@@ -41,7 +41,7 @@ from geartrain.training.authoring import (
     Worker,
 )
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
-from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
 
 MAX_PAIRWISE_WORKERS = 1000
@@ -157,7 +157,7 @@ class PeerToPeer(Strategy):
             sent=sent,
             memory=cost_terms.worker_memory(
                 workload,
-                compute.samples,
+                compute.max_local_batch_size,
                 optimizer=1 / workers,
                 gradients="moved",
                 received=(workers - 1) * max(shards) * element,
@@ -179,7 +179,7 @@ class PeerToPeer(Strategy):
             exposed_communication=self._all_to_all_time(placement, lambda source, target: size),
             sent=(Traffic(nbytes=(workers - 1) * size, messages=workers - 1),) * workers,
             memory=cost_terms.worker_memory(
-                workload, compute.samples, gradients="moved", received=(workers - 1) * size
+                workload, compute.max_local_batch_size, gradients="moved", received=(workers - 1) * size
             ),
             notes=(self._latency_note("W - 1" if self.sends == "one_at_a_time" else "1"),),
         )
@@ -245,14 +245,14 @@ class _ShardedWorker(Stateful, Worker):
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
         batch = batches.take().to(ctx.device)
-        loss = self._backward.run_into(self._buckets, batch)
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
         _exchange(self._strategy, ctx.workers, self._gradients, self._received, _GRADIENT_TAG)
         add_in_order(self._received, into=ctx.rank)
         self._update.apply()
-        self._update.advance()
+        self._update.advance_lr_schedule()
         local_shard = [self._shards[ctx.rank]] * ctx.num_workers
         _exchange(self._strategy, ctx.workers, local_shard, self._shards, _PARAMETER_TAG)
-        return StepResult(None if ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
+        return StepResult(None if ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items)
 
     def close(self) -> None:
         self._buckets.close()

@@ -91,7 +91,7 @@ class PipeSGD(Strategy):
             hidden_communication=seconds - exposed,
             sent=sent,
             memory=cost_terms.worker_memory(
-                workload, compute.samples, gradients="fresh", travelling=2 * workload.gradient_bytes
+                workload, compute.max_local_batch_size, gradients="fresh", travelling=2 * workload.gradient_bytes
             ),
         )
 

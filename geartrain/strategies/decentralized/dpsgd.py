@@ -43,7 +43,7 @@ from geartrain.distributed.averaging.replica_groups import (
     l2_distance,
 )
 from geartrain.distributed.collectives.p2p import post_exchange, wait_all
-from geartrain.distributed.collectives.survivors import average_over_survivors
+from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import (
@@ -112,7 +112,7 @@ class DPSGD(Strategy):
     requirements = Requirements(attachable=True)
     on_resize = "own"
 
-    graph: mixing.Graph = "ring"
+    graph: mixing.GossipGraphName = "ring"
     order: Literal["combine_then_adapt", "adapt_then_combine"] = "combine_then_adapt"
     hierarchical: bool = False
     consensus_every: int = 0
@@ -184,7 +184,7 @@ class DPSGD(Strategy):
             sent=tuple(sent),
             memory=cost_terms.worker_memory(
                 workload,
-                compute.samples,
+                compute.max_local_batch_size,
                 gradients="moved",
                 post_backward_temporaries=workload.gradient_bytes if self.consensus_every else 0,
                 received=copies * workload.gradient_bytes,
@@ -299,7 +299,7 @@ class _DPSGDHooks(GradientSyncHooks):
 
     def before_forward(self) -> None:
         if self._overlaps:
-            self._send()
+            self._start_model_exchange()
 
     def after_backward(self) -> None:
         super().after_backward()
@@ -307,19 +307,19 @@ class _DPSGDHooks(GradientSyncHooks):
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         if self._overlaps:
-            self._combine()
+            self._average_with_neighbors()
             optimizer_step()
         else:
             optimizer_step()
-            self._send()
-            self._combine()
+            self._start_model_exchange()
+            self._average_with_neighbors()
         self._step += 1
 
-    def _send(self) -> None:
+    def _start_model_exchange(self) -> None:
         if self._mixer is not None:
             self._mixer.start(self._step)
 
-    def _combine(self) -> None:
+    def _average_with_neighbors(self) -> None:
         with torch.no_grad():
             if self._mixer is not None:
                 self._mixer.combine()
@@ -333,7 +333,7 @@ class _DPSGDHooks(GradientSyncHooks):
         with torch.no_grad():
             center = [flat.clone() for flat in self._flats]
             average_over_survivors(center, group, range(self._replica_group.count))
-        return {} if self._ctx.meta else {"consensus_distance": l2_distance(self._flats, center)}
+        return {} if self._ctx.uses_meta_tensors else {"consensus_distance": l2_distance(self._flats, center)}
 
     def finish(self) -> None:
         """Replace the model with the mean of all models."""
@@ -373,12 +373,12 @@ class _AttachedDPSGDHooks(_DPSGDHooks):
             self._sent = True
             super().before_forward()
 
-    def _send(self) -> None:
+    def _start_model_exchange(self) -> None:
         self._copy.pack_parameters()
-        super()._send()
+        super()._start_model_exchange()
 
-    def _combine(self) -> None:
-        super()._combine()
+    def _average_with_neighbors(self) -> None:
+        super()._average_with_neighbors()
         self._copy.unpack_parameters()
 
     def step_metrics(self) -> Mapping[str, float]:

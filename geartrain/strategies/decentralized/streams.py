@@ -37,7 +37,7 @@ from geartrain.training.authoring import (
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
 
-_EXACT = Synchronous(overlap=False, bucket_size=None)
+_ALL_REDUCE_STRATEGY = Synchronous(overlap=False, bucket_size=None)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,8 +107,10 @@ class Streams(Strategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(Streams(), "equals", _EXACT),
-            Equivalence(Streams(rounds=1), "equals", _EXACT, num_workers=2),  # with two workers, gossip is exact
+            Equivalence(Streams(), "equals", _ALL_REDUCE_STRATEGY),
+            Equivalence(
+                Streams(rounds=1), "equals", _ALL_REDUCE_STRATEGY, num_workers=2
+            ),  # with two workers, gossip is exact
         )
 
     # --- cost -------------------------------------------------------------------------------------------------------
@@ -152,7 +154,7 @@ class Streams(Strategy):
 
     def _step_cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Cost:
         """Return the cost of a step, assuming that data is always available."""
-        exact = _EXACT.cost(workload, place, batch, model)
+        exact = _ALL_REDUCE_STRATEGY.cost(workload, place, batch, model)
         copies = 2 * workload.gradient_bytes if self.accelerated else 0
         memory = {**exact.memory, **({"sequences": copies} if copies else {})}
         if not self.rounds or place.num_workers == 1:
@@ -207,7 +209,7 @@ class _SampleStream:
 class _ConsensusExchange(BucketExchange):
     """Averages gradients with neighbours for several rounds, preserving the global mean."""
 
-    def __init__(self, ctx: Context, graph: mixing.Graph, rounds: int) -> None:
+    def __init__(self, ctx: Context, graph: mixing.GossipGraphName, rounds: int) -> None:
         received = mixing.in_neighbors(graph, ctx.num_workers)
         self._sources, self._targets = received[ctx.rank], mixing.out_neighbors(received)[ctx.rank]
         self._group, self._num_workers, self._rounds = ctx.workers, ctx.num_workers, rounds

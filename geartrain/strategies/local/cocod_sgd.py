@@ -12,10 +12,10 @@ import torch
 import torch.distributed as dist
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.membership import ElasticGroup
-from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
+from geartrain.distributed.averaging.elastic_group import ElasticGroup
+from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
 from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
-from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.distributed.exchange.sync_schedule import PeriodicSchedule
 from geartrain.perf.cluster.batch_split import split_proportionally
 from geartrain.training.authoring import (
     Context,
@@ -87,7 +87,7 @@ class CoCoDSGD(ModelAveraging):
     def bind(self, ctx: Context, task: Task) -> Worker:
         if self.sampling == "equal" or ctx.num_workers == 1:
             return TaskWorker(ctx, task, replace(self, sampling="equal").attach)
-        if ctx.meta:
+        if ctx.uses_meta_tensors:
             raise StrategyError(
                 f"{self} measures the speed of the workers, which needs real training.\n"
                 "  use sampling=equal, or a task with data (--task) in place of a workload"
@@ -104,12 +104,12 @@ class CoCoDSGD(ModelAveraging):
         return NoOpHooks() if ctx.num_workers == 1 else _CoCoDHooks(self, None, ctx, loop)
 
     @property
-    def hidden_steps(self) -> int:
+    def overlapped_steps(self) -> int:
         return self.period
 
-    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+    def merge_cost(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack, keep a copy, scale; then subtract the sent copy and add tensor by tensor.
-        return MergeCost(memory_passes=12, kernels=4 + num_tensors, copies=2)
+        return ModelAveragingCost(memory_passes=12, num_kernels=4 + num_tensors, extra_model_copies=2)
 
     def local_batch_sizes(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel

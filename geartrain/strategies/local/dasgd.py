@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
-from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
+from geartrain.distributed.exchange.sync_schedule import PeriodicSchedule
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.cocod_sgd import CoCoDSGD
@@ -94,14 +94,14 @@ class DaSGD(ModelAveraging):
         )
 
     @property
-    def hidden_steps(self) -> int:
+    def overlapped_steps(self) -> int:
         return self.delay
 
-    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+    def merge_cost(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack and scale; then blend tensor by tensor, or keep a copy, subtract it, and add.
         if self.merge == "blend":
-            return MergeCost(memory_passes=7, kernels=2 + num_tensors, copies=1)
-        return MergeCost(memory_passes=12, kernels=4 + num_tensors, copies=2)
+            return ModelAveragingCost(memory_passes=7, num_kernels=2 + num_tensors, extra_model_copies=1)
+        return ModelAveragingCost(memory_passes=12, num_kernels=4 + num_tensors, extra_model_copies=2)
 
 
 class _DaSGDHooks(AveragingHooks):
@@ -115,16 +115,16 @@ class _DaSGDHooks(AveragingHooks):
     def after_step(self) -> None:
         super().after_step()
         if self._schedule.delay and self._schedule.should_apply(self._step):
-            self._merge()
+            self._merge_delayed_average()
         if self._schedule.should_start(self._step):
             self._average.start()
             if not self._schedule.delay:
-                self._merge()
+                self._merge_delayed_average()
 
-    def _merge(self) -> None:
+    def _merge_delayed_average(self) -> None:
         self._average.wait()
         if self._blends:
-            self._average.blend(self._local_weight)
+            self._average.blend_into_model(self._local_weight)
         else:
             self._average.apply_delta(self._local_weight)
         self._apart = not self._replaces

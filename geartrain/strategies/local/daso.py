@@ -122,7 +122,7 @@ class DASO(Strategy):
         return self.period
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        if self.steps_per_epoch and ctx.meta:
+        if self.steps_per_epoch and ctx.uses_meta_tensors:
             raise StrategyError(f"{self} follows the loss, which meta tensors do not have; leave out steps_per_epoch")
         return NoOpHooks() if ctx.num_workers == 1 else _DASOHooks(self, ctx, loop)
 
@@ -160,7 +160,7 @@ class DASO(Strategy):
             ),
             memory=cost_terms.worker_memory(
                 workload,
-                compute.samples,
+                compute.max_local_batch_size,
                 gradients="kept" if placement.num_workers > 1 else "fresh",
                 averaging=workload.gradient_bytes if placement.num_workers > 1 else 0,
             ),

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import torch
 
-from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
-from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
+from geartrain.distributed.exchange.sync_schedule import PeriodicSchedule
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.authoring import Context, Count, Equivalence, Momentum, Positive, StepHooks, TrainingLoop
 from geartrain.training.core.strategy import Paper
@@ -69,9 +69,9 @@ class DiLoCo(ModelAveraging):
         plain = DiLoCo(period=4, outer_lr=1.0, outer_momentum=0.0)
         return (Equivalence(plain, "close", LocalSGD(), tolerance=1e-5),)
 
-    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+    def merge_cost(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack and scale; seven kernels for delta, v and theta; unpack tensor by tensor.
-        return MergeCost(memory_passes=24, kernels=9 + num_tensors, copies=3)
+        return ModelAveragingCost(memory_passes=24, num_kernels=9 + num_tensors, extra_model_copies=3)
 
 
 class _DiLoCoHooks(AveragingHooks):
@@ -97,7 +97,7 @@ class _DiLoCoHooks(AveragingHooks):
             velocity.mul_(self._momentum).add_(delta)
             theta.add_(delta.add_(velocity, alpha=self._momentum), alpha=-self._lr)
             delta.copy_(theta)
-        self._average.replace()
+        self._average.copy_to_model()
         self._apart = False
 
     def finish(self) -> None:

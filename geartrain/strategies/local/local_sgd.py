@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from geartrain.distributed.averaging.model_average import FlatAllReduce
-from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
+from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.distributed.exchange.sync_schedule import PeriodicSchedule
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.authoring import Context, Equivalence, NoOpHooks, StepHooks, StrategyError, TrainingLoop
 from geartrain.training.core.buckets import trainable_parameters
@@ -75,10 +75,10 @@ class LocalSGD(ModelAveraging):
             Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
         )
 
-    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+    def merge_cost(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack, scale, and unpack tensor by tensor. Warm-up needs a second buffer for the gradients.
         copies = 0 if num_workers == 1 else 1 + (self.warmup > 0)
-        return MergeCost(memory_passes=6, kernels=2 + num_tensors, copies=copies)
+        return ModelAveragingCost(memory_passes=6, num_kernels=2 + num_tensors, extra_model_copies=copies)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE

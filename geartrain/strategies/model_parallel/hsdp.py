@@ -60,13 +60,13 @@ class HSDP(FSDP):
     def resolve_options(
         self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> ParallelPreset:
-        resolved = self._on_nodes(placement.nodes[: placement.num_workers])
+        resolved = self._with_intra_node_sharding(placement.nodes[: placement.num_workers])
         return FSDP.resolve_options(resolved, workload, placement, batch, compute_model)
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return FSDP.bind(self._on_nodes(ctx.nodes[: ctx.num_workers]), ctx, task)
+        return FSDP.bind(self._with_intra_node_sharding(ctx.nodes[: ctx.num_workers]), ctx, task)
 
-    def _on_nodes(self, nodes: Sequence[int]) -> HSDP:
+    def _with_intra_node_sharding(self, nodes: Sequence[int]) -> HSDP:
         return replace(self, dp_shard=self.dp_shard or max(1, math.gcd(*Counter(nodes).values()) // self.tp))
 
     def equivalences(self) -> Sequence[Equivalence]:

@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.common.spec_string import parse_key_values
-from geartrain.perf.layout import ActivationCheckpoint, Axes, BlockPlan
+from geartrain.perf.layout import ActivationCheckpoint, BlockPlan, MeshAxes
 
 
 def format_list(value: Any) -> str:
@@ -18,7 +18,7 @@ def format_list(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def parse_axes(text: str) -> Axes:
+def parse_axes(text: str) -> MeshAxes:
     """Parse `a+b` or "off". The expert axis is a factor of "dp_shard", so that name includes it."""
     axes = () if text == "off" else tuple(text.split("+"))
     return (*axes, "ep") if "dp_shard" in axes else axes

@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
-from geartrain.perf.graph.framework import FrameworkName
+from geartrain.perf.graph.framework_profiles import FrameworkName
 from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,21 +11,21 @@ from typing import Any
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
-from geartrain.distributed.parallel.composed_cost import composed_cost
+from geartrain.distributed.parallel.cross_replica_cost import composed_cost
 from geartrain.distributed.parallel.replay import ComposedReplayWorker, ReplayWorker
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
 from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.graph.framework import FrameworkName
-from geartrain.perf.graph.partition import balanced_split_points
-from geartrain.perf.graph.schedule_actions import choose_num_microbatches
+from geartrain.perf.graph.framework_profiles import FrameworkName
+from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
+from geartrain.perf.graph.pipeline_partition import balanced_split_points
 from geartrain.perf.layout import (
     ActivationCheckpoint,
     BlockPlan,
+    CommOverlap,
     FloatDtype,
     MixedPrecision,
-    Overlap,
     ParallelLayout,
     PipelineScheduleName,
     check_degrees,
@@ -42,10 +42,10 @@ from geartrain.strategies.model_parallel.layout_options import (
     parse_rank_order,
 )
 from geartrain.training.core.context import Context
-from geartrain.training.core.options import Count
-from geartrain.training.core.replicas import check_runs_on_shards, is_elementwise
+from geartrain.training.core.sharded_replicas import check_runs_on_shards, is_elementwise
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_format import unnest_options
+from geartrain.training.core.strategy_options import Count
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
@@ -239,20 +239,22 @@ class Parallel(Strategy):
         return (Synchronous if num_workers > 1 else Single)(num_microbatches=layout.num_microbatches)
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        if (self.framework == "eager" or not ctx.meta) and (equivalent := self._unsharded_equivalent(ctx.num_workers)):
+        if (self.framework == "eager" or not ctx.uses_meta_tensors) and (
+            equivalent := self._unsharded_equivalent(ctx.num_workers)
+        ):
             return equivalent.bind(ctx, task)
-        if ctx.meta and self.replicate:
+        if ctx.uses_meta_tensors and self.replicate:
             return ComposedReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework, self.replicate)
-        if ctx.meta:
+        if ctx.uses_meta_tensors:
             return ReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
-        from geartrain.distributed.parallel.apply.worker import ParallelWorker
+        from geartrain.distributed.parallel.apply_layout.worker import ParallelWorker
 
         return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
 
     def check_task(self, task: Task, num_workers: int) -> None:
         if self._unsharded_equivalent(num_workers) is None and not isinstance(task, WorkloadTask):
-            from geartrain.distributed.parallel.apply.analysis import preflight
+            from geartrain.distributed.parallel.apply_layout.model_analysis import preflight
 
             preflight(task, self.layout(num_workers), self.pp * self.virtual_stages)
 
@@ -311,7 +313,7 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         schedule=options.schedule,
         num_microbatches=options.num_microbatches or options.pp,
         precision=MixedPrecision(param_dtype=options.param_dtype, reduce_dtype=options.reduce_dtype),
-        overlap=Overlap(prefetch=options.prefetch),
+        overlap=CommOverlap(prefetch=options.prefetch),
         rank_order=parse_rank_order(str(options.rank_order)) if options.rank_order else None,
     )
     _check_combinations(options, layout)

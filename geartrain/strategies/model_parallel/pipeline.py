@@ -9,16 +9,16 @@ from typing import Any, ClassVar
 from geartrain.distributed import cost_terms
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
-from geartrain.perf.graph.schedule_actions import choose_num_microbatches
+from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
 from geartrain.perf.layout import ActivationCheckpoint, PipelineScheduleName
+from geartrain.perf.workload.pipeline_chunks import as_block_chain
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.stages import as_block_chain
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, SearchSpace
+from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)

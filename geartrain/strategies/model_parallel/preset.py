@@ -16,12 +16,12 @@ from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
-_KEPT_ON_ONE_WORKER = ("num_microbatches", "activation_checkpoint", "cpu_offload", "param_dtype", "framework")
+_SINGLE_WORKER_OPTIONS = ("num_microbatches", "activation_checkpoint", "cpu_offload", "param_dtype", "framework")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ParallelPreset(Strategy):
-    """Trains and is predicted as the `Parallel` strategy that it expands to, passing on options of the same name."""
+    """Base class for shorthands, such as FSDP, that expand to a `Parallel` strategy with the same-named options."""
 
     on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
@@ -36,7 +36,7 @@ class ParallelPreset(Strategy):
         if num_workers not in expansions:
             options = {field.name: getattr(self, field.name) for field in fields(Parallel) if hasattr(self, field.name)}
             options |= self.parallel_options(num_workers)
-            kept = {key: value for key, value in options.items() if num_workers > 1 or key in _KEPT_ON_ONE_WORKER}
+            kept = {key: value for key, value in options.items() if num_workers > 1 or key in _SINGLE_WORKER_OPTIONS}
             expansions[num_workers] = Parallel(**kept)
         return expansions[num_workers]
 

@@ -10,8 +10,8 @@ from geartrain.perf.layout import ActivationCheckpoint, FloatDtype
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.training.core.options import Count
 from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,8 +23,8 @@ from geartrain.distributed.servers.async_server_cost import async_server_step_co
 from geartrain.training.authoring import Context, Momentum, Positive, Stateful, StrategyError, Task
 from geartrain.training.core.strategy import Paper
 
-_KERNELS = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17), "amsgrad": (7, 20)}
-"""For each rule, the number of kernels per update and the number of tensor reads and writes."""
+_UPDATE_COST_BY_OPTIMIZER = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17), "amsgrad": (7, 20)}
+"""Kernel launches, and tensor reads and writes, per update of each server optimizer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +100,7 @@ class APAM(AsyncServerStrategy):
             )
         return AsyncServerConfig(grads_per_update=1, blocking=True)
 
-    def make_history(self, ctx: Context) -> ModelHistory | None:
+    def make_model_history(self, ctx: Context) -> ModelHistory | None:
         return ModelHistory(self.max_delay, ctx.rng("delays")) if self.max_delay else None
 
     def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
@@ -112,7 +112,7 @@ class APAM(AsyncServerStrategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Cost:
-        kernels, tensors = _KERNELS[self.rule]
+        kernels, tensors = _UPDATE_COST_BY_OPTIMIZER[self.rule]
         if self.weight_decay:
             kernels, tensors = kernels + 1, tensors + 3
         numel, nbytes = workload.num_parameters, workload.gradient_bytes
@@ -149,19 +149,19 @@ class AdaptiveUpdate(Stateful):
         if s.weight_decay:
             g = g.add(self._x, alpha=s.weight_decay)
         if s.rule == "sgd":
-            self._x.add_(g, alpha=-lr_factor * self._alpha())
+            self._x.add_(g, alpha=-lr_factor * self._learning_rate())
             return
         self.m.lerp_(g, 1 - s.beta1)
         if s.rule == "momentum":
-            self._x.add_(self.m, alpha=-lr_factor * self._alpha())
+            self._x.add_(self.m, alpha=-lr_factor * self._learning_rate())
             return
         self.v.mul_(s.beta2).addcmul_(g, g, value=1 - s.beta2)
         if s.rule == "amsgrad":
             torch.maximum(self.vhat, self.v, out=self.vhat)
         second = self.vhat if s.rule == "amsgrad" else self.v
-        self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-lr_factor * self._alpha())
+        self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-lr_factor * self._learning_rate())
 
-    def _alpha(self) -> float:
+    def _learning_rate(self) -> float:
         s, k = self._strategy, self._k
         alpha = s.lr / math.sqrt(k) if s.lr_schedule == "inverse_root" else s.lr
         if not s.bias_correction or s.rule == "sgd":
@@ -186,5 +186,5 @@ class _ScheduledAdaptiveUpdate(Stateful):
             optimizer.clip()
             self._rule.apply(optimizer.lr_factor)
 
-    def advance(self) -> None:
-        self._task_optimizer.advance()
+    def advance_lr_schedule(self) -> None:
+        self._task_optimizer.advance_lr_schedule()

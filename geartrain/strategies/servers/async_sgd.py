@@ -139,8 +139,8 @@ class _StalenessScaledUpdate(Stateful):
         self._updates += 1
         self._optimizer.apply(self._lr_factor(max(staleness)))
 
-    def advance(self) -> None:
-        self._optimizer.advance()
+    def advance_lr_schedule(self) -> None:
+        self._optimizer.advance_lr_schedule()
 
     def _lr_factor(self, oldest: int) -> float:
         """Return the learning rate multiplier alpha_t / alpha_0."""

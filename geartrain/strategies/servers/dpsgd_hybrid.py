@@ -42,7 +42,7 @@ from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.task_backward import TaskBackward
 
-_SERVING = AsyncServerConfig(grads_per_update=1)
+_SERVER_CONFIG = AsyncServerConfig(grads_per_update=1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +117,7 @@ class DPSGDHybrid(Strategy):
         if machine is not None:
             return _HogwildWorker(self, ctx, task, machine)
         _, _, flat = build_flat_model(ctx, task)
-        return AsyncServerService(_SERVING, ctx, flat, _AddDeltaUpdate(flat))
+        return AsyncServerService(_SERVER_CONFIG, ctx, flat, _AddDeltaUpdate(flat))
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
@@ -135,7 +135,14 @@ class DPSGDHybrid(Strategy):
             prepare_time=cost_terms.memory_passes_time(placement, 5, 2, workload, compute_model),
         )
         server_cost = async_server_step_cost(
-            _SERVING, update_seconds, workload, placement, batch, compute_model, state_bytes=0, interval=push_round
+            _SERVER_CONFIG,
+            update_seconds,
+            workload,
+            placement,
+            batch,
+            compute_model,
+            state_bytes=0,
+            interval=push_round,
         )
         samples = max(cost_terms.local_batch_sizes(placement, batch))
         memory = cost_terms.worker_memory(workload, samples, gradients="moved", pulled=workload.gradient_bytes)
@@ -151,8 +158,8 @@ class _AddDeltaUpdate(Stateful):
     def apply(self, staleness: Sequence[int]) -> None:
         self._flat.add_(self.gradient)
 
-    def advance(self) -> None:
-        """Do nothing: the workers follow the schedule."""
+    def advance_lr_schedule(self) -> None:
+        """Do nothing, because the workers rather than the server advance the learning rate schedule."""
 
 
 class _HogwildWorker(Stateful, Worker):
@@ -176,15 +183,17 @@ class _HogwildWorker(Stateful, Worker):
             self._node_barrier()  # wait until all have initialized the shared memory
             self._begun = True
         batch = batches.take().to(self._ctx.device)
-        loss = self._backward.run_into(self._buckets, batch)
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
         self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
         clear_unused_gradients(self._buckets.locally_unused)
         self._optimizer.step()
         self._ctx.clock.sleep(0.0)
         self._steps += 1
         if self._steps % self._period == 0:
-            self._exchange()
-        return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
+            self._sync_with_server()
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
+        )
 
     def _node_barrier(self) -> None:
         """Wait for all workers of this machine, so that none is writing to the shared model."""
@@ -192,7 +201,7 @@ class _HogwildWorker(Stateful, Worker):
             dist.barrier(group=self._machine)
 
     @torch.no_grad()
-    def _exchange(self) -> None:
+    def _sync_with_server(self) -> None:
         self._node_barrier()
         if self._is_leader:
             self._server.push(self._shared - self._pulled)

@@ -13,11 +13,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.attach.active import ATTACHED_LOOPS
 from geartrain.training.attach.compatibility import check_attachable
+from geartrain.training.attach.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.attach.hook_dispatch import HookDispatcher
+from geartrain.training.attach.loop_registry import ATTACHED_LOOPS
 from geartrain.training.attach.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
-from geartrain.training.attach.sharded import attach_to_shards, sharded_replica_context
 from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop

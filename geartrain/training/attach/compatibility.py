@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.attach.active import ATTACHED_LOOPS
 from geartrain.training.attach.detect_wrappers import check_model_not_distributed, check_optimizer_not_distributed
+from geartrain.training.attach.loop_registry import ATTACHED_LOOPS
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import num_collectives
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 
@@ -36,7 +36,7 @@ class ManualGradSyncDetector:
         self._parameters, self._ctx = parameters, ctx
         self._fingerprint_after_backward: Tensor | None = None
         self._collectives_after_backward = 0
-        self._is_done = ctx.num_workers == 1 or ctx.meta
+        self._is_done = ctx.num_workers == 1 or ctx.uses_meta_tensors
 
     def on_backward_end(self) -> None:
         """Record a fingerprint of the gradients as the loop sees them after backward."""

@@ -22,7 +22,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import managed_by_fsdp
 from geartrain.training.core.local_shards import is_dtensor
 
-_NODE_MARKER = "geartrain"
+_AUTOGRAD_NODE_MARKER = "geartrain"
 
 
 def check_model_not_distributed(model: nn.Module) -> None:
@@ -107,10 +107,10 @@ def _has_live_grad_accumulator(parameter: Tensor) -> bool:
     if not parameter.requires_grad:
         return False
     first: Any = get_gradient_edge(parameter).node
-    first.metadata[_NODE_MARKER] = True
+    first.metadata[_AUTOGRAD_NODE_MARKER] = True
     del first
     second: Any = get_gradient_edge(parameter).node
-    return second.metadata.pop(_NODE_MARKER, None) is not None
+    return second.metadata.pop(_AUTOGRAD_NODE_MARKER, None) is not None
 
 
 def _parameter_ids(obj: Any) -> Iterator[int]:

@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import RunError
 from geartrain.common.torch_compat import at_end_of_backward, current_graph_task_id, in_nested_backward, num_collectives
-from geartrain.training.attach.active import ATTACHED_LOOPS
 from geartrain.training.attach.detect_grad_sync import ManualGradSyncDetector
+from geartrain.training.attach.loop_registry import ATTACHED_LOOPS
 from geartrain.training.attach.optimizer_wrapper import OptimizerWrapper
 from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.buckets import trainable_parameters
@@ -76,7 +76,7 @@ class HookDispatcher:
         optimizer = self._loop.optimizer
         self._handles = [p.register_post_accumulate_grad_hook(self._on_grad_ready) for p in self._parameters]
         if step_hooks.owns_step:
-            self._handles.append(optimizer.register_step_pre_hook(self._forbid_step))
+            self._handles.append(optimizer.register_step_pre_hook(self._reject_direct_optimizer_step))
         else:
             self._handles.append(optimizer.register_step_pre_hook(self._before_step))
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
@@ -94,7 +94,7 @@ class HookDispatcher:
         self._handles.clear()
         ATTACHED_LOOPS.unregister(self)
 
-    def _error(self, message: str) -> RunError:
+    def _make_run_error(self, message: str) -> RunError:
         return RunError(message, rank=self._ctx.rank, step=self._step)
 
     # --- backward ---------------------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ class HookDispatcher:
             self._on_new_graph_task(task_id)
         last = self._in_last_backward
         if last and id(parameter) not in self._params_without_grad:
-            raise self._error(
+            raise self._make_run_error(
                 "a parameter got a gradient twice in one backward: it is used inside of a re-entrant checkpoint and "
                 "elsewhere too.\n  use checkpoint(..., use_reentrant=False)"
             )
@@ -125,7 +125,7 @@ class HookDispatcher:
         """Handle the first gradient of a backward pass, which may be nested in another."""
         if not in_nested_backward():
             if self._outer_graph_task_id is not None and self._ctx.num_workers > 1:
-                raise self._error(
+                raise self._make_run_error(
                     "an earlier backward failed, so the other workers may have only part of its gradients.\n"
                     "  leave the block after such an error, and attach again"
                 )
@@ -172,7 +172,7 @@ class HookDispatcher:
         if self._has_run_backward and not has_closure and (self._backward_count or not self._grads_synced):
             self._sync_gradients()
         if self._manual_sync_detector.detect_manual_sync():
-            raise self._error(
+            raise self._make_run_error(
                 "the loop makes the gradients of all workers equal between backward and step, and the strategy would "
                 "exchange once more.\n  leave out the all-reduce of the gradients"
             )
@@ -187,10 +187,10 @@ class HookDispatcher:
             frozen = [name for key, name in self._names.items() if key not in trained and name not in new]
             changes = [f"{', '.join(new[:3])} became trainable"] if new else []
             changes += [f"{', '.join(frozen[:3])} became frozen"] if frozen else []
-            raise self._error(f"{' and '.join(changes)} inside the block.\n  leave the block and attach again")
+            raise self._make_run_error(f"{' and '.join(changes)} inside the block.\n  leave the block and attach again")
         groups = self._loop.optimizer.param_groups
         if any(id(parameter) not in parameters for group in groups for parameter in group["params"]):
-            raise self._error(
+            raise self._make_run_error(
                 "the optimizer was given parameters inside the block that are not the model's, so workers would train "
                 "them apart.\n  leave the block and attach a module that holds them too"
             )
@@ -200,7 +200,7 @@ class HookDispatcher:
             return
         self._step_frame = None
         if not self._optimizer_checked and num_collectives() != self._num_collectives:
-            raise self._error(
+            raise self._make_run_error(
                 f"{type(optimizer).__name__} communicates with other ranks in step(), and so does the strategy.\n"
                 "  give attach a plain optimizer"
             )
@@ -220,7 +220,7 @@ class HookDispatcher:
     def _step_from_loop(self, closure: Callable[[], Any] | None) -> Any:
         """Implement `step()` of the optimizer wrapper that `attach` yields when the strategy controls the step."""
         if not self._handles:
-            raise self._error(
+            raise self._make_run_error(
                 "the block of attach has ended, and this optimizer with it: its steps were the strategy's.\n"
                 "  continue inside the block, or, for this worker alone, with the optimizer that was given to attach"
             )
@@ -238,7 +238,7 @@ class HookDispatcher:
     def _recompute_gradients(self) -> None:
         """Recompute this step's gradients by rerunning the closure passed to `optimizer.step()`."""
         if self._closure is None:
-            raise self._error(
+            raise self._make_run_error(
                 "the strategy computes the gradients of a step a second time, at other weights, and the loop does not "
                 "say how.\n  step with a closure: `optimizer.step(closure)`, where closure() clears the gradients, "
                 "computes the loss, calls backward() and returns the loss"
@@ -257,9 +257,9 @@ class HookDispatcher:
         finally:
             self._in_strategy_step = previous
 
-    def _forbid_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _reject_direct_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if not self._in_strategy_step:
-            raise self._error(
+            raise self._make_run_error(
                 "the loop steps with the optimizer that it gave to attach, but this strategy takes the steps itself.\n"
                 "  step with the one that attach gives back: `with geartrain.attach(...) as optimizer:`"
             )
@@ -271,7 +271,7 @@ class HookDispatcher:
         other_param_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         groups = self._loop.optimizer.param_groups
         if any(id(parameter) in other_param_ids for group in groups for parameter in group["params"]):
-            raise self._error(
+            raise self._make_run_error(
                 f"another optimizer than the attached one, a {type(optimizer).__name__}, steps the same parameters, of "
                 "which the strategy would not know.\n  step with the optimizer of the block, or attach the other one"
             )

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import Any
 
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import CHECKPOINT, WORKER_LOST
+from geartrain.training.core.control_plane import CHECKPOINT_LOG_NAME, WORKER_LOST
 
 
 class SaveBarrier:
@@ -18,7 +18,7 @@ class SaveBarrier:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._control_log = ctx.control_plane.open_control_log(CHECKPOINT)
+        self._control_log = ctx.control_plane.open_control_log(CHECKPOINT_LOG_NAME)
         self._posted: dict[tuple[str, int], dict[int, Any]] = defaultdict(dict)
         self.live_ranks = set(range(ctx.world_size))
 
@@ -26,7 +26,7 @@ class SaveBarrier:
         """Post a JSON `value`, wait for all live workers (and services, if set), and return their values by rank."""
         self._control_log.post([phase, steps, self._ctx.rank, value])
         while not self._all_arrived(phase, steps, services):
-            self._read()
+            self._read_control_log()
         return dict(sorted(self._posted.pop((phase, steps)).items()))
 
     def wait_for_workers(self, phase: str, after: int) -> int:
@@ -35,13 +35,13 @@ class SaveBarrier:
             later = [steps for posted_phase, steps in self._posted if posted_phase == phase and steps > after]
             if later and self._all_arrived(phase, min(later), services=False):
                 return min(later)
-            self._read()
+            self._read_control_log()
 
     def _all_arrived(self, phase: str, steps: int, services: bool) -> bool:
         needed = {rank for rank in self.live_ranks if services or rank < self._ctx.num_workers}
         return needed <= self._posted[phase, steps].keys()
 
-    def _read(self) -> None:
+    def _read_control_log(self) -> None:
         for entry in self._control_log.wait():
             if entry[0] == WORKER_LOST:
                 self.live_ranks.discard(entry[1])

@@ -25,15 +25,15 @@ from torch.distributed.checkpoint.metadata import (
 )
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import read_bytes, validate_data
-from geartrain.common.torch_compat.checkpoint import METADATA_GLOBALS, make_storage_info
+from geartrain.common.input_files import read_bytes, validate_data
+from geartrain.common.torch_compat.checkpoint import METADATA_PICKLE_GLOBALS, make_storage_info
 from geartrain.training.checkpoint.serialization import MAX_INDEX_BYTES, report_invalid_state
 
 DCP_METADATA_FILE = ".metadata"
 
 _DTYPES = {f"torch.{name}": value for name, value in vars(torch).items() if isinstance(value, torch.dtype)}
-_LITERALS = {"BININT", "BININT1", "BININT2", "LONG1", "SHORT_BINUNICODE", "BINUNICODE", "NONE"}
-_CONSTANTS: dict[str, Callable[[], Any]] = {
+_LITERAL_OPCODES = {"BININT", "BININT1", "BININT2", "LONG1", "SHORT_BINUNICODE", "BINUNICODE", "NONE"}
+_CONSTANT_OPCODES: dict[str, Callable[[], Any]] = {
     "EMPTY_DICT": list,
     "EMPTY_LIST": list,
     "EMPTY_TUPLE": list,
@@ -58,15 +58,15 @@ class _PickleParser:
     def parse(self, data: bytes) -> Any:
         for opcode, argument, _ in pickletools.genops(data):
             if opcode.name not in ("PROTO", "FRAME", "STOP"):
-                self._apply(opcode.name, argument)
+                self._apply_opcode(opcode.name, argument)
         return self._stack.pop()
 
-    def _apply(self, opcode: str, argument: Any) -> None:
+    def _apply_opcode(self, opcode: str, argument: Any) -> None:
         stack = self._stack
-        if opcode in _LITERALS:
+        if opcode in _LITERAL_OPCODES:
             stack.append(argument)
-        elif opcode in _CONSTANTS:
-            stack.append(_CONSTANTS[opcode]())
+        elif opcode in _CONSTANT_OPCODES:
+            stack.append(_CONSTANT_OPCODES[opcode]())
         elif opcode == "MARK":
             self._marks.append(len(stack))
         elif opcode == "MEMOIZE":
@@ -94,7 +94,7 @@ class _PickleParser:
 def _describe_object(opcode: str, first: Any, second: Any) -> Any:
     if opcode == "STACK_GLOBAL":
         name = ".".join((first, second))
-        if name not in METADATA_GLOBALS and name not in _DTYPES:
+        if name not in METADATA_PICKLE_GLOBALS and name not in _DTYPES:
             raise ValueError(f"{DCP_METADATA_FILE} names {name}, which is not plain data")
         return name
     if opcode != "BUILD":
@@ -117,7 +117,7 @@ class _ChunkSchema:
 
 @dataclass
 class _EntrySchema:
-    """A tensor, or, without any fields, another value."""
+    """Schema of a distributed-checkpoint metadata entry. All fields are None for a non-tensor value."""
 
     properties: dict[str, str] | None = None
     size: _Shape | None = None

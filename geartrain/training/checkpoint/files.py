@@ -22,11 +22,11 @@ from typing import Annotated, Any
 from pydantic import Field, NonNegativeFloat, NonNegativeInt
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.read import validate_data
-from geartrain.common.write import check_no_symlinks
-from geartrain.perf.trace.files import read_checksummed_json
-from geartrain.perf.trace.log import RankLog, RunRecord
+from geartrain.common.input_files import validate_data
+from geartrain.common.output_files import check_no_symlinks
 from geartrain.perf.trace.log_segments import LogSegment, load_log_segment, merge_log_segments
+from geartrain.perf.trace.rank_log import RankLog, RunRecord
+from geartrain.perf.trace.run_files import read_checksummed_json
 from geartrain.training.core.strategy import Strategy
 
 FORMAT_VERSION = 3

@@ -15,14 +15,14 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from geartrain.common.errors import RunError
-from geartrain.common.write import (
+from geartrain.common.output_files import (
     check_no_symlinks,
     make_folder,
     remove_outputs,
     report_write_errors,
     set_default_permissions,
 )
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.checkpoint.barrier import SaveBarrier
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.context import Context
@@ -36,7 +36,7 @@ MODEL_DIR, WEIGHTS_DIR = "model", "final-weights"
 
 def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
     """Write the workers' shards of the model to `folder` as a distributed checkpoint. Call on all workers."""
-    from geartrain.training.checkpoint.shared_state import SharedStateWriter  # slow to import
+    from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
 
     with uncharged():
         barrier = SaveBarrier(ctx)
@@ -47,8 +47,8 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
                     f"the trained parameter {name!r} contains NaN; lower the learning rate, or check its gradient",
                     rank=ctx.rank,
                 )
-        writer = SharedStateWriter(folder, ctx.rank, ctx.num_workers, {"model": state})
-        writer.announce()
+        writer = DistributedCheckpointWriter(folder, ctx.rank, ctx.num_workers, {"model": state})
+        writer.announce_shards()
         workers = list(barrier.arrive("model announced", 0))
         writer.write(workers)
         if list(barrier.arrive("model saved", 0)) != workers:
@@ -59,7 +59,7 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
 
 def read_final_weights(folder: Path) -> dict[str, Any]:
     """Return the unsharded `state_dict` that `write_final_weights` wrote to `folder`."""
-    from geartrain.training.checkpoint.shared_state import read_model_state  # slow to import
+    from geartrain.training.checkpoint.distributed_checkpoint import read_model_state  # slow to import
 
     return read_model_state(folder)
 

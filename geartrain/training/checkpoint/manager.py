@@ -23,16 +23,16 @@ import numpy as np
 import torch
 
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.write import (
+from geartrain.common.output_files import (
     check_no_symlinks,
     lock_folder,
     make_folder,
     report_write_errors,
     write_files_atomically,
 )
-from geartrain.perf.capture.accounting import uncharged
-from geartrain.perf.trace.files import checksummed_json
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.trace.log_segments import LogSegmenter, dump_log_segment
+from geartrain.perf.trace.run_files import checksummed_json
 from geartrain.training.checkpoint.barrier import SaveBarrier
 from geartrain.training.checkpoint.files import (
     FORMAT_VERSION,
@@ -54,7 +54,7 @@ from geartrain.training.checkpoint.files import latest_checkpoint as latest_chec
 from geartrain.training.checkpoint.files import list_checkpoints as list_checkpoints
 from geartrain.training.checkpoint.files import merge_earlier_logs as merge_earlier_logs
 from geartrain.training.checkpoint.files import read_checkpoint_metadata as read_checkpoint_metadata
-from geartrain.training.checkpoint.resharding import LazyStates
+from geartrain.training.checkpoint.resharding import LazyWorkerStates
 from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
@@ -105,7 +105,7 @@ class CheckpointManager:
     """
 
     def __init__(self, config: CheckpointConfig, run: dict[str, Any], ctx: Context, strategy: Strategy) -> None:
-        if ctx.meta:
+        if ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no state to save; leave out the checkpoints")
         self._config, self._run_identity, self._ctx, self._strategy = config, run, ctx, strategy
         self._resumed_from = read_checkpoint_metadata(config.resume) if config.resume else None
@@ -166,7 +166,10 @@ class CheckpointManager:
         self._resume_clock()
 
     def _read_worker_state(self, saved: CheckpointMetadata, template: Mapping[str, Any]) -> dict[str, Any]:
-        from geartrain.training.checkpoint.shared_state import load_shared_tensors, select_parameters  # slow to import
+        from geartrain.training.checkpoint.distributed_checkpoint import (  # slow to import
+            load_shared_tensors,
+            select_parameters,
+        )
 
         rank = self._ctx.rank
         if self.has_same_layout:
@@ -178,7 +181,9 @@ class CheckpointManager:
             return {**state, "worker": load_shared_tensors(saved.path, selected, template)}
         if rank < saved.num_workers:
             state["random"] = read_state(saved.state_folder(rank))["random"]
-        workers = LazyStates(saved.num_workers, lambda position: read_rank_state(saved, position, template)["worker"])
+        workers = LazyWorkerStates(
+            saved.num_workers, lambda position: read_rank_state(saved, position, template)["worker"]
+        )
         return {**state, "worker": self._strategy.reshard_state(workers, rank, self._ctx.num_workers)}
 
     def _resume_clock(self) -> None:
@@ -190,14 +195,16 @@ class CheckpointManager:
 
         `state` is called only once every worker has finished that step.
         """
-        from geartrain.training.checkpoint.shared_state import SharedStateWriter  # slow to import
+        from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
 
         checkpoint = temp_checkpoint_path(self._config.folder, steps)
         with uncharged(), _remove_on_failure(checkpoint, self._ctx.rank):
             self._barrier.arrive("ready", steps)
             rank_state = state()
-            writer = SharedStateWriter(checkpoint, self._ctx.rank, self._ctx.num_workers, rank_state["worker"])
-            writer.announce()
+            writer = DistributedCheckpointWriter(
+                checkpoint, self._ctx.rank, self._ctx.num_workers, rank_state["worker"]
+            )
+            writer.announce_shards()
             workers = list(self._barrier.arrive("announced", steps))
             rank_state["worker"] = writer.write(workers)
             checksums = self._write_rank_files(steps, rank_state, writer.data_files())
@@ -239,7 +246,7 @@ class CheckpointManager:
         segment_path = log_segment_path(folder / LOG_DIR, steps, ctx.rank)
         with report_write_errors(segment_path):
             segment_path.parent.mkdir(parents=True, exist_ok=True)
-        segment = self._log_segmenter.next_segment(ctx.control_plane.written(), ctx.control_plane.link_bytes())
+        segment = self._log_segmenter.next_segment(ctx.control_plane.current_rank_log(), ctx.control_plane.link_bytes())
         write_files_atomically({segment_path: dump_log_segment(segment)})
         checksums = folder_checksums(rank_folder(checkpoint, ctx.rank), checkpoint)
         checksums.update({file.name: file_checksum(file) for file in data_files})
@@ -276,7 +283,7 @@ class CheckpointManager:
 def read_rank_state(metadata: CheckpointMetadata, position: int, template: Mapping[str, Any]) -> dict[str, Any]:
     """Read the state that `metadata.ranks[position]` saved. See `load_shared_tensors` for `template`."""
     # Imported lazily: it takes as long to import as PyTorch itself, and most runs save nothing.
-    from geartrain.training.checkpoint.shared_state import load_shared_tensors
+    from geartrain.training.checkpoint.distributed_checkpoint import load_shared_tensors
 
     state = read_state(metadata.state_folder(position))
     if "worker" in state:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 
-class LazyStates(Sequence[dict[str, Any]]):
+class LazyWorkerStates(Sequence[dict[str, Any]]):
     """The saved states of `count` workers, each read from disk by `read(rank)` on access."""
 
     def __init__(self, count: int, read: Callable[[int], dict[str, Any]]) -> None:

@@ -16,9 +16,9 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
-from geartrain.common.read import read_bytes
+from geartrain.common.input_files import read_bytes
+from geartrain.common.output_files import report_write_errors, set_default_permissions, write_files_atomically
 from geartrain.common.tagged_json import dump_tagged_json, load_tagged_json
-from geartrain.common.write import report_write_errors, set_default_permissions, write_files_atomically
 
 STATE_FILE, TENSOR_FILE = "state.json", "state.safetensors"
 

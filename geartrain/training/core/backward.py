@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.torch_compat import run_backward
-from geartrain.perf.capture.accounting import charge, repeated_region, uncharged
+from geartrain.perf.capture.compute_accounting import charge_op_cost, repeated_region, uncharged
 from geartrain.perf.compute.offload import host_update_cost
 from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
 from geartrain.training.task.batch import Batch
@@ -54,7 +54,7 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
             sum(value.nbytes for value in state_values if isinstance(value, Tensor) and value.dim()) / param_bytes
         )
     if param_bytes:
-        charge(host_update_cost(param_bytes, state_multiplier or 0.0))
+        charge_op_cost(host_update_cost(param_bytes, state_multiplier or 0.0))
 
 
 def weighted_backward(loss: Tensor, weight: float) -> None:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from geartrain.common.errors import RunError
 from geartrain.training.core.context import Context
 
-TOLERANCE = 1e-6
+WEIGHT_SUM_TOLERANCE = 1e-6
 """Allowed deviation of the summed batch weights from 1, to cover float32 rounding."""
 
 
@@ -39,11 +39,11 @@ class BatchWeights:
     def check(self, step: int) -> None:
         """Clear the cached weight, and raise `RunError` on all workers if the weights do not sum to 1."""
         local_weight, self._cached_weight = self(), None
-        if self._ctx.meta:
+        if self._ctx.uses_meta_tensors:
             return
         weights = [local_weight] if self._ctx.num_workers == 1 else self._gather(local_weight)
         total = math.fsum(weights) if all(map(math.isfinite, weights)) else math.nan
-        if min(weights) >= 0 and abs(total - 1) <= TOLERANCE:
+        if min(weights) >= 0 and abs(total - 1) <= WEIGHT_SUM_TOLERANCE:
             return
         raise RunError(
             f"the batch weights of the workers are {', '.join(f'{weight:.6g}' for weight in weights)}, which add up to "

@@ -10,7 +10,7 @@ parameters are flushed at the end of backward.
 
 PyTorch's optimizers skip a parameter without a gradient, but apply weight decay and momentum to one with a zero
 gradient. To tell them apart without another message, a missing gradient is stored as negative zeros, and real zeros are
-made positive. In IEEE 754 a sum is negative zero only if all its terms are; see `is_unused`.
+made positive. In IEEE 754 a sum is negative zero only if all its terms are; see `is_gradient_unused`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.accounting import outside_repeated_region, uncharged
+from geartrain.perf.capture.compute_accounting import outside_repeated_region, uncharged
 from geartrain.perf.capture.meta_ops import copy_or_charge
 
 
@@ -81,7 +81,7 @@ def find_nonfinite_flag_param(model: nn.Module) -> nn.Parameter:
     return [parameter for parameter in trainable_parameters(model) if parameter.numel()][-1]
 
 
-def is_unused(gradient: Tensor) -> bool:
+def is_gradient_unused(gradient: Tensor) -> bool:
     """Return whether no rank contributed to `gradient`, which is a part of a reduced bucket."""
     if gradient.is_meta or gradient.is_complex():
         return False
@@ -92,7 +92,7 @@ def is_unused(gradient: Tensor) -> bool:
 def clear_unused_gradients(parameters: Sequence[Tensor]) -> None:
     """Set the reduced gradients of those `parameters` that no rank used to None."""
     for parameter in parameters:
-        if parameter.grad is not None and is_unused(parameter.grad):
+        if parameter.grad is not None and is_gradient_unused(parameter.grad):
             parameter.grad = None
 
 

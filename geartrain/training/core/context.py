@@ -20,7 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.training.core.control_plane import ControlPlane
-from geartrain.training.core.datagrams import Datagrams
+from geartrain.training.core.datagrams import DatagramEndpoint
 
 Role = str
 """The role of a rank: `"worker"`, or a service name such as `"server"`."""
@@ -132,7 +132,7 @@ class Context(ABC):
         seed: Seed of the run, the same on all ranks.
         nodes: Node index of each global rank. It follows the cluster description even if a real run puts all ranks on
             one host, so every engine runs the same algorithm.
-        meta: Whether the run uses meta tensors. If so, `device` is the meta device.
+        uses_meta_tensors: Whether the run uses meta tensors. If so, `device` is the meta device.
         control_plane: Coordination for the trainer and checkpointing. Strategies should not use it.
     """
 
@@ -145,7 +145,7 @@ class Context(ABC):
     everyone: dist.ProcessGroup
     seed: int
     nodes: tuple[int, ...]
-    meta: bool
+    uses_meta_tensors: bool
     clock: Clock
     trace: Trace
     control_plane: ControlPlane
@@ -189,14 +189,14 @@ class Context(ABC):
         """Receive into `buffer` from any rank that sends with `tag`, and return the sender's group rank."""
 
     @abstractmethod
-    def datagrams(self, size: int) -> Datagrams:
+    def datagrams(self, size: int) -> DatagramEndpoint:
         """Create an endpoint for packets of at most `size` bytes.
 
         All ranks, including services, must call this in the same order.
         """
 
     @abstractmethod
-    def shared(self, name: str, like: torch.Tensor) -> torch.Tensor:
+    def thread_shared_tensor(self, name: str, like: torch.Tensor) -> torch.Tensor:
         """Return a named tensor shared by this rank's threads. The first call creates it as a copy of `like`."""
 
     @abstractmethod
@@ -232,7 +232,7 @@ class Context(ABC):
             )
         grid = torch.arange(self.num_workers, dtype=torch.int).view(sizes)
         groups = [self._group_along_dim(grid, dimension) for dimension in range(len(sizes))]
-        device = "cpu" if self.meta else self.device.type
+        device = "cpu" if self.uses_meta_tensors else self.device.type
         if len(groups) == 1:
             return DeviceMesh.from_group(groups[0], device, mesh_dim_names=names)
         return DeviceMesh.from_group(groups, device, mesh=grid, mesh_dim_names=names)

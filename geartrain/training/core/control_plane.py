@@ -12,7 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from geartrain.perf.trace.log import RankLog
+from geartrain.perf.trace.rank_log import RankLog
 
 ControlEntry = list[Any]
 """A control log entry: a list of JSON values, the first of which is the entry type."""
@@ -20,8 +20,8 @@ ControlEntry = list[Any]
 MEMBERSHIP_CHANGE = "change"
 """Entry type posted by the engine when nodes join or leave. All workers then save after the same step and exit."""
 
-PROGRESS, MEMBERS, CHECKPOINT = "progress", "members", "checkpoint"
-CONTROL_LOG_NAMES = (PROGRESS, MEMBERS, CHECKPOINT)
+PROGRESS_LOG_NAME, MEMBERSHIP_LOG_NAME, CHECKPOINT_LOG_NAME = "progress", "members", "checkpoint"
+CONTROL_LOG_NAMES = (PROGRESS_LOG_NAME, MEMBERSHIP_LOG_NAME, CHECKPOINT_LOG_NAME)
 """Names of the control logs in which the engine reports lost workers."""
 
 WORKER_LOST = "lost"
@@ -78,7 +78,7 @@ class ControlPlane(ABC):
         return
 
     @abstractmethod
-    def written(self) -> RankLog:
+    def current_rank_log(self) -> RankLog:
         """Return this rank's log so far. Its lists may be shared with the engine."""
 
     def link_bytes(self) -> dict[str, float]:

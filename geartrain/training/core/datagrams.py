@@ -17,7 +17,7 @@ Packets = NDArray[np.uint8]
 """A batch of equal-length packets, of shape `(num_packets, packet_bytes)`. Each row is contiguous."""
 
 
-class Datagrams(ABC):
+class DatagramEndpoint(ABC):
     """One rank's endpoint for exchanging packets with any other rank.
 
     Attributes:

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.perf.capture.accounting import repeated_region
+from geartrain.perf.capture.compute_accounting import repeated_region
 from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.stateful import Stateful

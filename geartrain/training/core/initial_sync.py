@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.batch_weights import BatchWeights
 from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
@@ -27,7 +27,7 @@ _BROADCAST_BUCKET_BYTES = 25 * 2**20  # chosen, not measured
 
 def check_same_configuration(strategy: str, loop: TrainingLoop, ctx: Context) -> None:
     """Raise `StrategyError` if workers differ in strategy, `attach` options, model structure or optimizer."""
-    if ctx.num_workers == 1 or ctx.meta:
+    if ctx.num_workers == 1 or ctx.uses_meta_tensors:
         return
     descriptions = {
         "strategy": [strategy],
@@ -94,7 +94,7 @@ def check_same_weights(model: nn.Module, ctx: Context) -> None:
 
     All workers must call this at the same point. It uses the control plane, so it adds no traffic or virtual time.
     """
-    if ctx.num_workers == 1 or ctx.meta:
+    if ctx.num_workers == 1 or ctx.uses_meta_tensors:
         return
     digest = hashlib.blake2b(digest_size=8)
     with uncharged():

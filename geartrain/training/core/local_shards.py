@@ -46,27 +46,27 @@ class LocalShards:
             p: nn.Parameter(local_tensor(p), p.requires_grad) if is_dtensor(p) else p for p in parameters.values()
         }
 
-    def pull(self) -> None:
-        """Point the stand-ins at the current shards and gradients. `fully_shard` may move shards in its first step."""
+    def refresh_views(self) -> None:
+        """Point the plain-tensor views at the current DTensor shards, which `fully_shard` may move, and gradients."""
         for parameter, local in self.local.items():
             if local is not parameter:
                 local.data = local_tensor(parameter)
                 local.grad = None if parameter.grad is None else local_tensor(parameter.grad)
 
     def push_gradients(self) -> None:
-        """Make the gradients of the stand-ins those of the parameters."""
+        """Set the gradients of the DTensor parameters from those of their plain-tensor views."""
         for parameter, local in self.local.items():
             if local is not parameter:
                 set_local_grad(parameter, local.grad)
 
     def release_gradients(self) -> None:
-        """Drop the stand-ins' references to gradients."""
+        """Drop the gradient references held by the plain-tensor views of the shards."""
         for parameter, local in self.local.items():
             if local is not parameter:
                 local.grad = None
 
     def as_module(self, buffers: Mapping[str, Tensor], device: torch.device) -> nn.Module:
-        """Return a tree of empty modules that holds the non-empty stand-ins and `buffers` under their names."""
+        """Return a skeleton module that holds the non-empty local shards and `buffers` under their names."""
         root = nn.Module()
         for name, tensor in {**{name: self.local[p] for name, p in self._named.items()}, **buffers}.items():
             module, (*path, attribute) = root, name.split(".")

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat import mark_optimizer_stepped, multiply_all
+from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
 from geartrain.training.core.backward import step_optimizer, step_optimizer_on_host
 from geartrain.training.core.loss_scaler import LossScaler
-from geartrain.training.core.named_state import load_optimizer_state_by_name, optimizer_state_by_name
-from geartrain.training.core.optimizer_scope import supports_scope
+from geartrain.training.core.named_optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from geartrain.training.core.optimizer_shardability import supports_scope
 from geartrain.training.task.definition import Task
 
 _CLIP_EPSILON = 1e-6  # as in torch.nn.utils.clip_grad_norm_
@@ -25,7 +25,7 @@ class OptimizerStep:
     """Owns a task's optimizer, learning rate scheduler and loss scale on one rank.
 
     `TaskBackward` produces gradients that are ready for `step`. A caller that runs backward itself multiplies the loss
-    by `loss_scale`, and calls `normalize` after reducing the gradients.
+    by `loss_scale`, and calls `normalize_gradients` after reducing the gradients.
 
     Args:
         model: The module that the task's optimizer is built for. Its parameters may be DTensors.
@@ -93,11 +93,11 @@ class OptimizerStep:
             parameter.grad = None
 
     @torch.no_grad()
-    def normalize(self, count: float | Tensor) -> None:
+    def normalize_gradients(self, count: float | Tensor) -> None:
         """Divide the reduced gradients by `count` and the loss scale, and detect a float16 overflow on any shard."""
         divisor = (torch.where(count > 0, count, 1) if isinstance(count, Tensor) else count or 1) * self.loss_scale
         if isinstance(divisor, Tensor) or divisor != 1:
-            multiply_all(_local_gradients(self.parameters), 1 / divisor)
+            scale_tensors_in_place(_local_gradients(self.parameters), 1 / divisor)
         if self.scaler:
             norm = self.grad_norm()
             self.scaler.update(overflowed=not norm.is_meta and not norm.isfinite())
@@ -106,22 +106,22 @@ class OptimizerStep:
         """Clip the gradients, update the parameters and advance the schedule."""
         self.clip()
         self.update()
-        self.advance()
+        self.advance_lr_schedule()
 
     @torch.no_grad()
     def clip(self) -> None:
         """Scale the gradients down to the task's `max_grad_norm`. Call on all ranks that share the norm."""
         if self._task.max_grad_norm is not None:
             factor = (self._task.max_grad_norm / (self.grad_norm() + _CLIP_EPSILON)).clamp(max=1.0)
-            multiply_all(_local_gradients(self.parameters), factor)
+            scale_tensors_in_place(_local_gradients(self.parameters), factor)
 
     def update(self) -> None:
         """Step the optimizer, unless the gradients overflowed."""
         if not (self.scaler and self.scaler.overflowed):
             (step_optimizer_on_host if self.on_host else step_optimizer)(self._task, self.optimizer)
 
-    def advance(self) -> None:
-        """Advance the schedule. Call once for each global batch."""
+    def advance_lr_schedule(self) -> None:
+        """Advance the learning rate schedule. Call once for each global batch."""
         if self.scheduler:
             # Some schedulers modify the current rate and others overwrite it, so they must see the unscaled one.
             self._multiply_learning_rates(1 / self._lr_scale)
@@ -145,8 +145,10 @@ class OptimizerStep:
         device = next((parameter.device for parameter in self._named_parameters.values()), None)
         total = torch.zeros((), dtype=torch.float64, device=device)
         for groups, parameters in by_sharding.items():
-            total += _sum_over(nn.utils.get_total_norm(_local_gradients(parameters)).to(total).square(), groups)
-        return _sum_over(total, () if self._norm_group is None else (self._norm_group,)).sqrt()
+            total += _all_reduce_over_groups(
+                nn.utils.get_total_norm(_local_gradients(parameters)).to(total).square(), groups
+            )
+        return _all_reduce_over_groups(total, () if self._norm_group is None else (self._norm_group,)).sqrt()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state by parameter name, with the extra keys "lr_scheduler" and "loss_scaler"."""
@@ -164,7 +166,7 @@ class OptimizerStep:
             self.scaler.load_state_dict(state["loss_scaler"])
 
 
-def whole_gradient_reason(task: Task, optimizer: Optimizer | None = None) -> str | None:
+def reason_update_needs_all_gradients(task: Task, optimizer: Optimizer | None = None) -> str | None:
     """Return why no parameter can be updated before all gradients are reduced, or None if some can.
 
     Args:
@@ -180,7 +182,7 @@ def whole_gradient_reason(task: Task, optimizer: Optimizer | None = None) -> str
 
 def lost_overlap_notes(task: Task, lost: str) -> tuple[str, ...]:
     """Return a note that ends in `lost` if the update must wait for all gradients."""
-    reason = whole_gradient_reason(task)
+    reason = reason_update_needs_all_gradients(task)
     return (f"{reason} needs all gradients, so {lost}; the analytical model ignores this",) if reason else ()
 
 
@@ -195,7 +197,7 @@ def _sharding_groups(parameter: Any) -> tuple[dist.ProcessGroup, ...]:
     return tuple(parameter.device_mesh.get_group(dim) for dim, placement in placements if not placement.is_replicate())
 
 
-def _sum_over(value: Tensor, groups: Iterable[dist.ProcessGroup]) -> Tensor:
+def _all_reduce_over_groups(value: Tensor, groups: Iterable[dist.ProcessGroup]) -> Tensor:
     for group in groups:
         if group.size() > 1:
             message = value.cuda() if value.is_cpu and dist.get_backend(group) == "nccl" else value

@@ -22,7 +22,7 @@ class StepScope:
 
     def __init__(self, ctx: Context, strategy: Strategy, task: Task) -> None:
         self._seed = ctx.seed
-        self._stream = None if ctx.meta else strategy.rng_stream(ctx.rank, ctx.num_workers)
+        self._stream = None if ctx.uses_meta_tensors else strategy.rng_stream(ctx.rank, ctx.num_workers)
         self._mode = SyncBatchNormMode(ctx, strategy) if task.sync_batch_norm else nullcontext()
 
     def __call__(self, step: int) -> AbstractContextManager[Any]:

@@ -14,9 +14,9 @@ from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.optimizer_scope import OptimizerScope, require_scope
-from geartrain.training.core.options import validate_options
+from geartrain.training.core.optimizer_shardability import OptimizerScope, require_scope
 from geartrain.training.core.strategy_format import format_strategy
+from geartrain.training.core.strategy_options import validate_options
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
@@ -154,7 +154,7 @@ class Strategy(ABC):
     def __post_init__(self) -> None:
         """Validate the options against their annotations, raising `StrategyError` if one is invalid.
 
-        Extend this to check constraints between options. See `geartrain.training.core.options`.
+        Extend this to check constraints between options. See `geartrain.training.core.strategy_options`.
         """
         validate_options(self)
 

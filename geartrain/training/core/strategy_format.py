@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from geartrain.common.units import format_exact
-from geartrain.training.core.options import OptionType, option_fields, option_types
+from geartrain.training.core.strategy_options import OptionType, option_fields, option_types
 
 
 def format_strategy(strategy: Any) -> str:

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 from geartrain.common.errors import StrategyError, UnitError, UnknownNameError
 from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
 from geartrain.common.units import parse_size
-from geartrain.training.core.options import OptionType, invalid_option_error, option_fields, option_types
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_option_value
+from geartrain.training.core.strategy_options import OptionType, invalid_option_error, option_fields, option_types
 
 _StrategyT = TypeVar("_StrategyT", bound=Strategy)
 _VALUE_PARSERS: dict[type, Callable[[str], Any]] = {int: parse_int, float: parse_float, Strategy: str}

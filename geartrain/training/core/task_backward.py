@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat import multiply_all
-from geartrain.perf.capture.accounting import outside_repeated_region
+from geartrain.common.torch_compat import scale_tensors_in_place
+from geartrain.perf.capture.compute_accounting import outside_repeated_region
 from geartrain.training.core.backward import static_graph_region, weighted_backward
 from geartrain.training.core.buckets import GradientBuckets, find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.loss_scaler import LossScaler
@@ -51,8 +51,8 @@ class TaskBackward(Stateful):
         self._finite_flags: list[Tensor] = []
         self._hooks = [parameter.register_hook(self._unscale) for parameter in self._parameters if self.scaler]
 
-    def count(self, loss: BatchLoss, batch: Batch, *, last: bool = True) -> None:
-        """Record the items of a micro-batch before its `backward`. Blocks for the group if it is the `last`."""
+    def count_loss_items(self, loss: BatchLoss, batch: Batch, *, last: bool = True) -> None:
+        """Count a micro-batch's loss items, such as tokens, before backward. The `last` one all-reduces the count."""
         if loss.items is None:
             return
         is_first, estimate = not self._samples, self._items_per_sample
@@ -64,7 +64,9 @@ class TaskBackward(Stateful):
         items, samples = self._all_reduce(self._items, self._samples)
         self._items, self._samples, self._items_per_sample = 0.0, 0, items / samples or 1.0
         if not is_first:
-            multiply_all([p.grad for p in self._parameters if p.grad is not None], estimate / self._items_per_sample)
+            scale_tensors_in_place(
+                [p.grad for p in self._parameters if p.grad is not None], estimate / self._items_per_sample
+            )
             self.on_rescale(estimate / self._items_per_sample)
 
     def backward(self, loss: BatchLoss, batch: Batch, weight: float) -> float:
@@ -99,7 +101,7 @@ class TaskBackward(Stateful):
             dist.all_reduce(sums, group=self.group)
             return values if sums.is_meta else tuple(sums.tolist())
 
-    def run_into(self, buckets: GradientBuckets, batch: Batch) -> BatchLoss:
+    def backward_into_buckets(self, buckets: GradientBuckets, batch: Batch) -> BatchLoss:
         """Run forward and backward, leave this rank's weighted gradient in `buckets`, and return the detached loss.
 
         After an overflow all parameters are marked as unused, so whichever rank updates them skips the step. With
@@ -112,7 +114,7 @@ class TaskBackward(Stateful):
             # mean - mean is 0, or NaN if the loss is not finite. In the element that `is_nonfinite` checks, it stops
             # all workers in the same step without an extra message.
             buckets.flag_nonfinite(self._nonfinite_flag, mean - mean)
-            self.count(loss, batch)
+            self.count_loss_items(loss, batch)
             self.backward(loss, batch, batch.weight)
             if self.check_overflow(mean):
                 buckets.begin_step()

@@ -24,7 +24,7 @@ from geartrain.training.core.buckets import clear_unused_gradients, trainable_pa
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights
-from geartrain.training.core.optimizer_step import OptimizerStep, whole_gradient_reason
+from geartrain.training.core.optimizer_step import OptimizerStep, reason_update_needs_all_gradients
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
@@ -72,7 +72,7 @@ class TaskWorker(Worker):
             static_graph=task.static_graph,
             recompute_gradients=self._recompute_gradients,
             clip_gradients=self._optimizer.clip,
-            needs_all_gradients=lambda: whole_gradient_reason(task, self._optimizer.optimizer) is not None,
+            needs_all_gradients=lambda: reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None,
         )
         self.step_hooks = attach(ctx, loop)
         if not self.step_hooks.sums_gradients:  # replicas that may diverge must start out equal
@@ -101,7 +101,7 @@ class TaskWorker(Worker):
         if loss is None:
             return StepResult(None, batch.num_samples, updates=0)
         self._finish_step(loss.mean)
-        loss_value = None if self._ctx.meta else loss.mean.item()
+        loss_value = None if self._ctx.uses_meta_tensors else loss.mean.item()
         if loss_value is not None and not math.isfinite(loss_value):
             step_hooks.apply_pending_updates()  # this worker is about to exit, and others may be waiting for it
         values = {"loss_scale": self._optimizer.loss_scale} if self._optimizer.scaler else {}
@@ -116,11 +116,11 @@ class TaskWorker(Worker):
         step_hooks.after_backward()
         self._backward.check_overflow(loss)  # not earlier: ranks may have dispatched different numbers of buckets
         step_hooks.before_step()
-        step_hooks.step(partial(self._update, locally_unused))
+        step_hooks.step(partial(self._clip_and_step, locally_unused))
         step_hooks.after_step()
-        self._optimizer.advance()
+        self._optimizer.advance_lr_schedule()
 
-    def _update(self, locally_unused: Sequence[Tensor]) -> None:
+    def _clip_and_step(self, locally_unused: Sequence[Tensor]) -> None:
         clear_unused_gradients(locally_unused)
         self._optimizer.clip()
         self._optimizer.update()
@@ -130,7 +130,7 @@ class TaskWorker(Worker):
         loss, step_hooks = self._task.compute_loss(self.model, batch), self.step_hooks
         if step_hooks.defers_updates:
             step_hooks.after_forward(self._nonfinite_flag)
-            if not self._ctx.meta and is_nonfinite(self._nonfinite_flag):
+            if not self._ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag):
                 return None
         detached = loss.detach()
         if step_hooks.sums_gradients:
@@ -138,7 +138,7 @@ class TaskWorker(Worker):
             step_hooks.flag_nonfinite(self._nonfinite_flag, detached.mean - detached.mean)
         else:
             self._batch_weight = batch.weight
-        self._backward.count(loss, batch)
+        self._backward.count_loss_items(loss, batch)
         self._backward.backward(loss, batch, batch.weight if step_hooks.sums_gradients else 1.0)
         return detached
 
@@ -159,7 +159,7 @@ class TaskWorker(Worker):
             if self._in_last_microbatch:
                 total = BatchLoss.combine(losses)
                 self.step_hooks.flag_nonfinite(self._nonfinite_flag, total.mean - total.mean)
-            self._backward.count(loss, microbatch, last=self._in_last_microbatch)
+            self._backward.count_loss_items(loss, microbatch, last=self._in_last_microbatch)
             self.step_hooks.after_microbatch(self._backward.backward(loss, microbatch, microbatch.weight))
         return total
 

@@ -55,15 +55,15 @@ class Batch:
 
     @property
     def inputs(self) -> Tensor:
-        """The first tensor of a pair. Raises `TaskError` for other batches."""
-        return self._as_pair()[0]
+        """The inputs of an `(inputs, targets)` batch. Raises `TaskError` for other batches."""
+        return self._inputs_and_targets()[0]
 
     @property
     def targets(self) -> Tensor:
-        """The second tensor of a pair. Raises `TaskError` for other batches."""
-        return self._as_pair()[1]
+        """The targets of an `(inputs, targets)` batch. Raises `TaskError` for other batches."""
+        return self._inputs_and_targets()[1]
 
-    def _as_pair(self) -> Sequence[Tensor]:
+    def _inputs_and_targets(self) -> Sequence[Tensor]:
         if not self.is_pair:
             raise TaskError(
                 f"this strategy needs batches of two tensors, (inputs, targets), but got a {type(self.data).__name__} "

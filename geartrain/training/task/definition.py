@@ -19,15 +19,15 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from geartrain.common.errors import TaskError
-from geartrain.perf.capture.blocks import untraced_blocks
+from geartrain.perf.capture.model_blocks import untraced_blocks
 from geartrain.perf.workload.spec import Block
-from geartrain.training.task.arguments import check_task_arguments
+from geartrain.training.task.argument_validation import check_task_arguments
 from geartrain.training.task.batch import Batch, Batches, SplitFn
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.loss import BatchLoss as BatchLoss
 from geartrain.training.task.pickling import Cloudpickled
 from geartrain.training.task.rng import fork_rng
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 
 _T = TypeVar("_T")
 
@@ -145,7 +145,7 @@ class Task(Cloudpickled):
     ) -> None:
         check_task_arguments(locals())
         train = DataSource(train_data, collate_fn, split_batch, shuffle, loader_workers)
-        held_out = None if eval_data is None else DataSource(eval_data, collate_fn, argument="eval_data")
+        held_out = None if eval_data is None else DataSource(eval_data, collate_fn, task_argument_name="eval_data")
         # Subclasses may be frozen dataclasses of options, and may set defaults as class attributes.
         vars(self).update(
             _parts=_TaskParts(
@@ -180,8 +180,8 @@ class Task(Cloudpickled):
     def build_model(self, seed: int) -> nn.Module:
         """Return a new model in training mode, initialized from `seed`. The global RNG state is unchanged."""
         with fork_rng(seed):
-            model = _check_result("model", self._require("model", self._parts.model)(), nn.Module)
-        _check_is_new(model)
+            model = _check_return_type("model", self._require_argument("model", self._parts.model)(), nn.Module)
+        _check_model_not_reused(model)
         if any(isinstance(parameter, nn.UninitializedParameter) for parameter in model.parameters()):
             raise TaskError("model returned lazy modules; run one batch through the model before returning it")
         if not model.training:  # as from_pretrained returns it; otherwise the submodules keep their modes
@@ -190,20 +190,22 @@ class Task(Cloudpickled):
 
     def build_optimizer(self, model: nn.Module) -> Optimizer:
         """Return a new optimizer for `model`."""
-        return _check_result("optimizer", self._require("optimizer", self._parts.optimizer)(model), Optimizer)
+        return _check_return_type(
+            "optimizer", self._require_argument("optimizer", self._parts.optimizer)(model), Optimizer
+        )
 
     def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:
         """Return a new learning rate scheduler for `optimizer`, or None if the task has no schedule."""
         if self._parts.lr_scheduler is None:
             return None
-        scheduler = _check_result("lr_scheduler", self._parts.lr_scheduler(optimizer), LRScheduler)
+        scheduler = _check_return_type("lr_scheduler", self._parts.lr_scheduler(optimizer), LRScheduler)
         if isinstance(scheduler, ReduceLROnPlateau):
             raise TaskError("lr_scheduler returned ReduceLROnPlateau, which needs a metric; use a step-based schedule")
         return scheduler
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
         """Call the loss function. Strategies use `compute_loss` instead."""
-        return self._require("loss", self._parts.loss)(model, _fresh_containers(batch))
+        return self._require_argument("loss", self._parts.loss)(model, _copy_batch_containers(batch))
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
         """Run the forward pass under autocast, and return the mean loss with its weight in the global batch."""
@@ -236,12 +238,12 @@ class Task(Cloudpickled):
     def eval_batches(self) -> Iterator[Batch]:
         """Yield the batches of `eval_data`, if any."""
         if self._parts.eval_data is not None:
-            yield from self._parts.eval_data.in_order(self._parts.eval_batch_size)
+            yield from self._parts.eval_data.unshuffled_batches(self._parts.eval_batch_size)
 
     def evaluate_batch(self, model: nn.Module, batch: Batch) -> dict[str, tuple[float, float]]:
         """Return each metric's mean over `batch` and the number of items that it averages."""
         with self.autocast_context(next(model.parameters()).device):
-            metrics = self._parts.metrics(model, _fresh_containers(batch)) if self._parts.metrics else {}
+            metrics = self._parts.metrics(model, _copy_batch_containers(batch)) if self._parts.metrics else {}
         try:
             pairs = {k: v if isinstance(v, tuple) else (v, batch.num_samples) for k, v in metrics.items()}
             means = {name: (float(mean), float(count)) for name, (mean, count) in pairs.items()}
@@ -256,7 +258,7 @@ class Task(Cloudpickled):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         """Return a data-parallel rank's loader. `batch` is the global batch size, at least `num_workers`."""
-        source = self._require("train_data", self._parts.train_data)
+        source = self._require_argument("train_data", self._parts.train_data)
         return ShardedBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
     def example_batch(self, num_samples: int) -> Batch:
@@ -277,24 +279,24 @@ class Task(Cloudpickled):
     def save_assets(self, folder: Path) -> None:
         """Save files that belong with the trained model in `folder`, such as a tokenizer. The default saves none."""
 
-    def _require(self, argument: str, part: _T | None) -> _T:
+    def _require_argument(self, argument: str, part: _T | None) -> _T:
         if part is None:
             raise TaskError(f"task {self.name!r} has no {argument}; pass {argument}= to Task.__init__")
         return part
 
 
-def _fresh_containers(batch: Batch) -> Any:
+def _copy_batch_containers(batch: Batch) -> Any:
     """Return the batch's data in new containers, so that user code may call `batch.pop("labels")`."""
     return batch.map(lambda tensor: tensor).data
 
 
-def _check_result(argument: str, value: Any, expected: type[_T]) -> _T:
+def _check_return_type(argument: str, value: Any, expected: type[_T]) -> _T:
     if not isinstance(value, expected):
         raise TaskError(f"{argument} returned a {type(value).__name__}; return a torch {expected.__name__}")
     return value
 
 
-def _check_is_new(model: nn.Module) -> None:
+def _check_model_not_reused(model: nn.Module) -> None:
     """Raise `TaskError` if `model` reuses a trainable module, which simulated ranks and later runs would share."""
     for name, module in model.named_modules():
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
 

@@ -39,7 +39,8 @@ class BatchLoss:
         mean, count = output if isinstance(output, tuple) and len(output) == 2 else (output, None)
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             raise TaskError(
-                f"loss returned {_describe(mean)}; return the mean loss as a scalar tensor, or (mean loss, item count)"
+                f"loss returned {_describe_value(mean)}; return the mean loss as a scalar tensor, or "
+                f"(mean loss, item count)"
             )
         mean = mean.reshape(()) if mean.dim() else mean
         if count is None:
@@ -62,7 +63,7 @@ class BatchLoss:
         return cls(mean, weight, sum(counts) if counts else None)
 
 
-def _describe(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     if isinstance(value, Tensor):
         return f"a tensor of shape {tuple(value.shape)}"
     return f"{reprlib.repr(value)}, of type {type(value).__name__}"
@@ -72,7 +73,8 @@ def _item_count(count: Any) -> float:
     number = count.item() if isinstance(count, Tensor) and count.numel() == 1 else count
     if not isinstance(number, Real) or not 0 <= float(number) < math.inf:
         raise TaskError(
-            f"the item count that loss returned is {_describe(number)}; return (mean loss, number of items that it "
+            f"the item count that loss returned is {_describe_value(number)}; return (mean loss, number "
+            f"of items that it "
             "averages), such as (loss, (labels != -100).sum())"
         )
     return float(number)

@@ -38,25 +38,25 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         TaskError: If a function fails or returns the wrong kind of value. The message names the argument.
     """
     with fork_rng(seed):
-        with _attributed_to("train_data"):
+        with _attribute_errors_to_argument("train_data"):
             batches = task.batches(0, 1, batch, seed)
         if type(task) is not Task and type(task).__module__.startswith("geartrain."):
             return ()
-        with _attributed_to("train_data or collate_fn"):
+        with _attribute_errors_to_argument("train_data or collate_fn"):
             first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_SAMPLES))
-        with _attributed_to("model"):
+        with _attribute_errors_to_argument("model"):
             model = _build_trial_model(task, seed)
         if model is None:
             return ()
         _check_optimizer(task, model)
-        if torch.cuda.is_available() or _is_large(model):
+        if torch.cuda.is_available() or _is_too_large_for_trial(model):
             return ()
         counts_items = _check_forward(task, model, example)
     return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_uneven_labels(first_batch) else ()
 
 
 @contextmanager
-def _attributed_to(argument: str) -> Iterator[None]:
+def _attribute_errors_to_argument(argument: str) -> Iterator[None]:
     try:
         yield
     except GeartrainError:
@@ -66,7 +66,7 @@ def _attributed_to(argument: str) -> Iterator[None]:
         raise TaskError(f"the task's {argument} failed: {reason}") from error
 
 
-def _is_large(model: nn.Module) -> bool:
+def _is_too_large_for_trial(model: nn.Module) -> bool:
     return sum(parameter.numel() for parameter in model.parameters()) > _MAX_TRIAL_PARAMETERS
 
 
@@ -74,7 +74,7 @@ def _build_trial_model(task: Task, seed: int) -> nn.Module | None:
     """Return the task's model, or None if a build on the meta device shows that it is large."""
     try:
         with torch.device("meta"):
-            if _is_large(task.build_model(seed)):
+            if _is_too_large_for_trial(task.build_model(seed)):
                 return None
     except Exception:  # an error unrelated to meta tensors is raised again below
         pass
@@ -85,11 +85,11 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
     parameters = set(model.parameters())
     if not any(parameter.requires_grad for parameter in parameters):
         raise TaskError("model returned a module without trainable parameters; set requires_grad on at least one")
-    with _attributed_to("optimizer"):
+    with _attribute_errors_to_argument("optimizer"):
         optimizer = task.build_optimizer(model)
     if not all(parameters.issuperset(group["params"]) for group in optimizer.param_groups):
         raise TaskError("optimizer holds tensors that are not parameters of the model it was given; use its argument")
-    with _attributed_to("lr_scheduler"):
+    with _attribute_errors_to_argument("lr_scheduler"):
         scheduler = task.build_scheduler(optimizer)
     if scheduler is not None and scheduler.optimizer is not optimizer:
         raise TaskError("lr_scheduler schedules another optimizer than the one it was given; use its argument")
@@ -97,13 +97,13 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
 
 def _check_forward(task: Task, model: nn.Module, example: Batch) -> bool:
     """Compute the loss and the metrics once, and return whether the loss counts its items."""
-    with _attributed_to("loss"), torch.enable_grad():
+    with _attribute_errors_to_argument("loss"), torch.enable_grad():
         loss = task.compute_loss(model, example)
         if loss.mean.requires_grad:
             loss.mean.backward()
     if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
         raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
-    with _attributed_to("eval_data or metrics"), torch.no_grad():
+    with _attribute_errors_to_argument("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):
             task.evaluate_batch(model.eval(), batch)
     return loss.items is not None

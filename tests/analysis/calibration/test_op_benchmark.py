@@ -4,14 +4,14 @@ import pytest
 import torch
 
 from geartrain.analysis.calibration import op_benchmark
+from geartrain.analysis.calibration.host_overheads import SmallOpsTask, measure_overheads
 from geartrain.analysis.calibration.op_benchmark import (
     count_page_faults,
     measure_operations,
     measure_page_fault_time,
     time_call,
 )
-from geartrain.analysis.calibration.overheads import SmallOpsTask, measure_overheads
-from geartrain.analysis.calibration.recording import RecordedOp, RecordedStep, RecordedTensor, record_step
+from geartrain.analysis.calibration.step_recording import RecordedOp, RecordedStep, RecordedTensor, record_step
 from geartrain.models.tasks import get_task
 from geartrain.perf.compute.compute import OpCost
 from geartrain.strategies import parse
@@ -34,7 +34,7 @@ def small():
 
 def test_operations_are_recorded_in_order_by_phase(small):
     """A 16 x 16 linear layer on 4 samples with cross entropy and momentum matches a handwritten list."""
-    step = [call for call in small.step if "_to_copy" not in call.cost.name]
+    step = [call for call in small.ops if "_to_copy" not in call.cost.name]
     assert op_names(step, "forward") == ["addmm", "_log_softmax", "nll_loss_forward", "full_like"]
     assert op_names(step, "backward") == ["nll_loss_backward", "_log_softmax_backward_data", "mm", "sum"]
     assert op_names(step, "update") == ["mul_", "add_", "add_"] * 2
@@ -42,8 +42,8 @@ def test_operations_are_recorded_in_order_by_phase(small):
 
 def test_reuse_distance_is_bytes_since_last_access(small):
     """The momentum of the weight is multiplied, then added to: what lies between is the multiplication, 2 x 1 KiB."""
-    update = [call for call in small.step if call.phase == "update"]
-    moved = sum(call.cost.nbytes for call in small.step)
+    update = [call for call in small.ops if call.phase == "update"]
+    moved = sum(call.cost.nbytes for call in small.ops)
     assert update[1].args[0].reuse_distance == update[0].cost.nbytes == 2048
     # Since its last use, one full step has passed, minus the update's first two operations.
     assert update[0].args[0].reuse_distance == moved - update[0].cost.nbytes - update[1].cost.nbytes
@@ -51,12 +51,10 @@ def test_reuse_distance_is_bytes_since_last_access(small):
 
 
 def test_allocations_and_frees_are_recorded(small):
-    sizes = {
-        call.cost.name.split(".")[1]: [nbytes for _, nbytes in call.memory_events if nbytes] for call in small.step
-    }
+    sizes = {call.cost.name.split(".")[1]: [nbytes for _, nbytes in call.memory_events if nbytes] for call in small.ops}
     assert sizes["addmm"] == [256] and sizes["mm"] == [1024] and sizes["mul_"] == []
-    taken = [number for call in (*small.before, *small.step) for number, nbytes in call.memory_events if nbytes]
-    given = [number for call in (*small.before, *small.step) for number, nbytes in call.memory_events if not nbytes]
+    taken = [number for call in (*small.earlier_ops, *small.ops) for number, nbytes in call.memory_events if nbytes]
+    given = [number for call in (*small.earlier_ops, *small.ops) for number, nbytes in call.memory_events if not nbytes]
     assert len(set(taken)) == len(taken) and set(given) < set(taken)
     assert count_page_faults(small)[-1] == 0  # an update in place takes no memory
 
@@ -65,13 +63,13 @@ def test_allocations_and_frees_are_recorded(small):
 def test_every_operation_of_a_task_runs_by_itself(name, batch):
     found = record_task(get_task(name), batch, numbers=True)
     table = measure_operations([found], repeats=1, seconds=0.0)
-    assert set(table.entries) == {call.cost.key for call in found.step}
+    assert set(table.entries) == {call.cost.key for call in found.ops}
     assert "could not" not in table.description and all(entry.seconds > 0 for entry in table.entries.values())
 
 
 def test_recording_includes_strategy_operations():
-    alone = {call.cost.name for call in record_task(SmallOpsTask(blocks=0)).step}
-    together = {call.cost.name for call in record_task(SmallOpsTask(blocks=0), 8, "synchronous", 2).step}
+    alone = {call.cost.name for call in record_task(SmallOpsTask(blocks=0)).ops}
+    together = {call.cost.name for call in record_task(SmallOpsTask(blocks=0), 8, "synchronous", 2).ops}
     assert alone - together == set() and "aten.copy_.default" in together - alone
 
 
@@ -86,7 +84,7 @@ def test_failing_operation_is_skipped_and_reported():
 def test_pool_size_reproduces_reuse_distance(monkeypatch):
     """At 1 KiB per call, a reuse distance of 3 KiB needs four copies; the cache size caps the count."""
     monkeypatch.setattr(op_benchmark, "last_level_cache_bytes", lambda: 4096)
-    assert [op_benchmark._pool_size(distance, 1024) for distance in (0, 1023, 3072, 1e9, float("inf"))] == [
+    assert [op_benchmark._num_tensor_copies(distance, 1024) for distance in (0, 1023, 3072, 1e9, float("inf"))] == [
         1,
         1,
         4,

@@ -9,11 +9,11 @@ from dataclasses import replace
 
 import pytest
 
-from geartrain.analysis.calibration.budget import QUICK_BUDGET
+from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.analysis.calibration.calibrate import calibrate
-from geartrain.analysis.calibration.point_to_point import PingPongBenchmark, all_pairs, estimate_links
-from geartrain.analysis.calibration.runners import EngineBenchmarkRunner
-from geartrain.cli.commands.show_cluster import iter_constants
+from geartrain.analysis.calibration.measurement_budget import QUICK_BUDGET
+from geartrain.analysis.calibration.point_to_point import PingPongBenchmark, all_rank_pairs, estimate_links
+from geartrain.cli.commands.show_cluster import iter_hardware_constants
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster import (
@@ -22,14 +22,20 @@ from geartrain.perf.cluster import (
     Overrides,
     Placement,
     Star,
+    find_provenance,
     load_cluster,
     local_cluster,
-    origin_of,
 )
 from tests.engines.emulated.support import cluster
 
 TINY_BUDGET = replace(
-    QUICK_BUDGET, pings=50, messages=3, repeats=3, seconds=0.05, max_message_bytes=1 << 22, max_matmul_size=256
+    QUICK_BUDGET,
+    max_pings=50,
+    num_large_messages=3,
+    max_repeats=3,
+    target_seconds=0.05,
+    max_message_bytes=1 << 22,
+    max_matmul_size=256,
 )
 
 
@@ -50,10 +56,15 @@ def test_two_process_calibration_is_plausible():
     assert set(flops) == {"fp64", "fp32", "bf16", "fp16"} and all(1e7 < rate < 1e14 for rate in flops.values())
     assert 1e8 < found.cluster.measured.reduction_bandwidth < 1e12
     assert found.cluster.measured.tiny_all_reduce > 0 and len(found.predictions) == 7
-    sharing, curve = found.cluster.measured.contention_of(2), found.cluster.measured.curve_of("all_reduce", 2)
+    sharing, curve = (
+        found.cluster.measured.host_contention(2),
+        found.cluster.measured.collective_time_curve("all_reduce", 2),
+    )
     assert 1 <= sharing.slowdown < 20 and 0 <= sharing.overlap_slowdown < 20 and 1e-6 <= curve.seconds(4096) < 1
     assert found.cluster.collectives == local_cluster().collectives
-    assert [key for key, _ in iter_constants(found.cluster) if origin_of(key, found.cluster.origins) is None] == []
+    assert [
+        key for key, _ in iter_hardware_constants(found.cluster) if find_provenance(key, found.cluster.origins) is None
+    ] == []
     assert "not a network" in found.notes[0] and "engine real" in found.cluster.origins["topology.link.bandwidth"]
 
 
@@ -90,15 +101,15 @@ def test_emulated_links_measure_configured_goodput():
     wire, slow = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B"), "100 Mbit/s"
     given = cluster(Star(link=wire), 3, overrides=Overrides(links=(LinkOverride(node=2, bandwidth=slow),)))
     before, engine = Placement(given, 3), EmulatedEngine()
-    effort = replace(TINY_BUDGET, seconds=0.1)
+    effort = replace(TINY_BUDGET, target_seconds=0.1)
     try:
         after = Placement(run_calibration(engine, given, 3, effort).cluster, 3)
-        rates = {pair: after.bandwidth(*pair) for pair in all_pairs(3)}
+        rates = {pair: after.bandwidth(*pair) for pair in all_rank_pairs(3)}
         off = deviations(rates, before)
         for _ in range(3):  # a busy host occasionally delays a short message
             if max(off) <= 0.05:
                 break
-            times = EngineBenchmarkRunner(engine, given, 3).run(PingPongBenchmark(all_pairs(3), effort))
+            times = EngineBenchmarkRunner(engine, given, 3).run(PingPongBenchmark(all_rank_pairs(3), effort))
             found = estimate_links({pair: one for rank in times for pair, one in rank.items()})
             off = deviations({pair: way.bandwidth for pair, way in found.items()}, before)
     finally:

@@ -4,10 +4,10 @@ from contextlib import nullcontext
 
 import pytest
 
-from geartrain.analysis.calibration.budget import EXACT_BUDGET
+from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.analysis.calibration.calibrate import calibrate
-from geartrain.analysis.calibration.runners import EngineBenchmarkRunner
-from geartrain.cli.commands.show_cluster import iter_constants
+from geartrain.analysis.calibration.measurement_budget import VIRTUAL_CLOCK_BUDGET
+from geartrain.cli.commands.show_cluster import iter_hardware_constants
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import (
     Cluster,
@@ -22,9 +22,9 @@ from geartrain.perf.cluster import (
     PairOverride,
     Placement,
     Star,
-    TwoLevel,
+    TwoLevelTopology,
     dump_cluster,
-    origin_of,
+    find_provenance,
     parse_cluster,
 )
 from geartrain.perf.compute.compute import Roofline
@@ -50,7 +50,12 @@ def cluster(topology, count=4, per_node=1, device=DEVICE, **more):
 def calibrated(given, ranks, sizes=(1 << 12, 1 << 20)):
     site = EngineBenchmarkRunner(SimulatedEngine(Roofline()), given, ranks)
     return calibrate(
-        site, sizes=sizes, effort=EXACT_BUDGET, name="found", nominal_cluster=given, stage=lambda what: nullcontext()
+        site,
+        sizes=sizes,
+        effort=VIRTUAL_CLOCK_BUDGET,
+        name="found",
+        nominal_cluster=given,
+        stage=lambda what: nullcontext(),
     )
 
 
@@ -83,7 +88,7 @@ CLUSTERS = {
         "star",
     ),
     "two levels": (
-        cluster(TwoLevel(link=LINK, nodes_per_switch=2, oversubscription=4, core_latency=7e-6)),
+        cluster(TwoLevelTopology(link=LINK, nodes_per_switch=2, oversubscription=4, core_latency=7e-6)),
         4,
         "matrix",
     ),
@@ -122,7 +127,7 @@ def test_calibration_recovers_constants(name):
 def test_every_constant_has_an_origin_and_the_file_loads_back(name):
     given, ranks, _ = CLUSTERS[name]
     found = calibrated(given, ranks, sizes=(1 << 12,)).cluster
-    assert [key for key, _ in iter_constants(found) if origin_of(key, found.origins) is None] == []
+    assert [key for key, _ in iter_hardware_constants(found) if find_provenance(key, found.origins) is None] == []
     assert parse_cluster(dump_cluster(found)) == found
 
 
@@ -131,7 +136,7 @@ def test_predictions_are_exact_when_topology_is_recovered(name):
     given, ranks, _ = CLUSTERS[name]
     predictions = calibrated(given, ranks).predictions
     assert len({one.measured.kind for one in predictions}) == 6 and len(predictions) == 13
-    assert max(abs(one.error) for one in predictions) < 1e-6
+    assert max(abs(one.relative_error) for one in predictions) < 1e-6
 
 
 def test_collectives_reveal_shared_bottleneck():
@@ -141,7 +146,7 @@ def test_collectives_reveal_shared_bottleneck():
     """
     given, ranks, _ = CLUSTERS["two levels"]
     found = calibrated(given, ranks)
-    errors = {one.measured.kind: one.error for one in found.predictions if one.measured.size == 1 << 20}
+    errors = {one.measured.kind: one.relative_error for one in found.predictions if one.measured.size == 1 << 20}
     assert errors["all_to_all"] == pytest.approx(-3 / 4, abs=0.01)  # latencies are a part of both
     assert any("bottlenecks that several pairs share" in note for note in found.notes)
 
@@ -161,7 +166,7 @@ def test_many_ranks_sample_pairs_and_record_it():
 
 
 def test_all_pairs_are_measured_if_sample_fits_no_star():
-    given = cluster(TwoLevel(link=LINK, nodes_per_switch=5, core_latency=1e-3), 10)
+    given = cluster(TwoLevelTopology(link=LINK, nodes_per_switch=5, core_latency=1e-3), 10)
     found = calibrated(given, 10, sizes=(40,)).cluster
     assert found.topology.kind == "matrix" and len(found.measured.pairs) == 90
 
@@ -191,7 +196,7 @@ def test_algorithms_of_the_given_cluster_are_kept():
     found = calibrated(given, 4)
     assert found.cluster.collectives == given.collectives
     assert found.cluster.origins["collectives.all_reduce"] == "given: by cluster given"
-    assert max(abs(one.error) for one in found.predictions) < 1e-6
+    assert max(abs(one.relative_error) for one in found.predictions) < 1e-6
 
 
 def test_unmeasured_dtypes_keep_nominal_flops():

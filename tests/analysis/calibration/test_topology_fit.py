@@ -5,25 +5,25 @@ import random
 import pytest
 
 from geartrain.analysis.calibration.build_cluster import CalibrationData
-from geartrain.analysis.calibration.collectives import collectives_to_time
-from geartrain.analysis.calibration.devices import DeviceRates
+from geartrain.analysis.calibration.collective_benchmark import collectives_to_time
+from geartrain.analysis.calibration.device_benchmark import DeviceRates
 from geartrain.analysis.calibration.host_info import RankHostInfo
 from geartrain.analysis.calibration.point_to_point import (
     PING_BYTES,
     MeasuredLink,
-    PairTimes,
-    all_pairs,
+    RoundTripTimes,
+    all_rank_pairs,
     estimate_links,
-    initial_pairs,
+    rank_pairs_to_time_first,
 )
 from geartrain.analysis.calibration.topology_fit import (
     INFINITE_TOLERANCE,
     MAX_TOLERANCE,
     MIN_TOLERANCE,
-    Tolerance,
+    LinkTolerance,
     fit_multi_device_nodes,
-    fit_pairs,
-    tolerance_for,
+    fit_single_device_nodes,
+    tolerance_from_noise,
 )
 
 
@@ -38,18 +38,18 @@ def star_links(ups, downs, latencies, spread=0.0):
             (latencies[a] + latencies[b]) / 2 * (1 + noise.uniform(0, spread)),
             min(ups[a], downs[b]) * (1 - noise.uniform(0, spread)),
         )
-        for a, b in all_pairs(len(ups))
+        for a, b in all_rank_pairs(len(ups))
     }
 
 
 def test_noise_creates_no_link_overrides():
-    fit = fit_pairs(star_links([1e9] * 5, [1e9] * 5, [1e-4] * 5, spread=0.04), 5, MIN_TOLERANCE, identity)
+    fit = fit_single_device_nodes(star_links([1e9] * 5, [1e9] * 5, [1e-4] * 5, spread=0.04), 5, MIN_TOLERANCE, identity)
     assert fit.topology.kind == "star" and fit.link_overrides == () and fit.homogeneous
     assert fit.topology.link.bandwidth == pytest.approx(1e9, rel=0.04)
 
 
 def test_slow_link_is_detected_despite_noise():
-    fit = fit_pairs(
+    fit = fit_single_device_nodes(
         star_links([1e9, 1e9, 2e8, 1e9], [1e9, 1e9, 2e8, 1e9], [1e-4] * 4, spread=0.04), 4, MIN_TOLERANCE, identity
     )
     (override,) = fit.link_overrides
@@ -60,13 +60,20 @@ def test_slow_link_is_detected_despite_noise():
 def test_one_slow_pair_requires_matrix():
     pairs = star_links([1e9] * 4, [1e9] * 4, [1e-4] * 4)
     pairs[1, 2] = MeasuredLink(1e-4, 5e8)
-    fit = fit_pairs(pairs, 4, MIN_TOLERANCE, identity)
+    fit = fit_single_device_nodes(pairs, 4, MIN_TOLERANCE, identity)
     assert fit.topology.kind == "matrix" and fit.topology.bandwidth[1][2] == 5e8
-    assert fit_pairs({pair: way for pair, way in pairs.items() if pair != (0, 3)}, 4, MIN_TOLERANCE, identity) is None
+    assert (
+        fit_single_device_nodes(
+            {pair: way for pair, way in pairs.items() if pair != (0, 3)}, 4, MIN_TOLERANCE, identity
+        )
+        is None
+    )
 
 
 def test_asymmetric_two_rank_link_fits_star():
-    fit = fit_pairs({(0, 1): MeasuredLink(1e-4, 1e9), (1, 0): MeasuredLink(1e-4, 3e8)}, 2, MIN_TOLERANCE, identity)
+    fit = fit_single_device_nodes(
+        {(0, 1): MeasuredLink(1e-4, 1e9), (1, 0): MeasuredLink(1e-4, 3e8)}, 2, MIN_TOLERANCE, identity
+    )
     assert fit.topology.kind == "star" and {wire.node for wire in fit.link_overrides} == {0, 1}
     assert fit.residual == (0.0, 0.0)
 
@@ -81,18 +88,18 @@ def test_multi_device_fit_requires_equal_contiguous_nodes():
 
 def test_tolerance_follows_the_spread_within_bounds():
     def of(spread, exact=False):
-        return tolerance_for({(0, 1): MeasuredLink(1.0, 1.0, spread, spread)}, exact)
+        return tolerance_from_noise({(0, 1): MeasuredLink(1.0, 1.0, spread, spread)}, exact)
 
-    assert of(0.0) == MIN_TOLERANCE and of(9.0) == MAX_TOLERANCE and of(0.0, exact=True) == Tolerance(1e-6, 1e-6)
-    assert of(0.1).rate == 0.1 and of(0.1).latency == MIN_TOLERANCE.latency
+    assert of(0.0) == MIN_TOLERANCE and of(9.0) == MAX_TOLERANCE and of(0.0, exact=True) == LinkTolerance(1e-6, 1e-6)
+    assert of(0.1).bandwidth == 0.1 and of(0.1).latency == MIN_TOLERANCE.latency
 
 
 def test_bandwidth_is_estimated_per_direction():
     size, there, back, latency = 10**6 + PING_BYTES, 1e8, 2e7, 1e-3
     ping = 2 * latency + PING_BYTES / there + PING_BYTES / back
     times = {
-        (0, 1): PairTimes(ping, ping, size, ping + 10**6 / there, 1.0, 1, 1),
-        (1, 0): PairTimes(2 * ping, ping, size, 2 * ping + 10**6 / back, 1.0, 1, 1),
+        (0, 1): RoundTripTimes(ping, ping, size, ping + 10**6 / there, 1.0, 1, 1),
+        (1, 0): RoundTripTimes(2 * ping, ping, size, 2 * ping + 10**6 / back, 1.0, 1, 1),
     }
     found = estimate_links(times)
     assert (found[0, 1].bandwidth, found[1, 0].bandwidth) == pytest.approx((there, back))
@@ -100,9 +107,9 @@ def test_bandwidth_is_estimated_per_direction():
 
 
 def test_initial_pairs_cover_every_rank_in_both_directions():
-    assert initial_pairs(8) == all_pairs(8)
+    assert rank_pairs_to_time_first(8) == all_rank_pairs(8)
     for ranks in (9, 16, 31):
-        pairs = initial_pairs(ranks)
+        pairs = rank_pairs_to_time_first(ranks)
         assert len(set(pairs)) == len(pairs) <= 4 * ranks and all((b, a) in pairs for a, b in pairs)
         assert {a for a, _ in pairs} == {b for _, b in pairs} == set(range(ranks))
 
@@ -156,5 +163,5 @@ def test_busy_host_adds_warning():
 
 def test_loopback_always_fits_uniform_star():
     pairs = star_links([1e9, 1e8, 3e9], [1e9, 3e9, 1e8], [1e-4, 3e-4, 1e-4])
-    fit = fit_pairs(pairs, 3, INFINITE_TOLERANCE, identity)
+    fit = fit_single_device_nodes(pairs, 3, INFINITE_TOLERANCE, identity)
     assert fit.topology.kind == "star" and fit.link_overrides == () and fit.residual[0] > 1

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.profiler import ProfilerActivity, profile
 
-from geartrain.analysis.calibration.trace_import import filtered_mean, profile_from_trace
+from geartrain.analysis.calibration.trace_import import mean_without_outliers, profile_from_trace
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster import local_cluster
 
@@ -75,8 +75,8 @@ def test_gpu_trace_gives_expected_overheads_and_kernel_times(tmp_path):
 
 
 def test_filtered_mean_drops_outliers():
-    assert filtered_mean([1, 2, 3, 4, 1000]) == 2.5
-    assert filtered_mean([-5, 5]) == 2.5 and filtered_mean([]) == 0.0
+    assert mean_without_outliers([1, 2, 3, 4, 1000]) == 2.5
+    assert mean_without_outliers([-5, 5]) == 2.5 and mean_without_outliers([]) == 0.0
 
 
 def test_cpu_trace_treats_operations_as_kernels(tmp_path):

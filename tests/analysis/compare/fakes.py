@@ -6,12 +6,12 @@ from typing import ClassVar
 import torch
 from torch import nn
 
-from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.engines.base import Engine
 from geartrain.perf.cluster import ServicePlacement, load_cluster
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.perf.step_cost import Cost, Traffic
-from geartrain.perf.trace.log import BlockedInterval, StepMark
+from geartrain.perf.trace.rank_log import BlockedInterval, StepLogEntry
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.training.core.strategy import Paper, Roles, Strategy
 from geartrain.training.task.definition import Task
@@ -87,7 +87,7 @@ def fake_record(main, workers, services):
             end = (step + 1) * s.time
             ops.append(op(("g", step), end - s.comm, end, nbytes=s.nbytes, peers=peers))
             blocked.append(BlockedInterval(end - s.comm, end, ("g", step), ""))
-            marks.append(StepMark(step, step * s.time, end, {"loss": 2.0 + number - step, "samples": 1}))
+            marks.append(StepLogEntry(step, step * s.time, end, {"loss": 2.0 + number - step, "samples": 1}))
         log = rank(number, ops=ops, blocked=blocked, end=main.steps * s.time)
         log.steps.extend(marks)
         logs.append(log)
@@ -116,7 +116,7 @@ def grid(*, engine=None, strategies=None, clusters=("ethernet-1g",), ranks=(2,),
         "batch": 64,
         "single": FakeTimedStrategy(comm=0.0),
     }
-    return Grid(**{**settings, **values})
+    return ComparisonGrid(**{**settings, **values})
 
 
 class RecordingProgress:

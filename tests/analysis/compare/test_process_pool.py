@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from geartrain.analysis.compare.results_table import failure_messages
 from geartrain.analysis.compare.runner import run_grid
-from geartrain.analysis.compare.table import failure_messages
 from tests.analysis.compare.fakes import FakeEngine, RecordingProgress, grid
 
 

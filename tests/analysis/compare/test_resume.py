@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from geartrain.analysis.compare.cell import read_result, run_cell
-from geartrain.analysis.compare.folder import diff_configs
+from geartrain.analysis.compare.output_folder import diff_configs
 from geartrain.analysis.compare.runner import run_grid
+from geartrain.analysis.compare.single_run import read_result, run_comparison_cell
 from geartrain.common.errors import ConfigurationError, DeadlockError
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 
@@ -50,7 +50,7 @@ def test_starting_a_run_clears_its_completion_record(tmp_path):
     run_grid(grid(out=tmp_path), RecordingProgress())
     one = grid(engine=FakeEngine(trouble), out=tmp_path)
     with pytest.raises(KeyboardInterrupt):
-        run_cell(one, one.cells[0])
+        run_comparison_cell(one, one.cells[0])
     assert read_result(one, one.cells[0]) is None and read_result(one, one.cells[1]) is not None
 
 

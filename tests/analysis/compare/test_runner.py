@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from geartrain.analysis.compare.cell import RESULT_KEYS
-from geartrain.analysis.compare.faults import FAULT_KEYS
+from geartrain.analysis.compare.fault_impact import FAULT_IMPACT_FIELDS
+from geartrain.analysis.compare.grid_results import num_runs
 from geartrain.analysis.compare.runner import describe_outcome, run_grid
-from geartrain.analysis.compare.runs import num_runs
+from geartrain.analysis.compare.single_run import RESULT_KEYS
 from geartrain.common.errors import ConfigurationError, DeadlockError, NonFiniteLossError, PlacementError, TaskError
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute import ROOFLINE
@@ -54,7 +54,7 @@ def test_cell_json_has_expected_values():
         "time_to_target": None,
         "analytical_step_time": 1.0,
         "out": None,
-        **dict.fromkeys(FAULT_KEYS),
+        **dict.fromkeys(FAULT_IMPACT_FIELDS),
     }
 
 
@@ -99,7 +99,7 @@ def test_nan_loss_keeps_partial_results(tmp_path):
 
     result = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress()).results[0]
     assert (result.steps, result.mean.step_time, result.error) == (2, 1.0, "the loss of worker 1 became nan in step 2")
-    assert json.loads((tmp_path / result.cell.folder / "run.json").read_text())["summary"]["error"] == result.error
+    assert json.loads((tmp_path / result.cell.folder_name / "run.json").read_text())["summary"]["error"] == result.error
 
 
 def test_interrupted_run_is_written_and_ends_the_grid(tmp_path):
@@ -109,7 +109,7 @@ def test_interrupted_run_is_written_and_ends_the_grid(tmp_path):
 
     comparison = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress())
     assert comparison.interrupted and len(comparison.results) == 1 and not comparison.failed
-    assert (tmp_path / comparison.results[0].cell.folder / "run.json").exists()
+    assert (tmp_path / comparison.results[0].cell.folder_name / "run.json").exists()
 
 
 def test_interrupted_between_cells_keeps_the_results(tmp_path):

@@ -8,10 +8,10 @@ import subprocess
 
 import pytest
 
+from geartrain.analysis.compare.results_table import collect_warnings, failure_messages
 from geartrain.analysis.compare.runner import run_grid
-from geartrain.analysis.compare.table import collect_notes, failure_messages
 from geartrain.common.errors import TaskError
-from geartrain.common.write import lock_folder
+from geartrain.common.output_files import lock_folder
 from tests.analysis.compare.fakes import FakeEngine, RecordingProgress, grid
 
 
@@ -44,7 +44,7 @@ def test_deleted_output_folder_still_returns_results(tmp_path):
     found = run(out, trouble)
     assert [result.mean.step_time for result in found.results] == [1.0, 2.0]
     assert [result.error is None for result in found.results] == [True, False]
-    assert any("compare.json" in line for line in collect_notes(found)) and failure_messages(found)
+    assert any("compare.json" in line for line in collect_warnings(found)) and failure_messages(found)
 
 
 def test_file_size_limit_fails_its_cell(tmp_path):

@@ -1,6 +1,6 @@
 """Handwritten workloads and clusters for planner tests, which avoid tracing a model."""
 
-from geartrain.analysis.planner.request import PlanRequest
+from geartrain.analysis.planner.plan_types import PlanRequest
 from geartrain.perf.cluster.load import parse_cluster
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from geartrain.analysis.compare.folder import FORMAT
+from geartrain.analysis.compare.output_folder import FORMAT_VERSION
 from geartrain.analysis.planner.convergence import ConvergenceStats
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.trace.files import checksummed_json
+from geartrain.perf.trace.run_files import checksummed_json
 
 
 def row(strategy, ranks, steps, reached=True, cluster="local", error=None):
@@ -23,7 +23,7 @@ def row(strategy, ranks, steps, reached=True, cluster="local", error=None):
 
 def folder(path, rows, **asked):
     grid = {
-        "format": FORMAT,
+        "format": FORMAT_VERSION,
         "asked": {"task": "digits", "target_loss": 0.5, **asked},
         "cells": {"a": {"batch": 64}},
         "files": {},
@@ -45,10 +45,10 @@ def test_step_ratios_use_largest_world_size(tmp_path):
         row("diloco", 4, 10, error="it broke"),
     ]
     found = ConvergenceStats.read(folder(tmp_path, rows))
-    assert found.factors == {"synchronous": 1.0, "local_sgd:period=8": 1.5}
-    assert found.unreached == {"top_k": 100}
+    assert found.relative_step_counts == {"synchronous": 1.0, "local_sgd:period=8": 1.5}
+    assert found.steps_without_reaching_target == {"top_k": 100}
     assert (found.task, found.target, found.ranks, found.batch) == ("digits", "loss of 0.5", 4, 64)
-    assert found.origin.startswith("steps to a loss of 0.5 measured on digits with 4 workers and a batch of 64")
+    assert found.provenance.startswith("steps to a loss of 0.5 measured on digits with 4 workers and a batch of 64")
 
 
 @pytest.mark.parametrize(

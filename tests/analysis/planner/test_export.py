@@ -9,7 +9,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.analysis.planner.export import PlanInputNames, as_command, as_json, as_python, as_toml
-from geartrain.analysis.planner.request import Candidate, Plan
+from geartrain.analysis.planner.plan_types import Plan, PlanCandidate
 from geartrain.analysis.predict.analytical import predict
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
@@ -17,8 +17,8 @@ from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import from_table, parse
 from tests.analysis.planner import builders
 
-NAMES = PlanInputNames(kind="workload", subject="resnet18", cluster="ethernet-10g")
-DIGITS = PlanInputNames(kind="task", subject="digits", cluster="ethernet-10g")
+NAMES = PlanInputNames(kind="workload", model_name="resnet18", cluster="ethernet-10g")
+DIGITS = PlanInputNames(kind="task", model_name="digits", cluster="ethernet-10g")
 STRATEGIES = [
     "synchronous",
     "synchronous:overlap=false,bucket_size=none",
@@ -32,7 +32,7 @@ STRATEGIES = [
 def make_plan(text, **changes):
     asked = builders.plan_request(**changes)
     closed = predict(asked.run_spec(parse(text), 4, 8))
-    return Plan(request=asked, best=Candidate(analytical=closed), explanations=("slow: slower",))
+    return Plan(request=asked, best=PlanCandidate(analytical=closed), explanations=("slow: slower",))
 
 
 @pytest.mark.parametrize("text", STRATEGIES)
@@ -73,7 +73,7 @@ def test_workload_script_prints_prediction(tmp_path, capsys):
 
 def test_pipeline_export_includes_resolved_options(tmp_path):
     asked = builders.plan_request(workload=task_workload(Digits()))
-    plan = Plan(request=asked, best=Candidate(analytical=predict(asked.run_spec(parse("spp:pp=2"), 2, 8))))
+    plan = Plan(request=asked, best=PlanCandidate(analytical=predict(asked.run_spec(parse("spp:pp=2"), 2, 8))))
     run = run_exported_script(plan, DIGITS, tmp_path)["run"]
     assert run.strategy.plan is not None and run.strategy.order is not None
     simulated = dataclasses.replace(run, engine="simulated", cluster="ethernet-10g", compute="roofline")
@@ -92,9 +92,9 @@ def test_exports_include_non_default_values():
 
 def test_checkpointing_is_exported_as_workload_option():
     assert NAMES.with_checkpointing("blocks") == "resnet18:activation_checkpoint=blocks"
-    other = PlanInputNames(kind="workload", subject="gpt2-xl:dtype=bf16", cluster="dgx-a100")
+    other = PlanInputNames(kind="workload", model_name="gpt2-xl:dtype=bf16", cluster="dgx-a100")
     assert other.with_checkpointing("0-3+7") == "gpt2-xl:dtype=bf16,activation_checkpoint=0-3+7"
     assert (
-        PlanInputNames(kind="workload", subject="a/b.py:make", cluster="").with_checkpointing("all")
+        PlanInputNames(kind="workload", model_name="a/b.py:make", cluster="").with_checkpointing("all")
         == "a/b.py:make:activation_checkpoint=all"
     )

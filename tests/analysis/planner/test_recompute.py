@@ -7,14 +7,14 @@ import pytest
 from geartrain.analysis.planner import batch_size
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.analysis.planner.recompute import (
-    MEMORY_HEADROOM,
+    MEMORY_HEADROOM_FRACTION,
     format_block_ranges,
     recompute_choices,
     select_recomputed_blocks,
 )
 from geartrain.analysis.predict.memory import RankMemory
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.models.options import parse_workload_name
+from geartrain.models.workload_options import parse_workload_name
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.perf.workload.transforms import with_activation_checkpointing
 from tests.analysis.planner import builders
@@ -38,7 +38,7 @@ def test_recomputed_block_stores_input_and_repeats_forward():
 def test_fewest_blocks_that_fit_are_recomputed(missing, text):
     """Recomputing a block frees three quarters of its 64 MiB, but one block is live in full at a time."""
     block, limit = 64 * builders.MIB, builders.GIB
-    total = round(limit * (1 - MEMORY_HEADROOM) + missing * block) - block // 4
+    total = round(limit * (1 - MEMORY_HEADROOM_FRACTION) + missing * block) - block // 4
     assert select_recomputed_blocks(builders.block_workload(), 1, DEVICE, ROOFLINE, memory(total, limit)) == text
 
 
@@ -59,28 +59,32 @@ def test_block_indices_are_formatted_as_ranges():
 
 def test_batches_grow_until_all_blocks_are_recomputed():
     """On a 1 GiB device with 48 MiB of model state, a sample saves 256 MiB, or 64 MiB if checkpointed."""
-    plans = batch_size.batch_plans(Predictor(builders.plan_request(allow_recompute=True)), 4)
-    kept = [plan.samples for plan in plans if not plan.checkpointing]
-    again = [(plan.samples, plan.checkpointing) for plan in plans if plan.checkpointing]
+    plans = batch_size.feasible_batch_plans(Predictor(builders.plan_request(allow_recompute=True)), 4)
+    kept = [plan.local_batch_size for plan in plans if not plan.checkpointing]
+    again = [(plan.local_batch_size, plan.checkpointing) for plan in plans if plan.checkpointing]
     assert kept == [1, 2, 3]
     assert [samples for samples, _ in again] == [4, 6, 8, 12]  # 16 have 1 GiB of inputs
     assert again[-1][1] == "blocks"
     assert all(plan.prediction.fits for plan in plans)
     # Larger batches recompute more blocks, so compute per sample grows.
-    compute = [plan.prediction.compute / plan.samples for plan in plans]
+    compute = [plan.prediction.compute / plan.local_batch_size for plan in plans]
     assert compute[-1] > compute[3] > compute[0] * 1.01
 
 
 def test_without_recompute_batches_stop_when_memory_is_full():
-    plans = batch_size.batch_plans(Predictor(builders.plan_request()), 4)
-    assert [(plan.samples, plan.checkpointing) for plan in plans] == [(1, ""), (2, ""), (3, "")]
+    plans = batch_size.feasible_batch_plans(Predictor(builders.plan_request()), 4)
+    assert [(plan.local_batch_size, plan.checkpointing) for plan in plans] == [(1, ""), (2, ""), (3, "")]
 
 
 def test_shortlist_picks_smallest_near_best_batch():
-    plans = batch_size.batch_plans(Predictor(builders.plan_request(cluster=builders.cluster("1000 Gbit/s"))), 4)
-    assert [plan.samples for plan in batch_size.shortlist_batches(plans)] == [1]  # no gain: communication is free
-    slow = batch_size.batch_plans(Predictor(builders.plan_request(cluster=builders.cluster("1 Gbit/s"))), 4)
-    assert [plan.samples for plan in batch_size.shortlist_batches(slow)] == [3]
+    plans = batch_size.feasible_batch_plans(
+        Predictor(builders.plan_request(cluster=builders.cluster("1000 Gbit/s"))), 4
+    )
+    assert [plan.local_batch_size for plan in batch_size.shortlist_batches(plans)] == [
+        1
+    ]  # no gain: communication is free
+    slow = batch_size.feasible_batch_plans(Predictor(builders.plan_request(cluster=builders.cluster("1 Gbit/s"))), 4)
+    assert [plan.local_batch_size for plan in batch_size.shortlist_batches(slow)] == [3]
 
 
 def test_blocks_can_be_checkpointed_by_index():

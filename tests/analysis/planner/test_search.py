@@ -7,10 +7,16 @@ import re
 
 import pytest
 
-from geartrain.analysis.planner import confirm, explain, lemmas, notes, search_space
+from geartrain.analysis.planner import (
+    explain_ranking,
+    plan_explanation,
+    scaling_bounds,
+    search_space,
+    simulation_rerank,
+)
 from geartrain.analysis.planner.convergence import ConvergenceStats
+from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.planner.predictor import Predictor
-from geartrain.analysis.planner.request import Candidate
 from geartrain.analysis.planner.search import plan
 from geartrain.analysis.predict.analytical import predict
 from geartrain.api import plan as planning
@@ -60,22 +66,24 @@ def test_plan_ranks_one_candidate_per_strategy():
     assert len(found.explanations) == len(found.runners_up)
     rejected = dict(found.rejected)
     assert "switch that sums" in rejected["switchml"]
-    assert {one.strategy.name for one in found.faster} <= set(search_space.inexact_strategies())
+    assert {one.strategy.name for one in found.faster_inexact_candidates} <= set(
+        search_space.convergence_changing_strategies()
+    )
 
 
 def test_only_exact_strategies_are_ranked_by_time():
-    for name in search_space.exact_strategies():
+    for name in search_space.sync_equivalent_strategies():
         if name != "single":
             limits = parse(name).equivalences()
             assert any(limit.reference.name in ("synchronous", "single") for limit in limits), name
             assert any(type(limit.special_case) is STRATEGY_REGISTRY[name].kind for limit in limits), name
     everything = {
-        *search_space.exact_strategies(),
+        *search_space.sync_equivalent_strategies(),
         *search_space.incomparable_strategies(),
-        *search_space.inexact_strategies(),
+        *search_space.convergence_changing_strategies(),
     }
     assert everything == set(STRATEGY_REGISTRY)
-    for name in search_space.exact_strategies():
+    for name in search_space.sync_equivalent_strategies():
         for setting, values in parse(name).search_space.items():
             assert list(search_space.option_variants(parse(name), setting, ())) == []
             for strategy in search_space.option_variants(parse(name), setting, values[:1]):
@@ -96,24 +104,26 @@ def test_workers_that_add_nothing_are_left_out():
     pairs = told.nodes[0].model_copy(update={"devices_per_node": 2})
     found = plan(builders.plan_request(cluster=told.model_copy(update={"nodes": (pairs,), "topology": inner}), batch=4))
     assert found.best.ranks == 2
-    assert {one.ranks for one in found.slower} == {4}
-    assert all(one.score < found.best.score for one in found.faster)
-    assert not {str(one.strategy) for one in found.faster} & {str(one.strategy) for one in found.slower}
+    assert {one.ranks for one in found.slower_inexact_candidates} == {4}
+    assert all(one.score < found.best.score for one in found.faster_inexact_candidates)
+    assert not {str(one.strategy) for one in found.faster_inexact_candidates} & {
+        str(one.strategy) for one in found.slower_inexact_candidates
+    }
 
 
 def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):
     asked = builders.plan_request(batch=8, num_simulated=1)
     predictor = Predictor(asked)
-    first, second = (Candidate(analytical=predictor(parse(text), 4, 8)) for text in ("mg_wfbp", "synchronous"))
-    real = confirm.simulate
+    first, second = (PlanCandidate(analytical=predictor(parse(text), 4, 8)) for text in ("mg_wfbp", "synchronous"))
+    real = simulation_rerank.simulate
 
     def simulate(question, steps):
         if question.strategy.name == "mg_wfbp":
             raise ConfigurationError("no shapes")
         return real(question, steps=steps)
 
-    monkeypatch.setattr(confirm, "simulate", simulate)
-    found = confirm.rerank_by_simulation([first, second], predictor, lambda what: None)
+    monkeypatch.setattr(simulation_rerank, "simulate", simulate)
+    found = simulation_rerank.rerank_by_simulation([first, second], predictor, lambda what: None)
     assert [one.strategy.name for one in found if one.simulated] == ["synchronous"]
     assert predictor.rejected["simulation of mg_wfbp"] == "no shapes"
 
@@ -131,7 +141,7 @@ def test_min_efficiency_limits_worker_count():
 
 
 def _notes(asked, candidate):
-    return list(notes.plan_notes(Predictor(asked), candidate, candidate, ()))
+    return list(plan_explanation.plan_notes(Predictor(asked), candidate, candidate, ()))
 
 
 def test_unreachable_efficiency_due_to_memory_raises():
@@ -144,9 +154,11 @@ def test_lemma_2_gives_the_first_number_of_servers():
     asked = builders.plan_request(batch=8)
     alone = predict(asked.run_spec(parse("synchronous"), 4, 8)).compute
     size = 4 * (4 * 2**20 + 1024)
-    assert notes.required_servers(Predictor(asked), 4, 8) == lemmas.min_servers(size, 4, 1.25e9, alone)
+    assert plan_explanation.required_servers(Predictor(asked), 4, 8) == scaling_bounds.min_servers(
+        size, 4, 1.25e9, alone
+    )
     slow = builders.plan_request(batch=8, cluster=builders.cluster("1 Gbit/s"))
-    first = Candidate(analytical=predict(slow.run_spec(parse("synchronous"), 4, 8)))
+    first = PlanCandidate(analytical=predict(slow.run_spec(parse("synchronous"), 4, 8)))
     assert any("takes 42 servers" in note and "more than there are" in note for note in _notes(slow, first))
 
 
@@ -206,11 +218,11 @@ def test_the_best_are_simulated_and_reordered():
 
 
 def test_large_job_is_corrected_by_smaller_simulation(monkeypatch):
-    monkeypatch.setattr(confirm, "MAX_SIMULATED_RANKS", 2)
+    monkeypatch.setattr(simulation_rerank, "MAX_SIMULATED_RANKS", 2)
     asked = builders.plan_request(batch=8, num_simulated=1)
     predictor = Predictor(asked)
-    first = Candidate(analytical=predictor(parse("synchronous"), 4, 8))
-    (found,) = confirm.rerank_by_simulation([first], predictor, lambda what: None)
+    first = PlanCandidate(analytical=predictor(parse("synchronous"), 4, 8))
+    (found,) = simulation_rerank.rerank_by_simulation([first], predictor, lambda what: None)
     assert (found.simulated.spec.ranks, found.simulated.spec.batch) == (2, 4)
     form = predict(asked.run_spec(parse("synchronous"), 2, 4))
     assert found.step_time == pytest.approx(first.step_time * found.simulated.step_time / form.step_time)
@@ -223,20 +235,24 @@ def test_large_job_is_corrected_by_smaller_simulation(monkeypatch):
 def test_explanation_lists_components_of_the_gap():
     asked = builders.plan_request(batch=8)
     base = predict(asked.run_spec(parse("synchronous"), 4, 8))
-    best = Candidate(analytical=dataclasses.replace(base, step_time=0.010, compute=0.008, exposed_communication=0.002))
+    best = PlanCandidate(
+        analytical=dataclasses.replace(base, step_time=0.010, compute=0.008, exposed_communication=0.002)
+    )
     slow = dataclasses.replace(base, step_time=0.016, compute=0.007, exposed_communication=0.005, wait=0.004)
-    told = explain.explain_slowdown(best, Candidate(analytical=slow))
+    told = explain_ranking.explain_slowdown(best, PlanCandidate(analytical=slow))
     assert told.startswith("synchronous: 60.00% slower, 6 ms more a step: ")
     assert "4 ms more waiting, 3 ms more exposed communication, although 1 ms less computing" in told
-    twice = explain.explain_slowdown(
-        best, Candidate(analytical=base, steps_factor=2.0, correction=0.010 / base.step_time)
+    twice = explain_ranking.explain_slowdown(
+        best, PlanCandidate(analytical=base, relative_step_count=2.0, simulated_time_ratio=0.010 / base.step_time)
     )
     assert "2 times as slow" in twice and "it needs 2 times the steps" in twice
-    fewer = explain.explain_slowdown(best, Candidate(analytical=slow, steps_factor=0.8))
+    fewer = explain_ranking.explain_slowdown(best, PlanCandidate(analytical=slow, relative_step_count=0.8))
     assert fewer.endswith("(it needs 20% fewer steps)")
-    assert "the same time" in explain.explain_slowdown(best, best)
+    assert "the same time" in explain_ranking.explain_slowdown(best, best)
     larger = dataclasses.replace(base, spec=asked.run_spec(parse("synchronous"), 4, 16), step_time=0.030)
-    assert "50.00% slower, 5 ms more for 8 samples" in explain.explain_slowdown(best, Candidate(analytical=larger))
+    assert "50.00% slower, 5 ms more for 8 samples" in explain_ranking.explain_slowdown(
+        best, PlanCandidate(analytical=larger)
+    )
 
 
 def statistics(**factors):
@@ -246,8 +262,8 @@ def statistics(**factors):
         ranks=2,
         batch=32,
         date="2026-01-01",
-        factors=factors,
-        unreached={"dasgd": 50},
+        relative_step_counts=factors,
+        steps_without_reaching_target={"dasgd": 50},
     )
 
 
@@ -256,17 +272,17 @@ def test_inexact_strategies_are_ranked_by_measured_steps():
         workload=builders.block_workload(flop=1e10), batch=8, cluster=builders.cluster("500 Mbit/s")
     )
     plain = plan(asked)
-    assert plain.best.strategy.name in search_space.exact_strategies()
-    assert "local_sgd" in {one.strategy.name for one in plain.faster}
+    assert plain.best.strategy.name in search_space.sync_equivalent_strategies()
+    assert "local_sgd" in {one.strategy.name for one in plain.faster_inexact_candidates}
     few_steps = plan(dataclasses.replace(asked, statistics=statistics(synchronous=1.0, local_sgd=1.1)))
     assert str(few_steps.best.strategy) == "local_sgd"
-    assert few_steps.best.steps_factor == 1.1
+    assert few_steps.best.relative_step_count == 1.1
     assert few_steps.best.score == pytest.approx(1.1 * few_steps.best.analytical.step_time / 8)
     assert any(re.search("measured on digits with 2 workers .* is assumed", note) for note in few_steps.notes)
     assert dict(few_steps.rejected)["dasgd"] == "it did not reach the target within 50 steps"
-    assert "dasgd" not in {one.strategy.name for one in few_steps.faster}
+    assert "dasgd" not in {one.strategy.name for one in few_steps.faster_inexact_candidates}
     many_steps = plan(dataclasses.replace(asked, statistics=statistics(synchronous=1.0, local_sgd=50.0)))
-    assert many_steps.best.strategy.name in search_space.exact_strategies()
+    assert many_steps.best.strategy.name in search_space.sync_equivalent_strategies()
 
 
 @pytest.mark.parametrize(("steps", "best"), [(1.2, "local_sgd:period=8"), (3.0, "local_sgd")])
@@ -278,7 +294,7 @@ def test_every_measured_option_value_is_ranked(steps, best):
     )
     found = plan(dataclasses.replace(slow, statistics=measured))
     assert str(found.best.strategy) == best
-    few = {str(one.strategy): one.steps_factor for one in (found.best, *found.runners_up)}
+    few = {str(one.strategy): one.relative_step_count for one in (found.best, *found.runners_up)}
     assert (few["local_sgd"], few["local_sgd:period=8"]) == (1.1, steps)
     assert "keeps no more of it than its name" in dict(found.rejected)["star"]
 
@@ -288,7 +304,7 @@ def test_inexact_strategies_are_evaluated_with_all_workers():
     asked = builders.plan_request(batch=4, cluster=builders.cluster("500 Mbit/s", memory="4 GiB"))
     plain = plan(asked)
     assert plain.best.ranks == 1
-    diloco = next(one for one in plain.faster if one.strategy.name == "diloco")
+    diloco = next(one for one in plain.faster_inexact_candidates if one.strategy.name == "diloco")
     assert diloco.ranks == 4
     assert diloco.analytical.throughput > plain.best.analytical.throughput
     found = plan(dataclasses.replace(asked, statistics=statistics(synchronous=1.0, diloco=1.0)))

@@ -8,7 +8,7 @@ from geartrain.analysis.predict.analytical import estimate_step_cost, predict
 from geartrain.analysis.predict.simulated import simulate
 from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, TaskError
 from geartrain.perf.cluster import LinkSpec
-from geartrain.perf.cluster.measured import HostContention, Measurements
+from geartrain.perf.cluster.measurements import HostContention, Measurements
 from geartrain.perf.compute.compute import ConstantCompute
 from tests.analysis.predict.toy_setup import FLOPS, MEBI, RATE, cluster, make_spec, workload
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from geartrain.analysis.predict.analytical import predict
-from geartrain.analysis.predict.bottleneck import break_even, explain
+from geartrain.analysis.predict.bottleneck import explain, find_break_even_value
 from geartrain.perf.cluster import LinkSpec
 from tests.analysis.predict.toy_setup import FLOPS, MEBI, RATE, cluster, make_spec, workload
 
@@ -38,13 +38,13 @@ def test_break_even_bandwidth_matches_formula():
     """4 b / (C + 1.5 S / r) = b / C  <=>  r = 1.5 S / (3 C)."""
     asked = make_spec(cluster=cluster(rate=RATE / 100))
     alone = predict(make_spec("single", ranks=1, batch=8)).throughput
-    found = break_even(asked, "links.bandwidth", lambda one: one.throughput - alone, 1e3, 1e12)
+    found = find_break_even_value(asked, "links.bandwidth", lambda one: one.throughput - alone, 1e3, 1e12)
     assert found == pytest.approx(1.5 * SIZE / (3 * COMPUTE), rel=2e-4)
     assert "faster than one node above 699.1 Mbit/s" in explain(predict(asked)).sentence
 
 
 def test_break_even_is_none_without_sign_change():
-    assert break_even(make_spec(), "links.bandwidth", lambda one: 1.0, 1e3, 1e12) is None
+    assert find_break_even_value(make_spec(), "links.bandwidth", lambda one: 1.0, 1e3, 1e12) is None
 
 
 def test_high_latency_is_latency_bound():

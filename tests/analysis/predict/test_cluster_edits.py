@@ -9,14 +9,14 @@ from geartrain.analysis.predict.cluster_edits import (
     with_faster_devices,
 )
 from geartrain.common.errors import ClusterError
-from geartrain.perf.cluster import LinkSpec, Matrix, TwoLevel, load_cluster
+from geartrain.perf.cluster import LinkSpec, Matrix, TwoLevelTopology, load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride
 from tests.analysis.predict.toy_setup import cluster
 
 MULTI_DEVICE = cluster(per_node=2, inner=LinkSpec(bandwidth=1e10, latency=1e-6))
 TWO_LEVEL = MULTI_DEVICE.model_copy(
     update={
-        "topology": TwoLevel(
+        "topology": TwoLevelTopology(
             link=LinkSpec(bandwidth=1e9, latency=0.0), intra_node=MULTI_DEVICE.topology.intra_node, nodes_per_switch=2
         )
     }

@@ -3,11 +3,11 @@
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.planner.request import PlanRequest
+from geartrain.analysis.planner.plan_types import PlanRequest
 from geartrain.analysis.planner.search import plan
-from geartrain.analysis.validation.grid import STUDIES_DIR
-from geartrain.analysis.validation.published import load_figures
-from geartrain.analysis.validation.quantities import memory, step_time
+from geartrain.analysis.validation.case_config import STUDIES_DIR
+from geartrain.analysis.validation.predicted_metrics import memory, step_time
+from geartrain.analysis.validation.published_results import load_figures
 from geartrain.common.errors import StrategyError
 from geartrain.models import get_workload
 from geartrain.perf.cluster import load_cluster
@@ -74,4 +74,6 @@ def test_plan_considers_megatron_and_diloco_over_shards():
     workload = get_workload("llama2-70b:seq_len=128,num_layers=2,attention=fused")
     result = plan(PlanRequest(workload=workload, cluster=load_cluster("p3dn"), ranks=16, batch=32, num_simulated=0))
     assert "megatron" in {candidate.strategy.name for candidate in (result.best, *result.runners_up)}
-    assert "parallel:dp_shard=8,replicate=diloco" in {str(item.strategy) for item in (*result.faster, *result.slower)}
+    assert "parallel:dp_shard=8,replicate=diloco" in {
+        str(item.strategy) for item in (*result.faster_inexact_candidates, *result.slower_inexact_candidates)
+    }

@@ -2,10 +2,10 @@
 
 import json
 
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.files import RunFolder
-from geartrain.perf.trace.log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepMark
-from geartrain.perf.trace.means import busiest_rank_bytes, mean_step
+from geartrain.perf.trace.mean_step_times import busiest_rank_bytes, mean_step
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
+from geartrain.perf.trace.run_files import RunFolder
+from geartrain.perf.trace.time_breakdown import break_down_run
 
 COMPUTE, TRANSFER = 0.004, 0.002
 
@@ -23,7 +23,7 @@ def make_rank_log(rank, num_ranks, steps, *, delay=0.0, role="worker", backgroun
         if background:
             log.blocked.append(BlockedInterval(begin, begin + COMPUTE, None, "averaging", "queue"))
             log.spans.append(Span(begin, begin + COMPUTE / 2, "mix <b>models</b>", "averaging"))
-        log.steps.append(StepMark(step, begin, end, {"loss": 2.0 / (step + 1), "samples": 8}))
+        log.steps.append(StepLogEntry(step, begin, end, {"loss": 2.0 / (step + 1), "samples": 8}))
     log.end = steps * length
     return log
 

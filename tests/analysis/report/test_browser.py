@@ -14,7 +14,7 @@ from html import unescape
 
 import pytest
 
-from geartrain.analysis.report.page import write_report
+from geartrain.analysis.report.html_report import write_report
 from tests.analysis.report.run_folders import make_record, write_grid, write_run, write_validation
 
 BROWSER = next(

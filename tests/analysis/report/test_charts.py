@@ -14,13 +14,13 @@ from geartrain.analysis.report.charts import (
     ChartAxis,
     HeatmapCell,
     LineSeries,
-    ParityPoint,
+    PredictedVsMeasuredPoint,
     TimeBar,
     auto_axis,
     bar_chart,
     heatmap_chart,
     line_chart,
-    parity_chart,
+    predicted_vs_measured_chart,
     stacked_time_chart,
 )
 from geartrain.analysis.report.rendering import render_svg
@@ -77,13 +77,17 @@ def test_bar_segments_are_proportional_and_may_be_empty():
 
 
 def test_long_bar_label_is_truncated_before_its_suffix():
-    svg = render_svg(stacked_time_chart([TimeBar(name="n" * 80, segments=(1, 0, 0), suffix=", 4 workers")]))
+    svg = render_svg(stacked_time_chart([TimeBar(name="n" * 80, segments=(1, 0, 0), label_suffix=", 4 workers")]))
     assert "…, 4 workers<" in svg and "n" * 80 + ", 4 workers" in svg
 
 
 def test_parity_chart_has_log_axes_and_a_band_of_the_tolerance():
-    points = [ParityPoint("a", 1, 1, "s", hollow=True), ParityPoint("b", 2, 2, "s"), ParityPoint("c", 4, 2, "s")]
-    chart = parity_chart(points, 0.12)
+    points = [
+        PredictedVsMeasuredPoint("a", 1, 1, "s", hollow=True),
+        PredictedVsMeasuredPoint("b", 2, 2, "s"),
+        PredictedVsMeasuredPoint("c", 4, 2, "s"),
+    ]
+    chart = predicted_vs_measured_chart(points, 0.12)
     chart.to_dict(validate=True)
     markers = find_marks(chart, "symbol")
     (x1, y1), (x2, y2), (x4, y4) = (numbers(marker.get("transform")) for marker in markers)
@@ -97,10 +101,10 @@ def test_parity_chart_has_log_axes_and_a_band_of_the_tolerance():
 def test_hostile_labels_render_as_text(text):
     cell = HeatmapCell(0, 0, "A", text, text)
     for chart in (
-        line_chart([replace(LINE, name=text, variant=text)], X, Y),
+        line_chart([replace(LINE, name=text, dash_legend_label=text)], X, Y),
         stacked_time_chart([TimeBar(name=text, segments=(1, 0, 0))]),
         bar_chart([(text, 1.0, text)], X),
-        parity_chart([ParityPoint(text, 1, 1, text)], 0.1),
+        predicted_vs_measured_chart([PredictedVsMeasuredPoint(text, 1, 1, text)], 0.1),
         heatmap_chart([cell], columns=[text], rows=[text], x_title="x", y_title="y", colors={text: "red"}),
     ):
         tags = {node.tag.partition("}")[2] for node in ElementTree.fromstring(render_svg(chart)).iter()}
@@ -109,13 +113,13 @@ def test_hostile_labels_render_as_text(text):
 
 def test_charts_use_only_colors_that_dark_mode_replaces():
     assert len(set(COLORS.values())) == len(COLORS)
-    bar = TimeBar(name="a", segments=(1, 1, 1), estimate=3)
-    for chart in (line_chart([replace(BANDED, variant="v")], X, Y), stacked_time_chart([bar])):
+    bar = TimeBar(name="a", segments=(1, 1, 1), analytical_seconds=3)
+    for chart in (line_chart([replace(BANDED, dash_legend_label="v")], X, Y), stacked_time_chart([bar])):
         used = set(re.findall(r' (?:fill|stroke)="([^"]+)"', render_svg(chart)))
         assert used <= {*COLORS.values(), "none", "transparent"}
 
 
 @pytest.mark.multi
 def test_importing_the_report_does_not_import_altair():
-    code = "import sys, geartrain.analysis.report.page; assert not {'altair', 'vl_convert'} & set(sys.modules)"
+    code = "import sys, geartrain.analysis.report.html_report; assert not {'altair', 'vl_convert'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=90)

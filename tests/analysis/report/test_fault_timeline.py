@@ -5,7 +5,7 @@ from math import inf
 
 from geartrain.analysis.report.fault_timeline import fault_figure
 from geartrain.analysis.report.run_loader import read_run
-from geartrain.perf.trace.log import Incident, Restart
+from geartrain.perf.trace.rank_log import Incident, Restart
 from tests.analysis.report.html_helpers import figure_html
 from tests.analysis.report.run_folders import make_record, write_run
 

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from geartrain.analysis.report.charts import BEST_PREFIX
-from geartrain.analysis.report.glossary import COLUMNS
+from geartrain.analysis.report.charts import BEST_RUN_LABEL_PREFIX
+from geartrain.analysis.report.glossary import COLUMN_DEFINITIONS
 from geartrain.analysis.report.ranking import MAX_RANKING_BARS, best_runs, ranking_figure, sort_best_first
 from geartrain.analysis.report.summary import group_runs
 from tests.analysis.report.html_helpers import figure_html, runs_table_html
@@ -40,8 +40,8 @@ def test_time_to_target_takes_precedence():
 
 def test_chart_marks_the_best_run():
     html = ranking_html(SLOW, TWO_WORKERS, FAST)
-    assert f"{BEST_PREFIX}synchronous" in html and "Step time with 4 workers" in html
-    assert html.count(BEST_PREFIX) == 1 and BEST_PREFIX not in ranking_html(FAST)
+    assert f"{BEST_RUN_LABEL_PREFIX}synchronous" in html and "Step time with 4 workers" in html
+    assert html.count(BEST_RUN_LABEL_PREFIX) == 1 and BEST_RUN_LABEL_PREFIX not in ranking_html(FAST)
     many = [replace(FAST, strategy=f"s{i}", step_time=0.01 + i) for i in range(MAX_RANKING_BARS + 3)]
     assert "3 more runs are in the table" in ranking_html(*many)
 
@@ -49,7 +49,7 @@ def test_chart_marks_the_best_run():
 def test_table_marks_the_best_run_and_defines_its_columns():
     table = runs_table_html([SLOW, FAST])
     assert table.count('<tr class="best">') == 2  # in the main and the extra table
-    assert table.index(f"{BEST_PREFIX}synchronous") < table.index("parameter_")
-    assert f'title="{COLUMNS["exposed comm."]}"' in table
+    assert table.index(f"{BEST_RUN_LABEL_PREFIX}synchronous") < table.index("parameter_")
+    assert f'title="{COLUMN_DEFINITIONS["exposed comm."]}"' in table
     assert "runs, the best first" not in table
     assert "14 runs, the best first" in runs_table_html([FAST] * 14)

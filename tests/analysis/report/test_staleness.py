@@ -2,10 +2,10 @@
 
 import json
 
-from geartrain.analysis.report.page import report_html
+from geartrain.analysis.report.html_report import report_html
 from geartrain.analysis.report.run_figures import MAX_HISTOGRAM_BINS, staleness_figure
 from geartrain.analysis.report.run_loader import read_run
-from geartrain.perf.trace.files import RUN_FILE, STEPS_FILE
+from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE
 from tests.analysis.report.html_helpers import figure_html
 
 

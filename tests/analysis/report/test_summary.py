@@ -84,7 +84,9 @@ def test_first_run_to_reach_the_target_is_named():
 
 def test_unreached_target_is_reported():
     raw = {"config": {"targets": {"loss": 0.1}}}
-    assert summary_sentences(replace(FAST, raw=raw), replace(SLOW, raw=raw))[1] == "No run reached the target."
+    assert (
+        summary_sentences(replace(FAST, raw_json=raw), replace(SLOW, raw_json=raw))[1] == "No run reached the target."
+    )
     assert "No run reached the target." not in summary_sentences(FAST, SLOW)
 
 
@@ -110,5 +112,6 @@ def test_group_titles_name_the_fields_that_vary():
 
 def test_title_names_task_cluster_and_engine():
     assert (
-        report_title([replace(FAST, raw={"virtual": True})]) == "digits on ethernet-1g, simulated engine (virtual time)"
+        report_title([replace(FAST, raw_json={"virtual": True})])
+        == "digits on ethernet-1g, simulated engine (virtual time)"
     )

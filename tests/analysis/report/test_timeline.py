@@ -1,10 +1,10 @@
 import pytest
 
+from geartrain.analysis.report.template_views import FigureView
 from geartrain.analysis.report.timeline import TimelineInterval, build_timeline, select_ranks, timeline_view
-from geartrain.analysis.report.views import FigureView
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.chrome import chrome_trace
+from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.summary import summarise
+from geartrain.perf.trace.time_breakdown import break_down_run
 from tests.analysis.report.html_helpers import figure_html
 from tests.analysis.report.run_folders import make_record
 

@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from geartrain.analysis.report.page import report_html, write_report
+from geartrain.analysis.report.html_report import report_html, write_report
 from geartrain.analysis.report.prediction_error import SavedValidationSection, checks_from_runs, read_validations
 from geartrain.analysis.report.run_loader import read_runs
-from geartrain.analysis.report.run_pairs import pair_runs, paired_timeline
+from geartrain.analysis.report.simulated_vs_measured import pair_runs, paired_timeline
 from geartrain.analysis.report.validation_views import (
     MAX_EXPANDED_NOTES,
     MAX_EXPANDED_ROWS,

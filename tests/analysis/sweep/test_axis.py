@@ -2,22 +2,22 @@
 
 import pytest
 
-from geartrain.analysis.sweep.axis import check_axis, parse_vary
+from geartrain.analysis.sweep.axis import check_axis, parse_sweep_axis
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster import load_cluster
 
 
 def test_positive_range_is_log_spaced():
-    axis = parse_vary("links.bandwidth=1Gbit/s..100Gbit/s:5")
+    axis = parse_sweep_axis("links.bandwidth=1Gbit/s..100Gbit/s:5")
     assert (axis.key, axis.quantity, axis.is_log_scale, axis.is_integer) == ("links.bandwidth", "rate", True, False)
     assert axis.values == pytest.approx([1.25e8, 3.95285e8, 1.25e9, 3.95285e9, 1.25e10], rel=1e-6)
     assert (axis.values[0], axis.values[-1]) == (1.25e8, 1.25e10)
     assert [axis.format_value(value) for value in axis.values[::2]] == ["1 Gbit/s", "10 Gbit/s", "100 Gbit/s"]
-    assert len(parse_vary("links.bandwidth=1Gbit/s..100Gbit/s").values) == 25
+    assert len(parse_sweep_axis("links.bandwidth=1Gbit/s..100Gbit/s").values) == 25
 
 
 def test_range_from_zero_is_evenly_spaced():
-    axis = parse_vary("links.latency=0us..1ms:5")
+    axis = parse_sweep_axis("links.latency=0us..1ms:5")
     assert axis.values == pytest.approx([0, 2.5e-4, 5e-4, 7.5e-4, 1e-3])
     assert not axis.is_log_scale
 
@@ -36,14 +36,14 @@ def test_range_from_zero_is_evenly_spaced():
     ],
 )
 def test_ranges_and_lists_are_parsed(text, values):
-    parsed = parse_vary(text).values
+    parsed = parse_sweep_axis(text).values
     assert parsed == (pytest.approx(values) if isinstance(values[0], float) else values)
 
 
 def test_values_are_formatted_as_strategy_options():
-    axis = parse_vary("strategy.bucket_size=1MiB..4MiB:3")
+    axis = parse_sweep_axis("strategy.bucket_size=1MiB..4MiB:3")
     assert [axis.format_option(value) for value in axis.values] == ["1MiB", "2MiB", "4MiB"]
-    assert parse_vary("strategy.period=1..4").format_option(4) == "4"
+    assert parse_sweep_axis("strategy.period=1..4").format_option(4) == "4"
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_values_are_formatted_as_strategy_options():
 )
 def test_invalid_axis_raises(text, message):
     with pytest.raises(ConfigurationError, match=message):
-        parse_vary(text)
+        parse_sweep_axis(text)
 
 
 @pytest.mark.parametrize(
@@ -82,4 +82,4 @@ def test_invalid_axis_raises(text, message):
 )
 def test_unknown_cluster_field_or_wrong_unit_raises(text, message):
     with pytest.raises(ConfigurationError, match=message):
-        check_axis(parse_vary(text), load_cluster("ethernet-10g"))
+        check_axis(parse_sweep_axis(text), load_cluster("ethernet-10g"))

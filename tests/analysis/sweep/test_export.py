@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from geartrain.analysis.sweep.axis import parse_vary
+from geartrain.analysis.sweep.axis import parse_sweep_axis
 from geartrain.analysis.sweep.result import Sweep
 from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.common.errors import TaskError
@@ -24,7 +24,7 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 def save_sweep(folder, *vary, names=STRATEGIES):
     grid = run_sweep(
-        [make_spec(name, cluster=cluster(latency=1e-4)) for name in names], [parse_vary(text) for text in vary]
+        [make_spec(name, cluster=cluster(latency=1e-4)) for name in names], [parse_sweep_axis(text) for text in vary]
     )
     Sweep(grid, "small", "on a machine", "analytical model").save(folder)
     return grid

@@ -6,8 +6,8 @@ import pytest
 
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.cluster_edits import get_cluster_value
-from geartrain.analysis.sweep.axis import parse_vary
-from geartrain.analysis.sweep.grid import ONE_NODE
+from geartrain.analysis.sweep.axis import parse_sweep_axis
+from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL
 from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.analysis.sweep.summary import summarize_sweep
 from geartrain.common.units import format_bandwidth
@@ -21,7 +21,9 @@ PLAIN = "synchronous:overlap=false,bucket_size=none"
 
 def sweep_small_model(*vary, strategies=(PLAIN,), weak_scaling=True, **more):
     return run_sweep(
-        [make_spec(name, **more) for name in strategies], [parse_vary(text) for text in vary], weak_scaling=weak_scaling
+        [make_spec(name, **more) for name in strategies],
+        [parse_sweep_axis(text) for text in vary],
+        weak_scaling=weak_scaling,
     )
 
 
@@ -45,7 +47,7 @@ def test_weak_and_strong_scaling_set_the_batch_size():
 def test_break_even_bandwidth_with_one_node():
     """Four nodes break even with one when 4 / (C + 1.5 S / r) = 1 / C, so r = S / (2 C)."""
     crossovers = sweep_small_model("links.bandwidth=10Mbit/s..100Gbit/s:9").crossovers
-    assert [(item.before, item.after) for item in crossovers] == [(ONE_NODE, PLAIN)]
+    assert [(item.faster_below, item.faster_above) for item in crossovers] == [(SINGLE_NODE_LABEL, PLAIN)]
     assert crossovers[0].value == pytest.approx(SIZE / (2 * COMPUTE), rel=1e-3)
 
 
@@ -57,8 +59,8 @@ def test_crossover_between_two_strategies():
     )
     local, plain = (item.compute for item in grid.points[0].predictions)
     assert local > plain
-    (crossover,) = [item for item in grid.crossovers if ONE_NODE not in (item.before, item.after)]
-    assert (crossover.before, crossover.after) == names
+    (crossover,) = [item for item in grid.crossovers if SINGLE_NODE_LABEL not in (item.faster_below, item.faster_above)]
+    assert (crossover.faster_below, crossover.faster_above) == names
     assert crossover.value == pytest.approx(0.75 * SIZE / (local - plain), rel=1e-3)
     sentences = [line for line in summarize_sweep(grid) if line.startswith("fastest")]
     assert sentences == [
@@ -70,7 +72,7 @@ def test_integer_crossover_is_the_first_faster_value():
     """One worker beats four at small batch sizes b, because C grows with b and 1.5 S / r does not."""
     grid = sweep_small_model("batch_per_worker=1..1024", cluster=cluster(rate=1e8))
     (crossover,) = grid.crossovers
-    assert (crossover.before, crossover.after) == (ONE_NODE, PLAIN)
+    assert (crossover.faster_below, crossover.faster_above) == (SINGLE_NODE_LABEL, PLAIN)
     # 4 b / (c b + W) > b / c  <=>  3 c b > W
     comm_time, sample_time = 1.5 * SIZE / 1e8, COMPUTE / 8
     assert crossover.value == int(comm_time / (3 * sample_time)) + 1
@@ -81,7 +83,7 @@ def test_invalid_points_record_errors():
     assert len(grid.points) == 4
     errors = [[isinstance(item, str) for item in point.predictions] for point in grid.points]
     assert errors == [[False, True], [True, True], [False, True], [False, True]]
-    assert [point.winner for point in grid.points] == [0, None, 0, 0]
+    assert [point.fastest_strategy_index for point in grid.points] == [0, None, 0, 0]
     assert any(line.startswith("At ranks 2: ") for line in summarize_sweep(grid))
 
 
@@ -90,7 +92,7 @@ def test_fastest_strategy_wins_if_none_fits():
     grid = sweep_small_model(
         "device.memory=1GiB,64GiB", strategies=("local_sgd:period=64", PLAIN), workload=heavy, cluster=cluster(rate=1e7)
     )
-    assert [point.winner for point in grid.points] == [0, 0]
+    assert [point.fastest_strategy_index for point in grid.points] == [0, 0]
     assert not grid.points[0].predictions[0].fits
 
 
@@ -126,6 +128,8 @@ def test_change_in_the_wrong_direction_warns():
         item, more = predict(spec), get_cluster_value(spec.cluster, "links.bandwidth") / 1e7
         return replace(item, step_time=item.step_time + more, wait=more)
 
-    grid = run_sweep([make_spec(PLAIN)], [parse_vary("links.bandwidth=1Gbit/s,2Gbit/s")], predict_fn=faulty_predict)
+    grid = run_sweep(
+        [make_spec(PLAIN)], [parse_sweep_axis("links.bandwidth=1Gbit/s,2Gbit/s")], predict_fn=faulty_predict
+    )
     (line,) = [line for line in grid.warnings if "which is unexpected" in line]
     assert "links.bandwidth from 1 Gbit/s to 2 Gbit/s" in line and "its wait grows" in line

@@ -1,7 +1,7 @@
 """Builders of validation cases and outcomes that need no actual run."""
 
-from geartrain.analysis.validation.case_runner import CaseOutcome, PhaseMeans
-from geartrain.analysis.validation.grid import ValidationCase
+from geartrain.analysis.validation.case_config import ValidationCase
+from geartrain.analysis.validation.case_runner import CaseOutcome, MeanStepBreakdown
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
 
@@ -14,7 +14,7 @@ def case(strategy="synchronous", **changes):
 
 
 def step(seconds, compute=0.5, exposed=0.25, wait=0.25):
-    return PhaseMeans(
+    return MeanStepBreakdown(
         step_time=seconds,
         compute=compute,
         exposed_communication=exposed,

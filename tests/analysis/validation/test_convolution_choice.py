@@ -3,10 +3,10 @@
 import pytest
 
 from geartrain.analysis.studies.convolution_choice import (
-    DEVICE,
+    K80_DEVICE,
     best_algorithms,
-    fast_layers,
     fft_workspace_ratio,
+    num_convs_using_workspace,
     workspace_budget,
 )
 from geartrain.common.errors import ConfigurationError
@@ -17,7 +17,7 @@ def test_the_budget_falls_linearly():
     shape = get_workload("alexnet")
     kept = sum(layer.activation for layer in shape.layers)
     budgets = [workspace_budget(workload="alexnet", samples=n) for n in (0, 10, 20)]
-    assert budgets[0] == DEVICE.memory - 3 * 4 * 61_100_840
+    assert budgets[0] == K80_DEVICE.memory - 3 * 4 * 61_100_840
     assert budgets[0] - budgets[1] == pytest.approx(10 * kept, abs=1) == budgets[1] - budgets[2]
 
 
@@ -27,7 +27,11 @@ def test_choices_fit_budget_and_full_memory_excludes_fast_algorithms():
     # The largest batch leaves less than any fast algorithm needs.
     per_sample = workspace_budget(workload="alexnet", samples=0) - workspace_budget(workload="alexnet", samples=1)
     most = workspace_budget(workload="alexnet", samples=0) // per_sample
-    assert fast_layers(workload="alexnet", samples=64) > fast_layers(workload="alexnet", samples=most) == 0
+    assert (
+        num_convs_using_workspace(workload="alexnet", samples=64)
+        > num_convs_using_workspace(workload="alexnet", samples=most)
+        == 0
+    )
     with pytest.raises(ConfigurationError, match="bytes more"):
         best_algorithms("alexnet", most + 2)
 

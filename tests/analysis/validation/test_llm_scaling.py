@@ -9,7 +9,7 @@ import geartrain as gt
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.cluster_edits import with_cluster_value
 from geartrain.analysis.studies import llm_scaling
-from geartrain.analysis.validation.quantities import bus_bandwidth
+from geartrain.analysis.validation.predicted_metrics import bus_bandwidth
 from geartrain.common.errors import UnknownNameError
 from geartrain.perf.cluster import Placement, load_cluster
 

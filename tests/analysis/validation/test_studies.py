@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from geartrain.analysis.validation.published import load_figures
+from geartrain.analysis.validation.published_results import load_figures
 
 ROOT = Path(__file__).parents[3]
 STUDIES = ROOT / "docs" / "studies"

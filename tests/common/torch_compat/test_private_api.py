@@ -24,11 +24,11 @@ from geartrain.common import torch_compat
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import (
     CollectiveCall,
+    ProcessGroupTable,
     PythonProcessGroup,
-    WorldTable,
     meta_flash_attention,
+    per_thread_group_tables,
     reduce_op_name,
-    worlds_per_thread,
 )
 from geartrain.engines.simulated import MAX_TORCH_VERSION, check_torch_version
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -61,7 +61,7 @@ def test_renamed_collectives_are_imported_from_torch_compat():
 
 
 def test_world_table_has_the_fields_that_torch_keeps():
-    ours, theirs = WorldTable(), c10d._World()
+    ours, theirs = ProcessGroupTable(), c10d._World()
     missing = {name for name in dir(theirs) if not name.startswith("_")} - set(vars(ours)) - {"pg_config_info"}
     assert missing == set()
     private = {name for name in vars(type(theirs)) if name.startswith("_") and not name.startswith("__")}
@@ -181,10 +181,10 @@ def test_coalesced_ops_share_one_work_handle():
 
 def test_world_and_rendezvous_handlers_are_restored():
     before = (c10d._world, c10d._new_process_group_helper, dict(_rendezvous_handlers))
-    with worlds_per_thread():
+    with per_thread_group_tables():
         assert c10d._world is not before[0]
         assert c10d._world.pg_names == {}
-    with torch_compat.redirected_groups("gloo", torch_compat.make_local_store(), 0, 1):
+    with torch_compat.redirect_groups_to_backend("gloo", torch_compat.make_local_store(), 0, 1):
         assert c10d._new_process_group_helper is not before[1]
     assert before == (c10d._world, c10d._new_process_group_helper, dict(_rendezvous_handlers))
     assert hasattr(core, "_set_thread_isolation_mode")

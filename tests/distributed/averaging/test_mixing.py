@@ -49,7 +49,7 @@ def test_exponential_pair_graph_is_sparse_with_gap_near_random_graph():
     assert mixing.bipartite_partners("exponential", 32)[4] == (3, 5, 1, 7, 31, 9, 27, 13, 19, 21)
     assert mixing.bipartite_partners("exponential", 7) == ((1, 3, 5), (), (1, 3, 5), (), (3, 5, 1), (), (5, 3, 1))
     gaps = {
-        graph: mixing.spectral_gap(mixing.expected_pair_matrix(graph, 64))
+        graph: mixing.spectral_gap(mixing.expected_pairwise_mixing_matrix(graph, 64))
         for graph in ("random", "exponential", "ring")
     }
     assert gaps["random"] == pytest.approx(1 / 64)

@@ -6,7 +6,7 @@ import torch
 from geartrain.common.errors import UnknownNameError
 from geartrain.distributed.collectives.autotune import AlgorithmTimings, benchmark_collectives
 from geartrain.distributed.collectives.background import BackgroundCollectives
-from geartrain.distributed.collectives.registry import ALGORITHMS, NATIVE, get_collective
+from geartrain.distributed.collectives.registry import ALGORITHMS, NATIVE_ALGORITHM_NAME, get_collective
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.comm.collectives import plan_collective
@@ -68,7 +68,7 @@ def benchmark_all_kinds(ctx):
 def test_simulated_benchmark_uses_virtual_clock(meta):
     first, *others = run(benchmark_all_kinds, 4, meta=meta).results
     assert all(other == first for other in others)
-    assert set(first.seconds["all_reduce"][4096]) == {NATIVE, *ALGORITHMS["all_reduce"]}
+    assert set(first.seconds["all_reduce"][4096]) == {NATIVE_ALGORITHM_NAME, *ALGORITHMS["all_reduce"]}
     for name in ("ring", "halving_doubling", "recursive_doubling"):
         plan = plan_collective("all_reduce", 4, 1 << 22, element_size=4, algorithm=name)
         assert first.seconds["all_reduce"][1 << 22][name] == pytest.approx(plan.time(50e-6, 1.25e9), rel=1e-3)

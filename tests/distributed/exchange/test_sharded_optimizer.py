@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geartrain.distributed.exchange.sharded_optimizer import add_in_order, assign_tensors, shard_sizes
+from geartrain.distributed.exchange.sharded_optimizer import add_in_order, assign_tensors_to_shards, shard_sizes
 
 
 @pytest.mark.parametrize("into", [0, 1, 2, 3])
@@ -19,5 +19,5 @@ def test_summation_order_is_independent_of_destination(into):
 @given(st.lists(st.integers(0, 50), min_size=1), st.integers(1, 8))
 def test_shards_cover_each_element_once(numels, count):
     assert sum(shard_sizes(numels, count, "even")) == sum(shard_sizes(numels, count, "tensors")) == sum(numels)
-    dealt = assign_tensors(len(numels), count)
+    dealt = assign_tensors_to_shards(len(numels), count)
     assert sorted(index for shard in dealt for index in shard) == list(range(len(numels)))

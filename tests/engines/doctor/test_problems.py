@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from geartrain.engines.doctor.connectivity import ProbeServer, check_reachability, measure_bandwidth
-from geartrain.engines.doctor.machine import MachineInfo
+from geartrain.engines.doctor.machine_info import MachineInfo
 from geartrain.engines.doctor.problems import find_problems
 from geartrain.perf.cluster.round_robin import round_robin_pairs
 from tests.engines.emulated import namespace_hosts

@@ -5,7 +5,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.context import Context
 
 SIZE = 10_000_000

@@ -6,8 +6,8 @@ from functools import partial
 from pathlib import Path
 from pickle import dumps
 
-from geartrain.engines.emulated.client import SupervisorClient
-from geartrain.engines.emulated.messages import ChildSpec
+from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from tests.engines.emulated import programs
 from tests.engines.launch.test_cleanup import PLAN
 
@@ -16,9 +16,9 @@ def main(folder: Path, orphan: bool) -> None:
     station = SupervisorClient()
     network = station.get_network(PLAN)
     print(json.dumps({"run": station.run_id, "station": station._process.pid}), flush=True)
-    children = [ChildSpec(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]
+    children = [ChildProcessSpec(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]
     if orphan:
-        children.append(ChildSpec(0, {}, dumps(partial(programs.spawn_orphan, str(folder / "pid")))))
+        children.append(ChildProcessSpec(0, {}, dumps(partial(programs.spawn_orphan, str(folder / "pid")))))
     station.run_children(network, children, [1, 2], 5.0)
 
 

@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 from pickle import dumps
 
-from geartrain.engines.emulated.client import SupervisorClient
-from geartrain.engines.emulated.messages import ChildSpec
 from geartrain.engines.emulated.network_plan import make_network_plan
+from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.perf.cluster import LinkSpec, Placement, Star
 from tests.engines.emulated import programs
 from tests.engines.emulated.support import cluster
@@ -21,7 +21,7 @@ def main(folder: Path) -> None:
     network = station.get_network(plan)
     rate, _ = measure_stream(station, network, 0, 1, 8_000_000, folder, 12.5e6)
     who = folder / "who.json"
-    station.run_children(network, [ChildSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
+    station.run_children(network, [ChildProcessSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
     station.close()
     told = {"right": station.privilege, "rate": rate, "delay_by": network.info.delay_method}
     print(json.dumps(told | json.loads(who.read_text())))

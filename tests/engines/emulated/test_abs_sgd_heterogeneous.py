@@ -7,7 +7,7 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import LinkSpec, Star
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.engines.emulated.support import cluster

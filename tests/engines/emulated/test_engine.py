@@ -11,7 +11,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.engines.emulated.engine import EmulatedEngine, emulate_script
-from geartrain.perf.cluster import InjectedFault, LinkSpec, NodeOverride, ServicePlacement, Star, TwoLevel
+from geartrain.perf.cluster import InjectedFault, LinkSpec, NodeOverride, ServicePlacement, Star, TwoLevelTopology
 from geartrain.perf.cluster.overrides import Overrides
 from geartrain.perf.compute.compute import ConstantCompute
 from tests.engines import programs
@@ -21,7 +21,7 @@ from tests.engines.emulated.support import cluster, live_resources
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
 STAR = cluster(Star(link=LinkSpec(bandwidth="400 Mbit/s", latency="50 us", mtu="1500 B")))
-INTRA_NODE_TOPOLOGY = TwoLevel(
+INTRA_NODE_TOPOLOGY = TwoLevelTopology(
     link=LinkSpec(bandwidth="50 Mbit/s", latency="0 s"), intra_node=LinkSpec(bandwidth="1 Gbit/s", latency="0 s")
 )
 

@@ -11,10 +11,10 @@ from uuid import uuid4
 
 import pytest
 
-from geartrain.engines.emulated.client import SupervisorClient
-from geartrain.engines.emulated.messages import ChildSpec
 from geartrain.engines.emulated.network_plan import make_network_plan
-from geartrain.perf.cluster import LinkOverride, LinkSpec, Matrix, Placement, ServicePlacement, Star, TwoLevel
+from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
+from geartrain.perf.cluster import LinkOverride, LinkSpec, Matrix, Placement, ServicePlacement, Star, TwoLevelTopology
 from geartrain.perf.cluster.overrides import Overrides
 from tests.engines.emulated import programs
 from tests.engines.emulated.support import cluster
@@ -49,8 +49,8 @@ def measure_stream_once(station, network, source, target, size, folder):
     host, result = network.plan.host_by_rank[target], str(folder / f"{uuid4()}.json")
     address = network.info.addresses[host]
     children = [
-        ChildSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
-        ChildSpec(network.plan.host_by_rank[source], {}, dumps(partial(programs.send, address, size, result))),
+        ChildProcessSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
+        ChildProcessSpec(network.plan.host_by_rank[source], {}, dumps(partial(programs.send, address, size, result))),
     ]
     ended, interrupted = station.run_children(network, children, [1, 2], 5.0)
     assert (ended.failed, interrupted) == ({}, None)
@@ -87,7 +87,7 @@ def test_matrix_has_bandwidth_per_destination(station, tmp_path):
 
 
 def test_oversubscribed_core_and_intra_node_links_are_shaped(station, tmp_path):
-    topology = TwoLevel(
+    topology = TwoLevelTopology(
         link=LinkSpec(bandwidth="200 Mbit/s", latency="0 s"),
         intra_node=LinkSpec(bandwidth="100 Mbit/s", latency="0 s"),
         nodes_per_switch=1,
@@ -142,7 +142,7 @@ def test_equal_plans_share_a_network(station):
 def test_concurrent_supervisors_are_isolated(monkeypatch, tmp_path):
     """Both use the same addresses and device names at once, with different bandwidths."""
     runs = iter(["abcd0001", "abcd0002"])
-    monkeypatch.setattr("geartrain.engines.emulated.client.secrets.token_hex", lambda num_bytes: next(runs))
+    monkeypatch.setattr("geartrain.engines.emulated.supervisor_client.secrets.token_hex", lambda num_bytes: next(runs))
     stations, got, interfaces = [SupervisorClient(), SupervisorClient()], {}, []
 
     def measure(where, rate):

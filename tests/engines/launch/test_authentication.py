@@ -13,10 +13,10 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.engines.launch.authentication import SECRET_ENV, SignedConnection, accept_ranks, connect, load_secret
-from geartrain.engines.launch.children import ChildProcess, stop_processes
-from geartrain.engines.launch.hosts import HostInfo, read_store_value
-from geartrain.engines.launch.multinode.command import run_across_launch
+from geartrain.engines.launch.authentication import SECRET_ENV_VAR, SignedConnection, accept_ranks, connect, load_secret
+from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
+from geartrain.engines.launch.host_discovery import HostInfo, read_store_value
+from geartrain.engines.launch.multinode.run_command import run_multinode_command
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.shared_memory import create_shared_tensor
 from geartrain.perf.cluster.load import load_cluster
@@ -42,7 +42,7 @@ def server():
 
 
 def test_secret_file_is_created_once_and_must_be_private(tmp_path, monkeypatch):
-    monkeypatch.delenv(SECRET_ENV)
+    monkeypatch.delenv(SECRET_ENV_VAR)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     with ThreadPoolExecutor(8) as pool:
         assert len(set(pool.map(lambda _: load_secret(), range(8)))) == 1
@@ -51,7 +51,7 @@ def test_secret_file_is_created_once_and_must_be_private(tmp_path, monkeypatch):
     path.chmod(0o640)
     with pytest.raises(ConfigurationError, match="other users"):
         load_secret()
-    monkeypatch.setenv(SECRET_ENV, "")
+    monkeypatch.setenv(SECRET_ENV_VAR, "")
     with pytest.raises(ConfigurationError, match="at least 16"):
         load_secret()
 
@@ -59,7 +59,7 @@ def test_secret_file_is_created_once_and_must_be_private(tmp_path, monkeypatch):
 def test_wrong_secret_fails_on_both_sides_with_advice(server):
     with ThreadPoolExecutor() as pool, socket.create_connection(server.getsockname()):
         accepted = pool.submit(accept_ranks, server, SECRET, range(1, 2), 0.5)
-        with pytest.raises(ConfigurationError, match=SECRET_ENV):
+        with pytest.raises(ConfigurationError, match=SECRET_ENV_VAR):
             connect(server.getsockname(), b"another secret", 1, 2)
         with pytest.raises(ConfigurationError, match="process 1 of the launch did not authenticate"):
             accepted.result()
@@ -91,8 +91,8 @@ def test_relay_cannot_alter_or_replay_messages(change):
 
 def launched_process(rank, port, folder):
     os.environ.update(RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
-    os.environ[SECRET_ENV] = SECRET.decode()
-    from geartrain.engines.launch.multinode import command
+    os.environ[SECRET_ENV_VAR] = SECRET.decode()
+    from geartrain.engines.launch.multinode import run_command
 
     def connect_after_strangers(address, *args):
         store = dist.TCPStore("127.0.0.1", port)
@@ -105,8 +105,8 @@ def launched_process(rank, port, folder):
         strangers[-2].sendall(b"x")
         return connect(address, *args)
 
-    command.connect = connect_after_strangers
-    assert run_across_launch(lambda: "result") == "result"
+    run_command.connect = connect_after_strangers
+    assert run_multinode_command(lambda: "result") == "result"
 
 
 @pytest.mark.multi

@@ -13,10 +13,10 @@ from pickle import dumps
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.emulated.client import SupervisorClient
-from geartrain.engines.emulated.messages import ChildSpec
 from geartrain.engines.emulated.network_plan import make_network_plan
-from geartrain.engines.launch.cleanup import ProcessIdentity, find_run_processes, registry_dir, remove_stale
+from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
+from geartrain.engines.launch.cleanup import ProcessIdentity, find_run_processes, remove_stale_runs, run_registry_dir
 from geartrain.perf.cluster import LinkSpec, Placement, Star
 from tests.engines.emulated import programs
 from tests.engines.emulated.support import cluster, live_resources
@@ -34,7 +34,7 @@ def wait_until(condition, seconds=10.0):
 
 
 def child(host, function, *args):
-    return ChildSpec(host, {}, dumps(partial(function, *args)))
+    return ChildProcessSpec(host, {}, dumps(partial(function, *args)))
 
 
 def test_closing_supervisor_restores_host_state(tmp_path):
@@ -49,7 +49,7 @@ def test_closing_supervisor_restores_host_state(tmp_path):
     assert live_resources() > before
     station.close()
     assert wait_until(lambda: live_resources() == before)
-    assert not (registry_dir() / f"{station.run_id}.json").exists()
+    assert not (run_registry_dir() / f"{station.run_id}.json").exists()
     with pytest.raises((ConfigurationError, OSError)):
         station.get_network(PLAN)
 
@@ -84,7 +84,7 @@ def test_killing_parent_stops_all_processes(tmp_path, number):
     with program:
         program.send_signal(number)
     assert wait_until(lambda: not list(find_run_processes(run)) and live_resources() == before)
-    assert not (registry_dir() / f"{run}.json").exists()
+    assert not (run_registry_dir() / f"{run}.json").exists()
 
 
 def test_orphaned_processes_are_found_and_killed(tmp_path):
@@ -100,7 +100,7 @@ def test_orphaned_processes_are_found_and_killed(tmp_path):
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=30)
     assert f"removed run {run}: 1 process(es) ended" in done.stderr
     assert wait_until(lambda: live_resources() == before)
-    assert not (registry_dir() / f"{run}.json").exists()
+    assert not (run_registry_dir() / f"{run}.json").exists()
 
 
 def test_killing_one_run_does_not_affect_concurrent_run(tmp_path):
@@ -113,11 +113,11 @@ def test_killing_one_run_does_not_affect_concurrent_run(tmp_path):
         there = set(find_run_processes(other))
         program.kill()
         assert wait_until(lambda: not list(find_run_processes(run)))
-        remove_stale()
+        remove_stale_runs()
         assert (
             beside.poll() is None
             and set(find_run_processes(other)) == there
-            and (registry_dir() / f"{other}.json").exists()
+            and (run_registry_dir() / f"{other}.json").exists()
         )
         beside.kill()
     assert wait_until(lambda: not list(find_run_processes(other)))
@@ -126,6 +126,6 @@ def test_killing_one_run_does_not_affect_concurrent_run(tmp_path):
 def test_remove_stale_skips_live_run(tmp_path):
     program, run, _ = start_run(tmp_path)
     with program:
-        assert run not in [one.run for one in remove_stale()]
+        assert run not in [one.run_id for one in remove_stale_runs()]
         assert len(list(find_run_processes(run))) >= 2
         program.send_signal(signal.SIGTERM)

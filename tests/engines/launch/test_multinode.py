@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from geartrain.engines.launch.hosts import HostInfo
-from geartrain.engines.launch.multinode.assignment import assign_devices, assign_ranks
+from geartrain.engines.launch.host_discovery import HostInfo
+from geartrain.engines.launch.multinode.rank_assignment import assign_devices, assign_ranks
 from geartrain.perf.cluster.placement import ServicePlacement
 from tests.engines.emulated import namespace_hosts
 from tests.engines.launch.launching import free_port, srun
@@ -28,9 +28,9 @@ DEDICATED = ServicePlacement("server")
 )
 def test_workers_fill_slots_in_order_and_services_prefer_free_slots(workers, services, machines, slots):
     found = assign_ranks(workers, services, machines, [HostInfo(str(machine), "") for machine in machines])
-    assert found.slots == slots
-    assert found.machines == tuple(machines[slot] for slot in slots)
-    assert set(found.devices) == {None}
+    assert found.launcher_slot_by_rank == slots
+    assert found.machine_by_rank == tuple(machines[slot] for slot in slots)
+    assert set(found.cuda_index_by_rank) == {None}
 
 
 EIGHT = tuple("abcdefgh")

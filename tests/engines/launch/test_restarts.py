@@ -8,7 +8,7 @@ from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 import geartrain as gt
 from geartrain.engines.emulated.engine import EmulatedEngine
-from geartrain.engines.launch.children import ChildProcess
+from geartrain.engines.launch.child_processes import ChildProcess
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.engines.simulated.script.run import simulate_script
 from geartrain.perf.cluster.load import load_cluster

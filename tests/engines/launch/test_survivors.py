@@ -12,13 +12,13 @@ from geartrain.engines.launch.rank_process import (
     RankJob,
     create_steps_file,
     exit_report_path,
+    read_current_steps,
     read_exit_reports,
-    read_steps,
 )
 from geartrain.engines.launch.supervisor import can_lose_worker
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.trace.log import RankLog
+from geartrain.perf.trace.rank_log import RankLog
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.strategies.crashing_task import CrashingTask
@@ -35,7 +35,7 @@ def job(tmp_path):
 def set_steps(job, steps):
     data = b"".join(step.to_bytes(8, "little", signed=True) for step in steps)
     (exit_report_path(job.folder, 0).parent / "steps").write_bytes(data)
-    assert read_steps(job.folder) == steps
+    assert read_current_steps(job.folder) == steps
 
 
 def write_exit_report(job, rank, **word):
@@ -47,7 +47,7 @@ def test_worker_can_be_lost_but_not_service_or_last_worker(job):
     set_steps(job, [3, 2, 5])
     assert can_lose_worker(job, 1, outcome)
     assert not can_lose_worker(job, 2, outcome)  # a service
-    outcome.lost[0] = -9
+    outcome.lost_worker_exit_codes[0] = -9
     assert not can_lose_worker(job, 1, outcome)  # the last worker
 
 
@@ -71,14 +71,19 @@ def test_record_lists_lost_workers_and_unreported_exit_raises(job):
     write_exit_report(job, 0, status="returned", result=1)
     write_exit_report(job, 2, status="returned", result=2)
     outcome = LaunchOutcome(
-        ROLES, exit_reports=read_exit_reports(job.folder, 3), steps=read_steps(job.folder), lost={1: -9}
+        ROLES,
+        exit_reports=read_exit_reports(job.folder, 3),
+        last_step_by_rank=read_current_steps(job.folder),
+        lost_worker_exit_codes={1: -9},
     )
-    record = outcome.record()
+    record = outcome.to_run_record()
     assert record.lost == {1: "was killed by SIGKILL in step 2"} and record.results == [1, None, 2]
-    outcome.removed = {1: "has made no progress for 8 s"}
-    assert outcome.record().lost == {1: "has made no progress for 8 s in step 2"}
+    outcome.killed_worker_reasons = {1: "has made no progress for 8 s"}
+    assert outcome.to_run_record().lost == {1: "has made no progress for 8 s in step 2"}
     with pytest.raises(RankFailed, match="rank 1"):
-        LaunchOutcome(ROLES, exit_reports=outcome.exit_reports, steps=outcome.steps).record()
+        LaunchOutcome(
+            ROLES, exit_reports=outcome.exit_reports, last_step_by_rank=outcome.last_step_by_rank
+        ).to_run_record()
 
 
 @pytest.mark.multi

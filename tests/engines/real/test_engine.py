@@ -12,7 +12,7 @@ from geartrain.common.seeding import derive_seed
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from tests.engines import programs
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]

@@ -8,11 +8,11 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.torch_compat import make_gloo_group, make_prefix_store
-from geartrain.engines.launch.device_times import DeviceTimestamps
-from geartrain.engines.launch.recorder import Recorder
+from geartrain.engines.launch.cuda_timestamps import DeviceTimestamps
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.real import recording_group
 from geartrain.engines.real.recording_group import RecordingGroup
-from geartrain.perf.trace.log import BlockedInterval, RankLog
+from geartrain.perf.trace.rank_log import BlockedInterval, RankLog
 
 
 class FakeDevice:
@@ -51,12 +51,12 @@ def test_timestamps_use_device_time_without_blocking_host():
     begun = time.monotonic()
     entry = BlockedInterval(0.0, -1.0, None, "")
     device.give(100.0)
-    times.stamp(entry, "begin")
+    times.set_timestamp(entry, "begin")
     device.give(50.0)
-    times.stamp(entry, "end")
+    times.set_timestamp(entry, "end")
     assert device.now == 0.0 and entry.end == -1.0  # the host went on, and knows nothing yet
     device.now = 120.0
-    times.stamp(BlockedInterval(0.0, -1.0, None, ""), "end")  # looks at what is ready meanwhile
+    times.set_timestamp(BlockedInterval(0.0, -1.0, None, ""), "end")  # looks at what is ready meanwhile
     assert entry.begin == pytest.approx(begun + 100.0, abs=1.0) and entry.end == -1.0
     times.flush()
     assert entry.end - entry.begin == pytest.approx(50.0)
@@ -65,13 +65,13 @@ def test_timestamps_use_device_time_without_blocking_host():
 
 
 def test_snapshot_resolves_device_timestamps():
-    recorder, device = Recorder(RankLog(0, "worker")), FakeDevice()
+    recorder, device = RankLogRecorder(RankLog(0, "worker")), FakeDevice()
     recorder.device_times = DeviceTimestamps(lambda: recorder.origin, device.event)
     entry = BlockedInterval(0.0, -1.0, None, "")
     recorder.log.blocked.append(entry)
-    recorder.stamp(entry, "begin")
+    recorder.set_timestamp(entry, "begin")
     device.give(30.0)
-    recorder.stamp(entry, "end")
+    recorder.set_timestamp(entry, "end")
     assert entry.end - entry.begin < 1.0  # the host's own, until more is known
     recorder.snapshot()
     assert entry.end - entry.begin == pytest.approx(30.0)
@@ -82,7 +82,7 @@ def make_groups(store, through_host=True):
 
     def make(rank):
         inner = make_gloo_group(make_prefix_store(store, "group"), rank, 2)
-        return RecordingGroup(inner, Recorder(RankLog(rank, "worker")), "group", (0, 1), through_host)
+        return RecordingGroup(inner, RankLogRecorder(RankLog(rank, "worker")), "group", (0, 1), through_host)
 
     with ThreadPoolExecutor(2) as pool:
         return list(pool.map(make, range(2)))

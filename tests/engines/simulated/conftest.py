@@ -11,7 +11,7 @@ import torch
 
 from geartrain.engines.simulated.script.run import simulate_script
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = load_cluster("ethernet-10g")

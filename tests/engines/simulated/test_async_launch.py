@@ -7,14 +7,14 @@ import torch
 
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.perf.capture.accounting import charge
+from geartrain.perf.capture.compute_accounting import charge_op_cost
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import OpCost, step_times
-from geartrain.perf.compute.profile import HostOverheads, ProfiledCompute
+from geartrain.perf.compute.device_profile import HostOverheads, ProfiledCompute
 from geartrain.perf.workload.spec import ParameterSpec, Workload
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
-from tests.perf.compute.test_profile import RELU, make_layer, profile
+from tests.perf.compute.test_device_profile import RELU, make_layer, profile
 
 CLUSTER = load_cluster("ethernet-10g")
 RELU_COST = OpCost("aten.relu.default", 4.0, 50.0, key=RELU)  # 5 s
@@ -34,7 +34,7 @@ def test_host_runs_ahead_until_it_reads_a_scalar():
     def main(ctx):
         times = []
         for read in (False, False, True, False):
-            charge(RELU_COST)
+            charge_op_cost(RELU_COST)
             if read:
                 torch.ones(()).item()
             times.append(ctx.clock.now())
@@ -49,9 +49,9 @@ def test_host_runs_ahead_until_it_reads_a_scalar():
 
 def test_host_keeps_launching_while_device_waits():
     def main(ctx):
-        charge(RELU_COST)
+        charge_op_cost(RELU_COST)
         ctx.clock.sleep(10.0)  # the device stalls while the host continues
-        charge(RELU_COST)
+        charge_op_cost(RELU_COST)
         return ctx.clock.now()
 
     assert run(main) == [6.0 + 10.0 + 5.0]

@@ -13,7 +13,7 @@ from geartrain.distributed.collectives.p2p import post_send
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -123,9 +123,9 @@ def test_wait_any_returns_earliest_then_lowest_index():
 
 def test_shared_tensor_is_shared_within_rank_only():
     def main(ctx: Context) -> Any:
-        x = ctx.shared("x", torch.zeros(2))
-        ctx.spawn(lambda: ctx.shared("x", torch.ones(5)).add_(ctx.rank + 1), "adds").join()
-        return x.tolist(), ctx.shared("other", torch.ones(1)).tolist()
+        x = ctx.thread_shared_tensor("x", torch.zeros(2))
+        ctx.spawn(lambda: ctx.thread_shared_tensor("x", torch.ones(5)).add_(ctx.rank + 1), "adds").join()
+        return x.tolist(), ctx.thread_shared_tensor("other", torch.ones(1)).tolist()
 
     assert simulated(main).results == [([1.0, 1.0], [1.0]), ([2.0, 2.0], [1.0])]
 

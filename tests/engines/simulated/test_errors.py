@@ -15,9 +15,9 @@ import torch
 
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, RankFailed, ScriptError
 from geartrain.engines.simulated.core import scheduler
-from geartrain.engines.simulated.script import processes
+from geartrain.engines.simulated.script import rank_processes
 from geartrain.perf.compute.compute import ConstantCompute
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -171,7 +171,7 @@ else:
 @pytest.fixture
 def long_look(monkeypatch):
     """Make measuring CPU time exceed the busy threshold, as on a host with many processes."""
-    look = processes.group_cpu_time
+    look = rank_processes.group_cpu_time
 
     def long_look(groups):
         until = time.thread_time() + 2 * scheduler.MIN_BUSY_CPU_SECONDS
@@ -179,7 +179,7 @@ def long_look(monkeypatch):
             pass
         return look(groups)
 
-    monkeypatch.setattr(processes, "group_cpu_time", long_look)
+    monkeypatch.setattr(rank_processes, "group_cpu_time", long_look)
 
 
 def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look):
@@ -191,15 +191,17 @@ def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look
 
 
 def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_look):
-    monkeypatch.setattr(scheduler, "EXTERNAL_TIMEOUT", 1.0)
+    monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
     thread = "import threading\nthreading.Thread(target=threading.Event().wait, args=(60,), daemon=True).start()\n"
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it"):
         simulate(f"{PREAMBLE}{thread}if rank == 0:\n    dist.barrier()\n")
 
 
 def test_strategy_waiting_for_exited_rank_raises(simulate, monkeypatch):
-    monkeypatch.setattr(scheduler, "EXTERNAL_TIMEOUT", 1.0)
-    monkeypatch.setattr(processes.CpuTimeMeter, "__call__", lambda self: time.monotonic())  # as if measuring were slow
+    monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
+    monkeypatch.setattr(
+        rank_processes.CpuTimeMeter, "__call__", lambda self: time.monotonic()
+    )  # as if measuring were slow
     text = """
 import torch, geartrain
 from geartrain.strategies import parse
@@ -212,7 +214,9 @@ with geartrain.attach(parse("dear"), model, torch.optim.SGD(model.parameters()),
 """
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it") as caught:
         simulate(text)
-    assert str(processes.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
+    assert str(rank_processes.__file__).partition("engines")[0] not in str(caught.value), (
+        "it names the user's lines alone"
+    )
 
 
 @pytest.mark.parametrize("compute", [ConstantCompute(1e-6), None])

@@ -21,7 +21,7 @@ import geartrain.engines.simulated.core.network as network_module
 from geartrain.engines.simulated.core.network import FluidNetwork
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.overrides import LinkOverride, Overrides
-from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, NodeGroup, Star, TwoLevel
+from geartrain.perf.cluster.spec import Cluster, LinkSpec, Matrix, NodeGroup, Star, TwoLevelTopology
 from geartrain.perf.cluster.topology import Topology, build_topology
 from geartrain.perf.comm.collectives import plan_collective
 from tests.engines.simulated.maxmin_reference import (
@@ -37,7 +37,9 @@ from tests.engines.simulated.maxmin_reference import (
 DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0, source="no device computes here")
 
 
-def topology_of(kind: Star | TwoLevel | Matrix, num_nodes: int, wires: tuple[LinkOverride, ...] = ()) -> Topology:
+def topology_of(
+    kind: Star | TwoLevelTopology | Matrix, num_nodes: int, wires: tuple[LinkOverride, ...] = ()
+) -> Topology:
     count = num_nodes if isinstance(kind, Matrix) else "any"
     group = NodeGroup(count=count, device=DEVICE)
     cluster = Cluster(name="drawn", source="drawn", nodes=(group,), topology=kind, overrides=Overrides(links=wires))
@@ -64,7 +66,7 @@ def topologies(draw: st.DrawFn) -> Topology:
         case "two levels":
             per_leaf, leaves, over = draw(st.integers(1, 3)), draw(st.integers(2, 3)), draw(st.floats(1.0, 6.0))
             wire = LinkSpec(bandwidth=draw(rates), latency=0.0)
-            kind = TwoLevel(link=wire, nodes_per_switch=per_leaf, oversubscription=over)
+            kind = TwoLevelTopology(link=wire, nodes_per_switch=per_leaf, oversubscription=over)
             return topology_of(kind, per_leaf * leaves)
         case _:
             n = draw(st.integers(2, 4))
@@ -149,7 +151,7 @@ def test_completions_on_random_topologies_equal_those_of_exact_filling(
 ) -> None:
     capacities, arrivals = load
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(network_module, "_MAX_PYTHON_PAIRS", small)
+        patch.setattr(network_module, "_MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY", small)
         network = FluidNetwork(capacities)
         ends = run_arrivals(network, arrivals, lambda event: assert_max_min_fair(network.flows, capacities))
     assert ends == pytest.approx(completion_times(arrivals, capacities), rel=1e-9, abs=1e-9)

@@ -7,19 +7,19 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from geartrain.analysis.compare.grid import Grid
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.torch_compat import gradient_hooks
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
 from geartrain.models.tasks import workload_task
 from geartrain.models.tasks.workload_task import WorkloadTask
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.meta_ops import copy_or_charge
 from geartrain.perf.cluster import load_cluster, parse_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec, Workload
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.attach.attach import attach
@@ -68,7 +68,12 @@ WORKLOAD = Workload(
         layer("a", ("weight", (9, 5)), ("bias", (5,)), first=0, flop=3e7),
         Layer(name="between", forward_flop=1e6, backward_flop=1e6),
         layer("b", ("weight", (8, 6)), first=2, flop=5e7),
-        Layer(name=UNUSED, parameters=(ParameterSpec("c.weight", (7,), 3),), num_kernels=0, num_backward_kernels=0),
+        Layer(
+            name=UNUSED_PARAMS_LAYER,
+            parameters=(ParameterSpec("c.weight", (7,), 3),),
+            num_kernels=0,
+            num_backward_kernels=0,
+        ),
         layer("d", ("weight", (4, 6)), ("bias", (8,)), first=4, flop=2e7),
     ),
 )
@@ -218,7 +223,7 @@ def test_data_dependent_strategy_raises_on_meta_tensors(monkeypatch):
     monkeypatch.setattr(Synchronous, "requirements", Requirements(data_dependent=True))
     with pytest.raises(StrategyError, match="synchronous sends depends on the values of gradients"):
         train("synchronous", STAR, 2, recorded=True)
-    grid = Grid(
+    grid = ComparisonGrid(
         task=WorkloadTask(WORKLOAD),
         subject="uneven",
         workload=WORKLOAD,

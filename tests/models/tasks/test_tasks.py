@@ -7,13 +7,13 @@ import pytest
 from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.models.tasks import TASKS, get_task
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.packages_text import PackagesText
+from geartrain.models.tasks.package_text_classification import PackagesText
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.training.task.definition import Task
 
 USER_TASK_SOURCE = """
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.packages_text import PackagesText
+from geartrain.models.tasks.package_text_classification import PackagesText
 
 class Mine(Digits):
     name = "mine"

@@ -9,11 +9,11 @@ from geartrain.common.torch_compat import DispatchMode
 from geartrain.models import get_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.tracing.tracer import trace_workload
-from geartrain.perf.capture import accounting
+from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import Roofline, step_times
-from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec, Workload
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
 
 WORKLOAD = Workload(
     name="three layers",
@@ -23,7 +23,9 @@ WORKLOAD = Workload(
         Layer(name="b.fc", parameters=(ParameterSpec("b.fc.weight", (3, 2), 2), ParameterSpec("b.fc.bias", (3,), 3))),
         Layer(name="relu", forward_flop=2.0, backward_flop=20.0),
         Layer(name="a", parameters=(ParameterSpec("a.weight", (4,), 1),), forward_flop=3.0, backward_fixed_flop=30.0),
-        Layer(name=UNUSED, parameters=(ParameterSpec("c", (5,), 0),), num_kernels=0, num_backward_kernels=0),
+        Layer(
+            name=UNUSED_PARAMS_LAYER, parameters=(ParameterSpec("c", (5,), 0),), num_kernels=0, num_backward_kernels=0
+        ),
     ),
 )
 
@@ -54,7 +56,7 @@ def events_of_a_step(task, num_workers=1, batch=8):
     optimizer, batches = task.build_optimizer(model), task.batches(0, num_workers, batch, 0)
     for name, p in model.named_parameters():
         p.register_post_accumulate_grad_hook(lambda p, name=name: events.append(name))
-    accounting.set_account(RecordingAccount(events))
+    compute_accounting.set_compute_account(RecordingAccount(events))
     try:
         for _ in range(2):
             events.clear()
@@ -63,7 +65,7 @@ def events_of_a_step(task, num_workers=1, batch=8):
                 task.batch_loss(model, batches.take()).backward()
                 optimizer.step()
     finally:
-        accounting.set_account(None)
+        compute_accounting.set_compute_account(None)
     return events, seen.works
 
 

@@ -8,7 +8,7 @@ from torch.nn import functional as F
 from geartrain.common.errors import TaskError
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload, trace_workload
-from geartrain.perf.workload.spec import UNUSED
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER
 
 
 def trace(module, *shape, **options):
@@ -85,12 +85,12 @@ def test_tied_frozen_and_unused_parameters():
         "a": ["a.weight"],
         "b": ["b.bias"],
         "(loss)": [],
-        UNUSED: ["unused"],
+        UNUSED_PARAMS_LAYER: ["unused"],
     }
     assert [(p.name, p.index) for p in workload.parameters] == [("unused", 0), ("a.weight", 1), ("b.bias", 2)]
     layers = {layer.name: layer for layer in workload.layers}
     assert layers["frozen"].num_backward_kernels == 0
-    assert layers[UNUSED].num_kernels == 0
+    assert layers[UNUSED_PARAMS_LAYER].num_kernels == 0
     assert (
         layers["b"].backward_fixed_flop + layers["a"].backward_fixed_flop == 16
     )  # the two gradients of the tied weight are added
@@ -108,7 +108,7 @@ def test_parameters_used_outside_leaves_belong_to_functional_layer():
     assert parameters_by_layer(trace(Scale(), 4)) == {
         "(functional)": ["scale", "inner.weight"],
         "(loss)": [],
-        UNUSED: ["inner.bias"],
+        UNUSED_PARAMS_LAYER: ["inner.bias"],
     }
 
 

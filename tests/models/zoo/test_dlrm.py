@@ -8,7 +8,7 @@ from geartrain.models import get_workload
 from geartrain.models.tasks.workload_task import WorkloadTask
 from geartrain.models.zoo.dlrm import DLRM, DLRMSize
 
-SIZE = DLRMSize(bottom=(3, 6, 4), rows=(5, 7), top=(5, 1), lookups=2)
+SIZE = DLRMSize(bottom_mlp_sizes=(3, 6, 4), rows_per_table=(5, 7), top_mlp_sizes=(5, 1), lookups=2)
 
 
 def test_logits_match_hand_calculation():

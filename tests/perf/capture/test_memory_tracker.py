@@ -10,7 +10,7 @@ from torch.nn import functional as F
 from geartrain.models.tracing.tracer import trace_step
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.capture.memory_tracker import AllocationTracker, measure_peak_bytes, upper_envelope
-from geartrain.perf.memory import peak_bytes_at
+from geartrain.perf.memory import peak_bytes_at_batch_size
 
 
 def trace_memory(model, step, optimizer):
@@ -35,8 +35,8 @@ def test_preallocated_gradients_are_excluded_from_backward_peak():
     """Two layers of 4 x 4: when the gradient of the first is made, that of the second has moved."""
     shape = trace_memory(nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False)), linear_step, None)
     # At batch size 0: the loss, the seed gradient and the 64-byte gradients.
-    assert peak_bytes_at(shape.backward_fresh, 0) == 4 + 4 + 2 * 64
-    assert peak_bytes_at(shape.backward_kept, 0) == 4 + 4 + 64
+    assert peak_bytes_at_batch_size(shape.backward_fresh, 0) == 4 + 4 + 2 * 64
+    assert peak_bytes_at_batch_size(shape.backward_kept, 0) == 4 + 4 + 64
 
 
 def test_largest_layer_peak_equals_step_peak():
@@ -46,15 +46,15 @@ def test_largest_layer_peak_equals_step_peak():
     )
     layers, memory = [layer for layer in workload.layers if layer.forward_held], workload.memory
     for samples in (1, 50):
-        assert max(peak_bytes_at(layer.forward_held, samples) for layer in layers) == peak_bytes_at(
-            memory.forward, samples
-        )
-        assert max(peak_bytes_at(layer.backward_held, samples) for layer in layers) == peak_bytes_at(
-            memory.backward_kept, samples
-        )
+        assert max(
+            peak_bytes_at_batch_size(layer.forward_held, samples) for layer in layers
+        ) == peak_bytes_at_batch_size(memory.forward, samples)
+        assert max(
+            peak_bytes_at_batch_size(layer.backward_held, samples) for layer in layers
+        ) == peak_bytes_at_batch_size(memory.backward_kept, samples)
     before = 0.0  # activations saved so far, a lower bound on a layer's peak
     for layer in layers:
-        assert peak_bytes_at(layer.forward_held, 50) >= 50 * before
+        assert peak_bytes_at_batch_size(layer.forward_held, 50) >= 50 * before
         before += layer.activation
 
 
@@ -125,7 +125,9 @@ def test_predicted_peak_matches_real_allocations(make, step, samples):
     for p in model.parameters():
         p.grad = None
     shape = trace_memory(model, step, None)
-    predicted = max(peak_bytes_at(shape.forward, samples), peak_bytes_at(shape.backward_fresh, samples))
+    predicted = max(
+        peak_bytes_at_batch_size(shape.forward, samples), peak_bytes_at_batch_size(shape.backward_fresh, samples)
+    )
     assert predicted == pytest.approx(measure_peak_bytes(run), rel=0.02)
 
 
@@ -164,5 +166,5 @@ def test_tracker_ignores_preexisting_tensors():
 @given(st.lists(st.tuples(st.integers(0, 1000), st.integers(0, 50)), min_size=1, max_size=12), st.integers(1, 400))
 def test_upper_envelope_equals_maximum_of_lines(lines, samples):
     envelope = upper_envelope([(float(fixed), float(each)) for fixed, each in lines])
-    assert peak_bytes_at(envelope, samples) == max(fixed + samples * each for fixed, each in lines)
+    assert peak_bytes_at_batch_size(envelope, samples) == max(fixed + samples * each for fixed, each in lines)
     assert len(envelope) <= len(lines)

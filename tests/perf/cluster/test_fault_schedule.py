@@ -48,7 +48,7 @@ def test_membership_changes_skip_redundant_events():
         InjectedFault(at=31.0, node="node-0", action="joins"),  # it is there already
     )
     assert found.changes_membership
-    assert found.absent_at_start() == {3}
+    assert found.nodes_absent_at_start() == {3}
     assert list(found.membership_changes()) == [
         MembershipChange(10.0, 1, "dies", 15.0),
         MembershipChange(11.0, 3, "joins"),
@@ -66,5 +66,5 @@ def test_permanently_dead_node_has_no_further_faults():
 def test_schedule_without_faults_is_empty():
     found = make_schedule()
     assert not found.changes_membership
-    assert not found.absent_at_start()
+    assert not found.nodes_absent_at_start()
     assert list(found.membership_changes()) == found.occurrences_before(inf) == []

@@ -4,7 +4,7 @@ import pytest
 
 from geartrain.common.errors import PlacementError
 from geartrain.perf.cluster import (
-    SWITCH,
+    SWITCH_NODE_INDEX,
     Cluster,
     DeviceSpeed,
     Overrides,
@@ -51,7 +51,7 @@ def test_services_are_dedicated_colocated_or_in_switch():
         ServicePlacement("sum", "switch"),
     ]
     place = Placement(make_cluster(), 3, services)
-    assert [place.node(rank) for rank in range(6)] == [0, 0, 1, 2, 0, SWITCH]
+    assert [place.node(rank) for rank in range(6)] == [0, 0, 1, 2, 0, SWITCH_NODE_INDEX]
     assert [place.role(rank) for rank in range(3, 6)] == ["server", "log", "sum"]
     assert place.node_name(5) == "switch"
     assert place.route(1, 4).links == ()

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from geartrain.common.errors import ClusterError
-from geartrain.perf.cluster import SWITCH, Cluster, Overrides, build_topology
+from geartrain.perf.cluster import SWITCH_NODE_INDEX, Cluster, Overrides, build_topology
 
 DEVICE = {"name": "d", "flops": {"fp32": 1e12}, "memory": 2**30, "memory_bandwidth": 1e11, "source": "chosen"}
 LINK = {"bandwidth": "8 Gbit/s", "latency": "50 us"}
@@ -45,10 +45,10 @@ def test_routes_are_cached():
 
 def test_route_to_switch_has_half_the_latency():
     topology = build_topology(make_cluster({"kind": "star", "link": LINK}), 3)
-    assert route_link_names(topology, 1, 0, SWITCH, 0) == ["node-1.up"]
-    assert route_link_names(topology, SWITCH, 0, 1, 0) == ["node-1.down"]
-    assert topology.route(1, 0, SWITCH, 0).latency == 25e-6
-    assert topology.route(SWITCH, 0, SWITCH, 0).links == ()
+    assert route_link_names(topology, 1, 0, SWITCH_NODE_INDEX, 0) == ["node-1.up"]
+    assert route_link_names(topology, SWITCH_NODE_INDEX, 0, 1, 0) == ["node-1.down"]
+    assert topology.route(1, 0, SWITCH_NODE_INDEX, 0).latency == 25e-6
+    assert topology.route(SWITCH_NODE_INDEX, 0, SWITCH_NODE_INDEX, 0).links == ()
 
 
 def test_devices_of_one_node_use_intra_node_links():
@@ -96,8 +96,11 @@ def test_transport_adds_overhead_and_reduces_bandwidth():
     route = topology.route(0, 0, 1, 0)
     assert (route.send_overhead, route.latency, route.delay) == (7e-6, math.fsum((25e-6, 25e-6, 7e-6)), 57e-6 + 7e-6)
     assert topology.bandwidth(route) == 0.5e9
-    assert (topology.route(0, 0, SWITCH, 0).send_overhead, topology.route(0, 0, SWITCH, 0).latency) == (7e-6, 25e-6)
-    assert topology.route(SWITCH, 0, 0, 0).send_overhead == 0
+    assert (
+        topology.route(0, 0, SWITCH_NODE_INDEX, 0).send_overhead,
+        topology.route(0, 0, SWITCH_NODE_INDEX, 0).latency,
+    ) == (7e-6, 25e-6)
+    assert topology.route(SWITCH_NODE_INDEX, 0, 0, 0).send_overhead == 0
 
 
 def test_two_level_routes_cross_core_between_leaves():
@@ -113,8 +116,8 @@ def test_two_level_routes_cross_core_between_leaves():
     assert topology.route(0, 0, 1, 0).latency == 50e-6
     assert topology.route(1, 0, 4, 0).latency == math.fsum((25e-6, 3e-6, 3e-6, 25e-6))
     assert topology.bandwidth(topology.route(1, 0, 4, 0)) == 2 * 1e9 / 4
-    assert route_link_names(topology, 3, 0, SWITCH, 0) == ["node-3.up", "switch/leaf-1.up"]
-    assert route_link_names(topology, SWITCH, 0, 3, 0) == ["switch/leaf-1.down", "node-3.down"]
+    assert route_link_names(topology, 3, 0, SWITCH_NODE_INDEX, 0) == ["node-3.up", "switch/leaf-1.up"]
+    assert route_link_names(topology, SWITCH_NODE_INDEX, 0, 3, 0) == ["switch/leaf-1.down", "node-3.down"]
 
 
 def test_leaf_uplink_capacity_counts_all_node_links():

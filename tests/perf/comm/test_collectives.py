@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.engines.simulated.core.network import FluidNetwork
-from geartrain.perf.comm.algorithms import ALGORITHMS, shard_sizes
+from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS, shard_sizes
 from geartrain.perf.comm.collectives import CollectivePlan, choose_algorithm, plan_collective
 
-ALL_ALGORITHMS = [(kind, name) for kind, names in ALGORITHMS.items() for name in names]
+ALL_ALGORITHMS = [(kind, name) for kind, names in COLLECTIVE_COST_FNS.items() for name in names]
 ALPHA, RATE = 50e-6, 1.25e9
 
 RESNET, ALEXNET, VGG = 25_557_000 * 4, 61_100_000 * 4, 138_360_000 * 4
@@ -124,21 +124,21 @@ def test_recursive_algorithms_match_formulas_for_powers_of_two(n: int) -> None:
     halving = plan_collective("all_reduce", n, nbytes, algorithm="halving_doubling")
     assert halving.latency_terms == 2 * k
     assert halving.sent == halving.received == (2 * 960 * (n - 1),) * n
-    assert halving.critical_bytes == halving.busiest_bytes
+    assert halving.critical_path_bytes == halving.busiest_rank_bytes
     assert halving.reduced_bytes == 960 * (n - 1)
     doubling = plan_collective("all_reduce", n, nbytes, algorithm="recursive_doubling")
-    assert (doubling.latency_terms, doubling.critical_bytes, doubling.sent) == (k, k * nbytes, (k * nbytes,) * n)
+    assert (doubling.latency_terms, doubling.critical_path_bytes, doubling.sent) == (k, k * nbytes, (k * nbytes,) * n)
 
 
 def test_surplus_ranks_fold_before_recursion() -> None:
     # Ranks 0 and 2 fold into 1 and 3. The four participants each send 50 + 25 bytes, and the same in reverse.
     plan = plan_collective("all_reduce", 6, 100, algorithm="halving_doubling")
     assert plan.latency_terms == 6
-    assert plan.critical_bytes == 100 + 150 + 100
+    assert plan.critical_path_bytes == 100 + 150 + 100
     assert plan.sent == (100, 250, 100, 250, 150, 150)
     assert plan.messages == (1, 5, 1, 5, 4, 4)
     # The busiest rank receives 100 bytes in the fold and 150 in the recursion. The result goes the other way.
-    assert plan.busiest_bytes == 250
+    assert plan.busiest_rank_bytes == 250
     assert plan.fixed_time(0.0, 1.0) == 100.0
 
 
@@ -149,7 +149,7 @@ def test_tree_costs_match_formulas(n: int, root: int) -> None:
         root = n - 1
     depth = (n - 1).bit_length()
     reduce = plan_collective("reduce", n, 30, root=root, algorithm="tree")
-    assert (reduce.latency_terms, reduce.critical_bytes, reduce.received[root]) == (depth, 30 * depth, 30 * depth)
+    assert (reduce.latency_terms, reduce.critical_path_bytes, reduce.received[root]) == (depth, 30 * depth, 30 * depth)
     assert sum(reduce.sent) == 30 * (n - 1)
     assert reduce.sent[root] == 0
     broadcast = plan_collective("broadcast", n, 30, root=root, algorithm="tree")
@@ -212,7 +212,7 @@ def test_per_rank_totals_match_pair_traffic(kind: str, algorithm: str, n: int) -
         sent[source] += nbytes
         received[target] += nbytes
     assert (tuple(sent), tuple(received)) == (plan.sent, plan.received)
-    assert plan.critical_bytes >= plan.busiest_bytes
+    assert plan.critical_path_bytes >= plan.busiest_rank_bytes
     assert plan.latency_terms >= 1
     assert all(messages or not nbytes for messages, nbytes in zip(plan.messages, plan.sent, strict=True))
 
@@ -244,14 +244,14 @@ def test_algorithm_is_selected_by_size() -> None:
     assert names == ["recursive_doubling"] * 2 + ["halving_doubling"] * 2 + ["ring"]
     assert choose_algorithm("all_reduce", 8, 4, "ring") == "ring"
     assert [choose_algorithm("broadcast", 8, nbytes) for nbytes in (4, 1 << 26)] == ["tree", "pipeline"]
-    for kind, names_of_kind in ALGORITHMS.items():
+    for kind, names_of_kind in COLLECTIVE_COST_FNS.items():
         assert choose_algorithm(kind, 8, 1 << 24) in names_of_kind
 
 
 @pytest.mark.parametrize(("alpha", "nbytes"), [(50e-6, 1 << 10), (50e-6, 1 << 27)])
 def test_selected_algorithm_is_fastest_for_small_and_large_sizes(alpha: float, nbytes: int) -> None:
     chosen = seconds("all_reduce", 8, nbytes, choose_algorithm("all_reduce", 8, nbytes))
-    assert chosen <= 1.01 * min(seconds("all_reduce", 8, nbytes, name) for name in ALGORITHMS["all_reduce"])
+    assert chosen <= 1.01 * min(seconds("all_reduce", 8, nbytes, name) for name in COLLECTIVE_COST_FNS["all_reduce"])
 
 
 def test_unknown_name_error_lists_alternatives() -> None:

@@ -4,13 +4,13 @@ import pytest
 
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
-from geartrain.perf.comm.algorithms import ALGORITHMS
+from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS
 from geartrain.perf.comm.transfer_times import native_collective_cost
 
 CLUSTER = load_cluster("ethernet-10g")
 
 
-@pytest.mark.parametrize("kind", ALGORITHMS)
+@pytest.mark.parametrize("kind", COLLECTIVE_COST_FNS)
 @pytest.mark.parametrize("members", [(0, 1), (4, 2, 0), (0, 1, 2, 3, 4)])
 def test_homogeneous_fast_path_matches_general_path(kind, members):
     alike, link_by_link = (Placement(CLUSTER, 5, [ServicePlacement("server")]) for _ in range(2))

@@ -9,7 +9,7 @@ from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.simulated import simulate
 from geartrain.models import get_workload
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.cluster.measured import HostContention, Measurements
+from geartrain.perf.cluster.measurements import HostContention, Measurements
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ROOFLINE, ConstantCompute, OpCost
 from geartrain.perf.compute.contention import with_contention

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.compute.embedding_lookup import hit_rate, lookup_seconds
+from geartrain.perf.compute.embedding_lookup import cache_hit_rate, lookup_seconds
 from geartrain.perf.workload.spec import EmbeddingLookup
 
 
@@ -23,7 +23,7 @@ def uniform_hit_rate(rows, lookups, room):
     ("rows", "lookups", "room"), [(1000, 5000, 100), (1000, 200, 900), (50, 10, 60), (10**6, 4096, 500)]
 )
 def test_uniform_hit_rate_matches_paper(rows, lookups, room):
-    assert hit_rate(EmbeddingLookup(rows, 64, 1.0), lookups, room) == pytest.approx(
+    assert cache_hit_rate(EmbeddingLookup(rows, 64, 1.0), lookups, room) == pytest.approx(
         uniform_hit_rate(rows, lookups, min(room, rows))
     )
 
@@ -33,7 +33,7 @@ def test_skewed_hit_rate_matches_sampling():
     draw = random.Random(0)
     shares = [rank**-skew for rank in range(1, rows + 1)]
     shown = [lookups - len(set(draw.choices(range(rows), shares, k=lookups))) for _ in range(10)]
-    assert hit_rate(EmbeddingLookup(rows, 64, 1.0, skew), lookups, rows) == pytest.approx(
+    assert cache_hit_rate(EmbeddingLookup(rows, 64, 1.0, skew), lookups, rows) == pytest.approx(
         sum(shown) / 10 / lookups, abs=0.01
     )
 
@@ -41,16 +41,16 @@ def test_skewed_hit_rate_matches_sampling():
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 10**7), st.floats(1, 1e6), st.floats(0, 1e6), st.floats(0, 2), st.floats(0, 2))
 def test_hit_rate_is_bounded_and_grows_with_skew(rows, lookups, room, skew, more):
-    usual = hit_rate(EmbeddingLookup(rows, 64, 1.0, skew), lookups, room)
+    usual = cache_hit_rate(EmbeddingLookup(rows, 64, 1.0, skew), lookups, room)
     assert 0 <= usual <= 1
     # Each bin of rows is evaluated at its midpoint, which leaves an error of a few thousandths.
-    assert hit_rate(EmbeddingLookup(rows, 64, 1.0, skew + more), lookups, room) >= usual - 5e-3
+    assert cache_hit_rate(EmbeddingLookup(rows, 64, 1.0, skew + more), lookups, room) >= usual - 5e-3
 
 
 def test_hit_rate_edge_cases():
-    assert hit_rate(EmbeddingLookup(10**9, 64, 1.0), 1000, 1000) == pytest.approx(0.0, abs=1e-3)
-    assert hit_rate(EmbeddingLookup(1, 64, 1.0), 1000, 1) == pytest.approx(1 - 1 / 1000)
-    assert hit_rate(EmbeddingLookup(100, 64, 1.0), 0, 10) == 0.0
+    assert cache_hit_rate(EmbeddingLookup(10**9, 64, 1.0), 1000, 1000) == pytest.approx(0.0, abs=1e-3)
+    assert cache_hit_rate(EmbeddingLookup(1, 64, 1.0), 1000, 1) == pytest.approx(1 - 1 / 1000)
+    assert cache_hit_rate(EmbeddingLookup(100, 64, 1.0), 0, 10) == 0.0
 
 
 def test_lookup_time_matches_hand_calculation():
@@ -67,4 +67,4 @@ def test_lookup_time_matches_hand_calculation():
 
 def test_empty_table_raises():
     with pytest.raises(ConfigurationError, match="at least one row"):
-        hit_rate(EmbeddingLookup(0, 64, 1.0), 10, 10)
+        cache_hit_rate(EmbeddingLookup(0, 64, 1.0), 10, 10)

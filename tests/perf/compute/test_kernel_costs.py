@@ -4,8 +4,8 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.compute.compute import MeasuredCompute, OpCost, forward_op_cost, kernel_op_cost, step_times
-from geartrain.perf.compute.curves import MatmulFit, TimeCurve
 from geartrain.perf.compute.kernel_class import kernel_class
+from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.perf.compute.matmul_dims import MatmulDims, attention_dims, convolution_dims, matmul_dims
 from geartrain.perf.compute.timing_table import TimingEntry, TimingTable
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
@@ -70,27 +70,27 @@ def test_strategy_cost_names_map_to_kernel_classes():
 
 
 def test_curve_interpolates_in_log_log_space():
-    curve = TimeCurve(((10.0, 2.0), (1000.0, 2.0), (4000.0, 8.0)))
+    curve = KernelTimeCurve(((10.0, 2.0), (1000.0, 2.0), (4000.0, 8.0)))
     assert [curve.seconds(n) for n in (10, 100, 1000, 2000, 4000)] == pytest.approx([2, 2, 2, 4, 8])
     assert curve.seconds(40_000) == pytest.approx(80)  # the slope of its end
     assert curve.seconds(0) == pytest.approx(2)
-    assert TimeCurve(((100.0, 1.0),)).seconds(300) == pytest.approx(3)
+    assert KernelTimeCurve(((100.0, 1.0),)).seconds(300) == pytest.approx(3)
 
 
 @pytest.mark.parametrize("points", [(), ((1.0, 2.0), (1.0, 3.0)), ((1.0, 2.0), (2.0, 1.0)), ((0.0, 1.0),)])
 def test_invalid_curve_points_raise(points):
     with pytest.raises(ConfigurationError, match="both rising"):
-        TimeCurve(points)
+        KernelTimeCurve(points)
 
 
 def test_matmul_fit_reaches_half_rate_at_half_saturation_size():
-    fit = MatmulFit(rate=1000.0, halves=(8.0, 0.0, 0.0), overhead=0.5)
+    fit = MatmulTimeFit(rate=1000.0, halves=(8.0, 0.0, 0.0), overhead=0.5)
     assert fit.seconds(8, 5, 3) == pytest.approx(0.5 + 2 * 8 * 5 * 3 / 500)
     assert fit.seconds(8e9, 5, 3) == pytest.approx(2 * 8e9 * 5 * 3 / 1000, rel=1e-6)
     assert fit.seconds(8, 5, 3, count=7) == pytest.approx(0.5 + 7 * 2 * 8 * 5 * 3 / 500)
     assert fit.seconds(0, 5, 3) == 0.5
     with pytest.raises(ConfigurationError, match="rate above zero"):
-        MatmulFit(rate=0.0, halves=(0.0, 0.0, 0.0), overhead=0.0)
+        MatmulTimeFit(rate=0.0, halves=(0.0, 0.0, 0.0), overhead=0.0)
 
 
 def test_matmul_dims_follow_operand_shapes():

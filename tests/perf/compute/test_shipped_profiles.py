@@ -5,12 +5,12 @@ import json
 import pytest
 
 from benchmarks.profiles import DEVICES, HOST, make
-from geartrain.analysis.studies.dlrm import GPUS, MODELS, simulate_step
-from geartrain.perf.cluster import origin_of
-from geartrain.perf.cluster.measured import ORIGINS
+from geartrain.analysis.studies.dlrm_step_time import GPUS, MODELS, simulate_step
+from geartrain.perf.cluster import find_provenance
+from geartrain.perf.cluster.measurements import PROVENANCE_PREFIXES
 from geartrain.perf.compute.compute import OpCost
+from geartrain.perf.compute.device_profile import ProfiledCompute, list_profiles, load_profile
 from geartrain.perf.compute.parsing import parse_compute
-from geartrain.perf.compute.profile import ProfiledCompute, list_profiles, load_profile
 from geartrain.perf.workload.spec import EmbeddingLookup
 
 
@@ -28,8 +28,8 @@ def test_every_constant_has_an_origin(name):
     parts = {"device", "curves", "fits", "overheads", "cache", "cache_rate"}
     places = [f"{part}.{key}" for part in parts if isinstance(data[part], dict) for key in data[part]]
     places += [part for part in parts if isinstance(data[part], (int, float))]
-    assert {place for place in places if origin_of(place, profile.origins) is None} == set()
-    assert all(text.startswith(tuple(f"{word}: " for word in ORIGINS)) for text in profile.origins.values())
+    assert {place for place in places if find_provenance(place, profile.origins) is None} == set()
+    assert all(text.startswith(tuple(f"{word}: " for word in PROVENANCE_PREFIXES)) for text in profile.origins.values())
 
 
 def test_host_overheads_reproduce_fit_target():

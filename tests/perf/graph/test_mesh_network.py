@@ -9,7 +9,7 @@ import pytest
 
 from geartrain.perf.cluster import Placement, load_cluster
 from geartrain.perf.comm.transfer_times import concurrent_collectives_time, native_collective_cost, transfer_time
-from geartrain.perf.graph.network import MeshNetwork
+from geartrain.perf.graph.mesh_network import MeshNetwork
 from geartrain.perf.graph.nodes import MeshCollective, StageSend
 from geartrain.perf.layout import ParallelLayout
 

@@ -11,7 +11,7 @@ from geartrain.perf.cluster import Placement, load_cluster, parse_cluster
 from geartrain.perf.compute.compute import step_times
 from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.layout import BlockPlan, Overlap, ParallelLayout
+from geartrain.perf.layout import BlockPlan, CommOverlap, ParallelLayout
 from geartrain.perf.memory import total_bytes, worker_memory
 from geartrain.perf.workload.spec import Block, Layer, ParameterSpec, Workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing
@@ -85,7 +85,7 @@ def test_1f1b_keeps_one_microbatch_per_stage_and_gpipe_keeps_all():
 def test_fsdp_exposes_only_its_first_gather_and_last_reduction_on_fast_links():
     result = cost({"dp": 4}, 4, default=FSDP, cluster=star("6 MB/s"))  # 0.5 s per collective
     assert (result.compute, result.exposed_communication, result.hidden_communication) == close((24, 1, 10.5))
-    blocking = cost({"dp": 4}, 4, default=FSDP, cluster=star("6 MB/s"), overlap=Overlap(prefetch=0))
+    blocking = cost({"dp": 4}, 4, default=FSDP, cluster=star("6 MB/s"), overlap=CommOverlap(prefetch=0))
     assert blocking.exposed_communication > 15 * 0.5
 
 

@@ -1,6 +1,6 @@
 """Builders of small run logs whose totals are easy to check by hand."""
 
-from geartrain.perf.trace.log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepMark
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
 
 KEY = ("g", 0)
 
@@ -10,7 +10,7 @@ def op(key, posted, done, *, kind="all_reduce", nbytes=100, messages=2, task_nam
 
 
 def rank(number, *, ops=(), blocked=(), steps=(), spans=(), end=10.0, role="worker"):
-    marks = [StepMark(i, begin, stop, {"loss": 1.0 / (i + 1)}) for i, (begin, stop) in enumerate(steps)]
+    marks = [StepLogEntry(i, begin, stop, {"loss": 1.0 / (i + 1)}) for i, (begin, stop) in enumerate(steps)]
     return RankLog(number, role, list(ops), list(blocked), list(spans), marks, {}, end)
 
 

@@ -2,9 +2,9 @@ import io
 
 from rich.console import Console
 
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.log import BlockedInterval
+from geartrain.perf.trace.rank_log import BlockedInterval
 from geartrain.perf.trace.summary import summarise, summary_table
+from geartrain.perf.trace.time_breakdown import break_down_run
 from tests.perf.trace.logs import rank, record, straggler_run
 
 

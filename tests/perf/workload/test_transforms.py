@@ -9,15 +9,20 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.models.tracing.model import adamw
-from geartrain.models.tracing.preset import classification_loss
+from geartrain.models.tracing.model_preset import classification_loss
+from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.tracing.tracer import trace_workload
 from geartrain.models.zoo.dlrm import DLRM, DLRMSize
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, llama
 from geartrain.models.zoo.resnet import BasicBlock
-from geartrain.perf.memory import peak_bytes_at
-from geartrain.perf.workload.transforms import with_activation_checkpointing, with_dtype, with_master_weights, with_skew
+from geartrain.perf.memory import peak_bytes_at_batch_size
+from geartrain.perf.workload.transforms import (
+    with_activation_checkpointing,
+    with_dtype,
+    with_embedding_skew,
+    with_master_weights,
+)
 
 TOKENS = torch.empty(1, 12, dtype=torch.long)
 LLAMA = LlamaSize(
@@ -165,7 +170,9 @@ def test_checkpointing_memory_matches_torch_checkpoint(name):
         for samples in (8, 64):
             expected = peak_at(getattr(real.memory, field), samples)
             assert peak_at(getattr(mine.memory, field), samples) == pytest.approx(expected, rel=0.12), (field, samples)
-    held, expected = (max(peak_bytes_at(layer.backward_held, 64) for layer in one.layers) for one in (mine, real))
+    held, expected = (
+        max(peak_bytes_at_batch_size(layer.backward_held, 64) for layer in one.layers) for one in (mine, real)
+    )
     assert held == pytest.approx(expected, rel=0.12)
 
 
@@ -209,7 +216,7 @@ def test_invalid_checkpointing_raises():
 
 
 def test_skew_changes_only_embedding_lookups():
-    size = DLRMSize(bottom=(3, 4), rows=(50, 60), top=(5, 1), lookups=7)
+    size = DLRMSize(bottom_mlp_sizes=(3, 4), rows_per_table=(50, 60), top_mlp_sizes=(5, 1), lookups=7)
     workload = trace_workload(
         on_meta(lambda: DLRM(size)),
         [torch.empty(1, 3), torch.empty(1, 2, 7, dtype=torch.long)],
@@ -217,7 +224,7 @@ def test_skew_changes_only_embedding_lookups():
         name="clicks",
         source="chosen",
     )
-    skewed = with_skew(workload, 1.1)
+    skewed = with_embedding_skew(workload, 1.1)
     lookups = [kernel.lookup for layer in skewed.layers for kernel in layer.forward_kernels if kernel.lookup]
     assert [(one.rows, one.width, one.per_sample, one.skew) for one in lookups] == [(50, 4, 7, 1.1), (60, 4, 7, 1.1)]
     assert math.isclose(skewed.model_flop, workload.model_flop)

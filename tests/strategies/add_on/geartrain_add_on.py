@@ -8,8 +8,8 @@ from torch import nn
 
 from geartrain import Strategy, Task
 from geartrain.training.authoring import BucketExchange, Paper, Requirements, Size, bucketed_hooks
-from geartrain.training.task.data import ShardedBatches
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.data_source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 
 
 @dataclass(frozen=True, kw_only=True)

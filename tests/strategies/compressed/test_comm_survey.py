@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import geartrain
-from geartrain.common.errors import IncompatibleParts, StrategyError
-from geartrain.distributed.compression import bits
+from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.distributed.compression import bit_packing
 from geartrain.distributed.compression.base import BucketSpec, CodecGenerators, Payload, unpack_bytes
 from geartrain.distributed.compression.dense import Cast
 from geartrain.distributed.compression.error_feedback import ErrorFeedback
@@ -21,17 +21,17 @@ from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.exchange.all_reduce import AllReduce
 from geartrain.distributed.exchange.compressed_reduce import CompressedGradReducer
 from geartrain.distributed.exchange.compressed_strategy import CODECS
-from geartrain.distributed.exchange.fusion import fuse_tensors, fused_finish_time
 from geartrain.distributed.exchange.gather_sum import GatherSum
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
+from geartrain.distributed.exchange.tensor_fusion import fuse_tensors, fused_finish_time
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.means import mean_step
+from geartrain.perf.trace.mean_step_times import mean_step
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.generic import Compressed
 from geartrain.strategies.compressed.powersgd import LowRankExchange, PowerSGD
@@ -347,9 +347,9 @@ def test_payload_size_matches_declared_size(codec, sizes):
 @pytest.mark.parametrize("count", [1, 7, 8, 33])
 def test_bit_packing_round_trips_at_minimal_size(width, count):
     codes = torch.randint(0, 2**width, (count,), generator=torch.Generator().manual_seed(0)).to(torch.uint8)
-    data = bits.pack(codes, width)
-    assert data.nbytes == bits.packed_size(count, width) == -(-count * width // 8)
-    assert torch.equal(bits.unpack(data, count, width), codes)
+    data = bit_packing.pack(codes, width)
+    assert data.nbytes == bit_packing.packed_size(count, width) == -(-count * width // 8)
+    assert torch.equal(bit_packing.unpack(data, count, width), codes)
 
 
 def test_unpack_handles_unaligned_buffers():
@@ -418,7 +418,7 @@ def test_memory_estimate_includes_residuals():
     ],
 )
 def test_incompatible_options_raise_with_alternatives(text, words):
-    with pytest.raises(IncompatibleParts, match=words):
+    with pytest.raises(IncompatibleComponents, match=words):
         parse(text)
 
 
@@ -427,7 +427,7 @@ def test_every_codec_exchange_pair_runs_or_raises():
     for codec, way in itertools.product(CODECS, ("all_reduce", "gather_sum", "gtopk_tree")):
         try:
             strategy = Compressed(codec=codec, exchange=way)
-        except IncompatibleParts:
+        except IncompatibleComponents:
             continue
         train(SIMULATED, strategy, CurveFitTask(), 2, steps=2)
         ran.add((codec, way))
@@ -436,7 +436,7 @@ def test_every_codec_exchange_pair_runs_or_raises():
 
 
 def test_momentum_correction_requires_momentum_optimizer():
-    with pytest.raises(IncompatibleParts, match="Adam"):
+    with pytest.raises(IncompatibleComponents, match="Adam"):
         train(SIMULATED, parse("top_k:feedback=momentum_correction"), CurveFitTask(), 2)
 
 

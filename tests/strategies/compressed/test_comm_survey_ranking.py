@@ -2,7 +2,7 @@
 
 import pytest
 
-from geartrain.analysis.validation.quantities import throughput
+from geartrain.analysis.validation.predicted_metrics import throughput
 
 # All-reduce bandwidth, hop latency and launch overhead, as in geartrain/analysis/studies/comm-survey.toml.
 NETWORKS = {

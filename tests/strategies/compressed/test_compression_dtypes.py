@@ -16,9 +16,9 @@ from geartrain.distributed.exchange.all_reduce import AllReduce
 from geartrain.distributed.exchange.compressed_strategy import CODECS
 from geartrain.distributed.exchange.gtopk_tree import GTopKTree
 from geartrain.strategies import parse
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, resume, train

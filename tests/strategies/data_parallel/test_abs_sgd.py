@@ -14,7 +14,7 @@ from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.abs_sgd import ABSSGD
 from geartrain.training.task.batch import Batch

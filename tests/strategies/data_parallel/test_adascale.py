@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.analysis.studies.gains import adascale_gain
+from geartrain.analysis.studies.adascale_abs_sgd_speedup import adascale_gain
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.analysis.studies.dear_figures import fused_step, ideal_gain, ideal_step
+from geartrain.analysis.studies.dear_speedup import bucketed_step_time, ideal_gain, ideal_step_time
 from geartrain.common.errors import NonFiniteLossError, RunError, StrategyError
 from geartrain.distributed.collectives.p2p import as_subgroup
 from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place, ring_all_reduce
@@ -21,7 +21,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.dear import DeAR
-from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time
+from geartrain.strategies.data_parallel.dear.cost import DeARBucketTimes, estimate_step_time
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
@@ -207,18 +207,23 @@ def test_ideal_speedup_over_wfbp_peaks_at_25_percent():
     gains = [ideal_gain(k / 100) for k in range(1, 4000)]
     assert min(gains) >= 1 and max(gains) == ideal_gain(4.0) == 1.25
     assert ideal_gain(2.0) == 1 and ideal_gain(1e6) == pytest.approx(1, abs=1e-5)
-    assert ideal_step("dear", 1, 2, 0) == ideal_step("wfbp", 1, 2, 0) == ideal_step("priority", 1, 2, 0) == 3
-    assert ideal_step("priority", 1, 2, 4) == 4 and ideal_step("wfbp", 1, 2, 4) == 5
+    assert (
+        ideal_step_time("dear", 1, 2, 0)
+        == ideal_step_time("wfbp", 1, 2, 0)
+        == ideal_step_time("priority", 1, 2, 0)
+        == 3
+    )
+    assert ideal_step_time("priority", 1, 2, 4) == 4 and ideal_step_time("wfbp", 1, 2, 4) == 5
 
 
 def grouped(all_reduces, gathered):
     """Return one-layer groups that spend the fraction `gathered` of each all-reduce in the all-gather."""
     count = len(all_reduces)
-    return GroupTimes(
+    return DeARBucketTimes(
         layers=[[k] for k in range(count)],
-        scatter=[(1 - gathered) * seconds for seconds in all_reduces],
-        gather=[gathered * seconds for seconds in all_reduces],
-        update=[0.0] * count,
+        reduce_scatter_seconds=[(1 - gathered) * seconds for seconds in all_reduces],
+        all_gather_seconds=[gathered * seconds for seconds in all_reduces],
+        optimizer_seconds=[0.0] * count,
     )
 
 
@@ -233,7 +238,7 @@ def test_splitting_equal_groups_is_never_slower(count, seconds):
     assert seconds or mine == 3 * count
     if count > 1:  # at least the first group's halves are exposed
         assert mine >= 3 * count + seconds - 1e-9
-    assert mine >= ideal_step("dear", count, 2 * count, count * seconds) - 1e-9
+    assert mine >= ideal_step_time("dear", count, 2 * count, count * seconds) - 1e-9
 
 
 def test_splitting_unequal_groups_can_be_slower():
@@ -256,7 +261,7 @@ def test_splitting_unequal_groups_can_be_slower():
 
 def best_threshold(startup, per_byte):
     grid = [1e6 * 10 ** (k / 10) for k in range(21)]
-    times = [fused_step("dear", *RESNET50, startup, per_byte, threshold) for threshold in grid]
+    times = [bucketed_step_time("dear", *RESNET50, startup, per_byte, threshold) for threshold in grid]
     least = min(times)
     return grid[times.index(least)], times[0] / least, times[-1] / least
 

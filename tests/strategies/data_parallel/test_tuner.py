@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from geartrain.analysis.studies.dear_figures import fused_step
+from geartrain.analysis.studies.dear_speedup import bucketed_step_time
 from geartrain.common.errors import ConfigurationError
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 
@@ -21,7 +21,7 @@ def tuned(seconds, **settings):
         steps += 1
         assert steps < 1_000
         if tuner.observe(seconds(tuner.value)):
-            tuner.use(tuner.propose())
+            tuner.set_current_value(tuner.propose())
     return tuner, steps
 
 
@@ -47,11 +47,11 @@ def steps_of(x):
 
 
 def resnet50(x):
-    return fused_step("dear", "resnet50", 253.1, 64, 7.043e-3, 0.964e-9, x)
+    return bucketed_step_time("dear", "resnet50", 253.1, 64, 7.043e-3, 0.964e-9, x)
 
 
 def bert(x):
-    return fused_step("dear", "bert-base", 212.8, 64, 0.806e-3, 0.589e-9, x)
+    return bucketed_step_time("dear", "bert-base", 212.8, 64, 0.806e-3, 0.589e-9, x)
 
 
 @pytest.mark.parametrize("seconds", [bowl, latency_and_bytes, corner, steps_of, resnet50, bert])
@@ -67,7 +67,7 @@ def test_trials_are_deterministic_across_resume():
     again = BayesianTuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE)
     while not again.done:
         if again.observe(resnet50(again.value)):
-            again.use(again.propose())
+            again.set_current_value(again.propose())
         fresh = BayesianTuner(MEGABYTE, 100 * MEGABYTE, 25 * MEGABYTE)
         fresh.load_state_dict(again.state_dict())
         again = fresh
@@ -79,11 +79,11 @@ def test_neither_the_first_window_nor_the_first_step_of_a_window_counts():
     answers = [tuner.observe(seconds) for seconds in (9.0, 9.0, 9.0, 9.0, 1.0, 3.0)]
     assert answers == [False] * 5 + [True]
     assert tuner.state_dict()["tried"] == [(25.0, 2.0)]
-    tuner.use(50.0)
+    tuner.set_current_value(50.0)
     assert not tuner.done
     assert [tuner.observe(seconds) for seconds in (0.1, 7.0, 7.0)] == [False, False, True]
     assert tuner.propose() == 25.0  # the best of those that were tried
-    tuner.use(25.0)
+    tuner.set_current_value(25.0)
     assert tuner.done and not tuner.observe(1.0)
 
 

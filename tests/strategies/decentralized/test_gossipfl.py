@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import torch
 
-from geartrain.analysis.studies.peer_links import slowest_pair_bandwidth
-from geartrain.distributed.averaging.mixing import pair_matrix, squared_contraction
+from geartrain.analysis.studies.gossip_peer_bandwidth import slowest_pair_bandwidth
+from geartrain.distributed.averaging.mixing import pairwise_mixing_matrix, squared_contraction
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import parse_cluster
 from geartrain.perf.step_cost import Traffic
@@ -73,7 +73,7 @@ def test_consensus_rate_matches_random_matchings(density):
     x -= x.mean(0)
     for step in range(300):
         places, mixed = draws.permutation(64)[: int(density * 64)], x.copy()
-        mixed[:, places] = pair_matrix(peers.pairs(step), 8) @ x[:, places]
+        mixed[:, places] = pairwise_mixing_matrix(peers.pairs(step), 8) @ x[:, places]
         left.append(np.square(mixed).sum() / np.square(x).sum())
     expected = 1 - density + density * squared_contraction(graph="matching", ranks=8)
     assert np.mean(left[10:]) == pytest.approx(expected, rel=0.03)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from geartrain.analysis.studies.krasulina import Krasulina, PrincipalDirection
+from geartrain.analysis.studies.krasulina_streaming_pca import Krasulina, PrincipalDirection
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.averaging import mixing
 from geartrain.engines.simulated.engine import SimulatedEngine

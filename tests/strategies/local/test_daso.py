@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import geartrain
-from geartrain.analysis.validation.quantities import resolve_cluster
+from geartrain.analysis.validation.predicted_metrics import resolve_cluster
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits

@@ -15,7 +15,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.strategies.local.dreamddp.layer_schedule import exposed_time, fill_idle_time, search_schedule
+from geartrain.strategies.local.dreamddp.layer_schedule import exposed_all_reduce_time, fill_idle_time, search_schedule
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
 from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask
@@ -105,7 +105,7 @@ def expected_period_time(ratio, schedule):
     turns = search_schedule(ready, wire, PERIOD)
     if schedule == "filled":
         turns = fill_idle_time(turns, ready, wire)
-    return PERIOD + sum(exposed_time(turn, ready, wire) for turn in turns)
+    return PERIOD + sum(exposed_all_reduce_time(turn, ready, wire) for turn in turns)
 
 
 @pytest.mark.parametrize("schedule", ["filled", "searched"])

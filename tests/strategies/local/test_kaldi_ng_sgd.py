@@ -14,9 +14,9 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import Roofline
 from geartrain.strategies import parse
 from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import NaturalGradient, OnlineFisher
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask

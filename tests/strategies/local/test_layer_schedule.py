@@ -7,7 +7,7 @@ import pytest
 
 from geartrain.strategies.local.dreamddp.layer_schedule import (
     even_schedule,
-    exposed_time,
+    exposed_all_reduce_time,
     fill_idle_time,
     merge_layers,
     schedule_messages,
@@ -18,7 +18,7 @@ READY, COMM_TIMES = [1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2]
 
 
 def total_exposed_time(turns, ready, wire):
-    return sum(exposed_time(turn, ready, wire) for turn in turns)
+    return sum(exposed_all_reduce_time(turn, ready, wire) for turn in turns)
 
 
 @pytest.mark.parametrize(
@@ -58,8 +58,8 @@ def test_filling_makes_no_step_wait_longer():
     for ready, wire, period in cases():
         turns = search_schedule(ready, wire, period)
         filled = fill_idle_time(turns, ready, wire)
-        assert [exposed_time(turn, ready, wire) for turn in filled] == [
-            exposed_time(turn, ready, wire) for turn in turns
+        assert [exposed_all_reduce_time(turn, ready, wire) for turn in filled] == [
+            exposed_all_reduce_time(turn, ready, wire) for turn in turns
         ]
         counts = [sum(turn.count(layer) for turn in filled) for layer in range(len(ready))]
         assert min(counts) >= 1 and counts == sorted(counts, reverse=True)

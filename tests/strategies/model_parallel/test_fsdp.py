@@ -8,8 +8,8 @@ import torch
 from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks import get_task
-from geartrain.models.tracing.model import Model, adamw
-from geartrain.models.tracing.preset import classification_loss
+from geartrain.models.tracing.model_preset import classification_loss
+from geartrain.models.tracing.traceable_model import Model, adamw
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster

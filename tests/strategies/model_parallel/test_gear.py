@@ -6,8 +6,8 @@ from typing import ClassVar
 import pytest
 import torch
 
-from geartrain.analysis.studies.gear_figures import two_gear_cycle_time
-from geartrain.analysis.validation.quantities import resolve_cluster
+from geartrain.analysis.studies.gear_training_formulas import two_gear_cycle_time
+from geartrain.analysis.validation.predicted_metrics import resolve_cluster
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
@@ -15,7 +15,7 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import ConstantCompute, Roofline
 from geartrain.perf.step_cost import Traffic
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.perf.workload.spec import Block
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.gear.planning import GearOptions, GearPlan, GearTimes, make_plan, stage_times
@@ -362,14 +362,14 @@ def plan(times, num_workers, **settings):
 
 
 def test_measured_times_determine_speeds_split_and_workers():
-    times = GearTimes(blocks=[4, 4, 1, 1], round_trips=[0, 0, 0, 0])
+    times = GearTimes(block_compute_seconds=[4, 4, 1, 1], round_trip_seconds=[0, 0, 0, 0])
     fast = plan(times, 2, speeds="measured")
     assert (fast.speeds, fast.replay) == ((1, 4), 3)
     assert plan(times, 2, split_points="measured").blocks == (range(1), range(1, 4))
     assert plan(times, 10, workers="measured").workers == (range(8), range(8, 10))
     assert plan(times, 10, workers="measured", speeds="measured").speeds == (1, 1)
     # The split point moves if communication costs more than balancing gains.
-    dear = GearTimes(blocks=[4, 4, 1, 1], round_trips=[5, 0, 0, 0])
+    dear = GearTimes(block_compute_seconds=[4, 4, 1, 1], round_trip_seconds=[5, 0, 0, 0])
     assert plan(dear, 2, split_points="measured").blocks == (range(2), range(2, 4))
     assert stage_times(fast, times) == [8, 2]
 

@@ -7,9 +7,9 @@ from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.graph.schedule_actions import actions_by_stage, choose_num_microbatches
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.means import mean_step
+from geartrain.perf.graph.pipeline_actions import actions_by_stage, choose_num_microbatches
+from geartrain.perf.trace.mean_step_times import mean_step
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED

@@ -11,9 +11,9 @@ from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.data import ShardedBatches
+from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
-from geartrain.training.task.source import DataSource
+from geartrain.training.task.sharded_batches import ShardedBatches
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run, sent_per_step, train
 from tests.strategies.model_parallel.test_tensor_parallel import model, trace_workload

@@ -12,26 +12,26 @@ from torch import nn
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError
-from geartrain.distributed.parallel.uneven.device_order import min_cut_order
-from geartrain.distributed.parallel.uneven.list_scheduling import (
-    ChannelTimes,
+from geartrain.distributed.parallel.uneven_pipeline.device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
+    StageTransferTimes,
     list_schedule,
     time_schedule,
 )
-from geartrain.distributed.parallel.uneven.partitioner import UniformStageCosts, partition_stages
-from geartrain.distributed.parallel.uneven.stage_plan import parse_plan
+from geartrain.distributed.parallel.uneven_pipeline.partitioner import UniformStageCosts, partition_stages
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import parse_plan
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.characters import Characters
+from geartrain.models.tasks.character_lm import Characters
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Placement
 from geartrain.perf.cluster.load import parse_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.graph.schedules import ScheduleOp, ScheduleTable
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.means import mean_step
+from geartrain.perf.graph.pipeline_schedules import ScheduleOp, ScheduleTable
+from geartrain.perf.trace.mean_step_times import mean_step
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.spp import SPP
 from geartrain.strategies.model_parallel.spp.cost import SPPCostModel
@@ -56,7 +56,7 @@ ENGINE = SimulatedEngine(Roofline())
 
 def times(forward, backward, channel=0.0, *, sums=None, duplex=False):
     """Return the times of a pipeline whose channels are identical."""
-    channels = (ChannelTimes(channel, channel),) * (len(forward) - 1)
+    channels = (StageTransferTimes(channel, channel),) * (len(forward) - 1)
     sums = tuple(sums or (0.0,) * len(forward))
     return MicrobatchTimes(
         forward=tuple(forward), backward=tuple(backward), channels=channels, all_reduce_times=sums, duplex=duplex
@@ -73,7 +73,7 @@ def test_list_scheduling_matches_worked_examples():
 
 
 def random_times(draw, stages, *, duplex):
-    channels = tuple(ChannelTimes(draw.uniform(0, 2), draw.uniform(0, 2)) for _ in range(stages - 1))
+    channels = tuple(StageTransferTimes(draw.uniform(0, 2), draw.uniform(0, 2)) for _ in range(stages - 1))
     forward, backward, sums = (tuple(draw.uniform(0, 2) for _ in range(stages)) for _ in range(3))
     return MicrobatchTimes(forward=forward, backward=backward, channels=channels, all_reduce_times=sums, duplex=duplex)
 
@@ -164,7 +164,7 @@ def objective(prices, order, sizes, replicas, count):
         bottleneck = max(bottleneck, sum(prices.compute_times(span, ranks)))
         summed = max(summed, prices.all_reduce_time(span, ranks))
         if before:
-            channel = prices.channel(part, before, ranks)
+            channel = prices.stage_transfer_times(part, before, ranks)
             bottleneck = max(bottleneck, channel.forward + channel.backward)
         before, part, device = ranks, part + size, device + r
     return count * bottleneck + summed

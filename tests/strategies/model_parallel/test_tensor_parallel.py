@@ -6,10 +6,10 @@ from torch import nn
 
 from geartrain.api.run import Run
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.models.options import WorkloadOptions
 from geartrain.models.tasks import get_task
-from geartrain.models.tracing.model import Model, adamw, trace_model
-from geartrain.models.tracing.preset import classification_loss
+from geartrain.models.tracing.model_preset import classification_loss
+from geartrain.models.tracing.traceable_model import Model, adamw, trace_model
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, llama
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism

@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 
-from geartrain.strategies.servers.switchml.protocol.stream import RetransmissionTimer, WorkerStream
+from geartrain.strategies.servers.switchml.protocol.sliding_window import RetransmissionTimer, SlidingWindowSender
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 
 
@@ -54,7 +54,7 @@ def aggregate(tensors, numbers, *, network, slots, width, switch=None, rounds=1,
 
     def begin(worker):
         chunks = padded(tensors[worker], width)
-        stream = WorkerStream(worker, chunks, numbers, slots, packets[worker], timers[worker])
+        stream = SlidingWindowSender(worker, chunks, numbers, slots, packets[worker], timers[worker])
         packets[worker] += stream.num_packets
         streams[worker] = (stream, chunks)
         for rows in stream.start(network.now):
@@ -73,10 +73,10 @@ def aggregate(tensors, numbers, *, network, slots, width, switch=None, rounds=1,
             network.now = max(network.now, int(timer) + 1)
         elif event[0] == "switch":
             replies = switch.on_packets(event[1])
-            for rows in replies.to_all:
+            for rows in replies.broadcast_packets:
                 for worker in range(n):
                     network.send(worker, rows)
-            for worker, rows in replies.to_one:
+            for worker, rows in replies.unicast_packets:
                 network.send(worker, rows)
         else:
             worker = event[0]

@@ -116,7 +116,7 @@ def replay(strategy, x, log):
 )
 def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
     """Replay five workers' gradients in the order in which the master applied them."""
-    log, update_with, masters = [], async_server.AsyncServerService._update_with, []
+    log, update_with, masters = [], async_server.AsyncServerService._apply_worker_gradients, []
 
     def logged(server, group):
         if not masters:
@@ -127,7 +127,7 @@ def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
         assert (server._optimizer._rule.vhat >= before).all()
         assert parse(text).rule != "amsgrad" or (server._optimizer._rule.vhat >= server._optimizer._rule.v).all()
 
-    monkeypatch.setattr(async_server.AsyncServerService, "_update_with", logged)
+    monkeypatch.setattr(async_server.AsyncServerService, "_apply_worker_gradients", logged)
     run(text, CurveFitTask(), 5, 6, batch=17)
     server, start = masters[0]
     assert len(log) == 30

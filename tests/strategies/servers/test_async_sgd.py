@@ -19,8 +19,8 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute import Roofline
-from geartrain.perf.trace.breakdown import break_down_run
-from geartrain.perf.trace.means import mean_step
+from geartrain.perf.trace.mean_step_times import mean_step
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
@@ -100,14 +100,14 @@ def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
 @pytest.fixture
 def updates(monkeypatch):
     """The server's log: for each update, (worker, version of its model, gradient) of its gradients, and the model."""
-    found, update_with = [], async_server.AsyncServerService._update_with
+    found, update_with = [], async_server.AsyncServerService._apply_worker_gradients
 
     def logged(server, group):
         used = [(worker, server._versions[worker], server._pushed[worker].clone()) for worker in group]
         update_with(server, group)
         found.append((used, server._flat.clone()))
 
-    monkeypatch.setattr(async_server.AsyncServerService, "_update_with", logged)
+    monkeypatch.setattr(async_server.AsyncServerService, "_apply_worker_gradients", logged)
     return found
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.predict.simulated import run_on_meta
+from geartrain.analysis.predict.simulated import run_on_meta_tensors
 from geartrain.models import get_workload
 from geartrain.perf.compute.compute import ROOFLINE
 from geartrain.strategies import parse
@@ -105,7 +105,7 @@ def test_longer_periods_send_less():
 def test_round_time_matches_cost_model(machines, period):
     strategy, workload, steps = parse(f"dpsgd_hybrid:period={period}"), get_workload("alexnet"), 2 * period + 1
     question = RunSpec(workload=workload, cluster=machines, strategy=strategy, ranks=4, batch=512)
-    marks = run_on_meta(question, steps).logs[0].steps
+    marks = run_on_meta_tensors(question, steps).logs[0].steps
     cost = strategy.cost(workload, question.placement(), 512)
     assert cost.step_time == pytest.approx((marks[2 * period].begin - marks[period].begin) / period, rel=0.01)
     assert (

@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from geartrain.analysis.validation.quantities import machine_rate, resolve_cluster
+from geartrain.analysis.validation.predicted_metrics import machine_rate, resolve_cluster
 from geartrain.distributed.servers.partition import ServerPartition
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.placement import Placement

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from geartrain.analysis.studies.switchml_figures import elements_per_second, gain_over_ring
+from geartrain.analysis.studies.switchml_throughput import elements_per_second, gain_over_ring
 from geartrain.common.errors import PlacementError, RunError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
@@ -19,8 +19,8 @@ from geartrain.strategies import parse
 from geartrain.strategies.servers.switchml import SwitchML
 from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.strategies.servers.switchml.protocol import transport
-from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE
-from geartrain.strategies.servers.switchml.protocol.stream import extra_packets
+from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
+from geartrain.strategies.servers.switchml.protocol.sliding_window import num_header_only_packets
 from geartrain.strategies.servers.switchml.protocol.transport import ProtocolConfig
 from tests.conformance.harness import StepRunner, plain_loop, run, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
@@ -30,7 +30,7 @@ from tests.strategies.switch_program import SWITCH, SwitchSumProgram, packets_se
 
 CLUSTER = load_cluster("ethernet-10g")
 B, RTT = 1.25e9, 50e-6  # the link latency covers a full route, half of which leads to the switch
-CONFIG = ProtocolConfig(slots=64, width=256, scale=None, timeout=1e-3, packet_loss=0.0, burst=8)
+CONFIG = ProtocolConfig(slots=64, values_per_packet=256, scale=None, timeout=1e-3, packet_loss=0.0, burst=8)
 
 
 def simulated(main, workers, seed=0):
@@ -45,7 +45,7 @@ def seconds(settings, numel, workers=4):
 
 @pytest.mark.parametrize("workers", [1, 2, 5])
 def test_integers_are_exact_under_loss_for_any_length(workers):
-    settings = replace(CONFIG, slots=3, width=8, packet_loss=0.05, burst=2)
+    settings = replace(CONFIG, slots=3, values_per_packet=8, packet_loss=0.05, burst=2)
     main = SwitchSumProgram(settings, (1, 8, 24, 25, 100), torch.int32)
     for tensors, _ in simulated(main, workers).results[:workers]:
         assert all(torch.equal(found, exact) for found, exact in zip(tensors, main.exact(workers), strict=True))
@@ -53,7 +53,7 @@ def test_integers_are_exact_under_loss_for_any_length(workers):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_all_workers_get_the_same_bits(dtype):
-    main = SwitchSumProgram(replace(CONFIG, packet_loss=0.02, width=16, slots=8), (1000,), dtype)
+    main = SwitchSumProgram(replace(CONFIG, packet_loss=0.02, values_per_packet=16, slots=8), (1000,), dtype)
     results = [tensors[0] for tensors, _ in simulated(main, 3).results[:3]]
     assert all(torch.equal(results[0], other) for other in results[1:])
     coarse = 0.05 if dtype == torch.bfloat16 else 1e-6
@@ -63,9 +63,9 @@ def test_all_workers_get_the_same_bits(dtype):
 @pytest.mark.parametrize("factor", [None, 2.0**20])
 def test_worker_traffic_is_independent_of_worker_count(factor):
     numel = 10_000
-    chunks = -(-numel // CONFIG.width)
-    short = extra_packets(chunks, CONFIG.slots, exponents_ahead=factor is None)
-    wanted = chunks * CONFIG.packet_size + short * HEADER_SIZE, chunks + short
+    chunks = -(-numel // CONFIG.values_per_packet)
+    short = num_header_only_packets(chunks, CONFIG.slots, exponents_ahead=factor is None)
+    wanted = chunks * CONFIG.packet_size + short * HEADER_BYTES, chunks + short
     for workers in (2, 3, 7):
         record = simulated(SwitchSumProgram(replace(CONFIG, scale=factor), (numel,)), workers)
         assert {packets_sent(record, rank) for rank in range(workers)} == {wanted}
@@ -102,7 +102,7 @@ def test_time_is_flat_in_workers_linear_in_size_and_matches_model():
         for numel in (300, 10_000, 100_000):
             predicted = aggregation_time(
                 SwitchPath(round_trip=RTT, bandwidth=B),
-                num_packets=-(-numel // settings.width),
+                num_packets=-(-numel // settings.values_per_packet),
                 packet_bytes=settings.packet_size,
                 slots=settings.slots,
                 burst=settings.burst,
@@ -110,11 +110,11 @@ def test_time_is_flat_in_workers_linear_in_size_and_matches_model():
             )
             assert seconds(settings, numel, 2) == pytest.approx(predicted, rel=0.02)
     longer = seconds(many, 300_000, 2) - seconds(many, 100_000, 2)
-    assert longer == pytest.approx(200_000 * many.packet_size / many.width / B, rel=0.02)
+    assert longer == pytest.approx(200_000 * many.packet_size / many.values_per_packet / B, rel=0.02)
 
 
 def test_throughput_falls_below_bandwidth_delay_window():
-    large = replace(CONFIG, width=1024, burst=1)
+    large = replace(CONFIG, values_per_packet=1024, burst=1)
     times = {slots: seconds(replace(large, slots=slots), 200_000, 2) for slots in (2, 4, 8, 32)}
     window = B * RTT / large.packet_size  # packets in flight on a saturated link: 15
     assert times[4] / times[32] == pytest.approx((window + 2) / 4, rel=0.15)
@@ -125,7 +125,7 @@ def test_throughput_falls_below_bandwidth_delay_window():
 def test_speedup_over_ring_matches_formula():
     numel, workers = 1_000_000, 8
     ring = communication_time("synchronous:overlap=false,bucket_size=none,exchange=ring", workers, numel)
-    mine = seconds(replace(CONFIG, slots=256, width=2048, burst=16), numel, workers)
+    mine = seconds(replace(CONFIG, slots=256, values_per_packet=2048, burst=16), numel, workers)
     assert ring / mine > gain_over_ring(workers), "a ring has 14 latencies besides"
     assert (ring - 2 * (workers - 1) * RTT) / mine == pytest.approx(gain_over_ring(workers), rel=0.08)
 
@@ -224,7 +224,7 @@ def test_emulated_switch_aggregates_at_link_bandwidth():
     from geartrain.engines.emulated.engine import EmulatedEngine
 
     wire = LinkSpec(bandwidth="50 Mbit/s", latency="0 s", mtu="9000 B")
-    main = SwitchSumProgram(replace(CONFIG, width=2239, timeout=0.1), (500_000,) * 3)
+    main = SwitchSumProgram(replace(CONFIG, values_per_packet=2239, timeout=0.1), (500_000,) * 3)
     record = EmulatedEngine().run(main, cluster(Star(link=wire)), workers=3, services=SWITCH)
     for tensors, _ in record.results[:3]:
         assert torch.equal(tensors[2], record.results[0][0][2])

@@ -13,12 +13,16 @@ from geartrain.strategies.servers.switchml.protocol.quantization import (
     INT32_MAX,
     MIN_EXPONENT,
     NO_EXPONENT,
-    NOT_FINITE,
+    NONFINITE_EXPONENT,
     BlockFloatingPoint,
     FixedScaleQuantizer,
     IdentityQuantizer,
 )
-from geartrain.strategies.servers.switchml.protocol.stream import RetransmissionTimer, WorkerStream, extra_packets
+from geartrain.strategies.servers.switchml.protocol.sliding_window import (
+    RetransmissionTimer,
+    SlidingWindowSender,
+    num_header_only_packets,
+)
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 from tests.strategies.servers.switchml_helpers import LossyNetwork, aggregate
 
@@ -63,7 +67,7 @@ def test_float_sums_are_within_bound_and_identical_on_all_workers(shape, network
     for begin in range(0, numel, width):
         part = slice(begin, begin + width)
         own = [numbers.exponents(x[None, part]) for x in given_]
-        factor = float(numbers.factors(np.max(own, axis=0))[0])
+        factor = float(numbers.scale_factors(np.max(own, axis=0))[0])
         # And the sum is rounded to a float32.
         bound = workers / (2 * factor) + np.abs(exact[part]) * 2.0**-24
         assert (np.abs(found[part] - exact[part]) <= bound).all()
@@ -76,8 +80,8 @@ def test_lossless_packet_count_is_chunks_plus_exponent_window():
             dtype = np.float32 if ahead else np.int32
             given_ = tensors(workers, numel, dtype=dtype)
             _, sent, packets = aggregate(given_, numbers, network=LossyNetwork(0), slots=slots, width=width)
-            assert packets == [chunks + extra_packets(chunks, slots, exponents_ahead=ahead)] * workers
-            assert extra_packets(chunks, slots, exponents_ahead=ahead) == (min(slots, chunks) if ahead else 0)
+            assert packets == [chunks + num_header_only_packets(chunks, slots, exponents_ahead=ahead)] * workers
+            assert num_header_only_packets(chunks, slots, exponents_ahead=ahead) == (min(slots, chunks) if ahead else 0)
             assert sent == 2 * sum(packets)  # as many results as packets
 
 
@@ -99,26 +103,26 @@ def test_workers_differ_by_at_most_one_phase_per_slot(shape, network):
 
 
 class OnePool(SwitchState):
-    def _place(self, sequence):
+    def _locate_slots(self, sequence):
         slot, version = sequence_slots(sequence, self._slots)
         return slot, np.zeros_like(version)
 
-    def _mark(self, worker, version, slot):  # a new phase clears the bit, to avoid a deadlock
+    def _mark_packets_seen(self, worker, version, slot):  # a new phase clears the bit, to avoid a deadlock
         self._seen[version, slot, worker] = True
 
-    def _process(self, worker, rows, replies):
+    def _process_worker_packets(self, worker, rows, replies):
         newer = sequence_numbers(rows) > self._newest[worker, sequence_numbers(rows) % self._slots]
         self._seen[0, (sequence_numbers(rows) % self._slots)[newer], worker] = False
-        super()._process(worker, rows, replies)
+        super()._process_worker_packets(worker, rows, replies)
 
 
 class NeverClearsSeenBits(SwitchState):
-    def _mark(self, worker, version, slot):
+    def _mark_packets_seen(self, worker, version, slot):
         self._seen[version, slot, worker] = True
 
 
 class AcceptsStaleDuplicates(SwitchState):
-    def _in_time(self, worker, slot, sequence):
+    def _non_stale_packet_mask(self, worker, slot, sequence):
         return np.ones(len(sequence), np.bool_)
 
 
@@ -170,7 +174,9 @@ def test_maximal_values_do_not_overflow(workers, exponent):
     assert agreed[0] == exponent  # 2^e > max|x| >= 2^(e - 1)
     total = numbers.quantize(chunk, agreed).astype(np.int64) * workers
     assert np.abs(total).max() <= INT32_MAX
-    assert float(numbers.factors(agreed)[0]) > (INT32_MAX / workers) / 2.0**exponent / 2, "at most a bit is given away"
+    assert float(numbers.scale_factors(agreed)[0]) > (INT32_MAX / workers) / 2.0**exponent / 2, (
+        "at most a bit is given away"
+    )
 
 
 @pytest.mark.parametrize("factor", [1000.3, 2.0**20])
@@ -220,7 +226,7 @@ def test_nonfinite_value_makes_only_its_chunk_nan_on_all_workers(bad, make):
     results, *_ = aggregate(given_, make(2), network=LossyNetwork(1, loss=0.1), slots=2, width=3)
     for (found,) in results:
         assert np.isnan(found[3:6]).all() and np.isfinite(found[:3]).all() and np.isfinite(found[6:]).all()
-    assert make(2).exponents(given_[1][None, 3:6]).tolist() == [NOT_FINITE]
+    assert make(2).exponents(given_[1][None, 3:6]).tolist() == [NONFINITE_EXPONENT]
 
 
 def test_excessive_scale_raises():
@@ -234,17 +240,17 @@ def test_excessive_scale_raises():
 
 def test_duplicate_result_is_ignored():
     switch, timer = SwitchState(1, 2, 2), RetransmissionTimer(1.0, 1.0)
-    stream = WorkerStream(0, np.arange(12, dtype=np.int32).reshape(6, 2), IdentityQuantizer(), 2, 0, timer)
+    stream = SlidingWindowSender(0, np.arange(12, dtype=np.int32).reshape(6, 2), IdentityQuantizer(), 2, 0, timer)
     (rows,) = stream.start(0.0)
-    (results,) = switch.on_packets(rows).to_all
+    (results,) = switch.on_packets(rows).broadcast_packets
     assert len(stream.on_packets(results, 0.0)[0]) == 2
     assert stream.on_packets(results, 0.0) == []
-    assert stream.outstanding == 2
+    assert stream.num_packets_in_flight == 2
 
 
 def test_timer_backs_off_and_ignores_retransmitted_packets():
     timer = RetransmissionTimer(1.0, 10.0)
-    stream = WorkerStream(0, np.zeros((4, 1), np.int32), IdentityQuantizer(), 2, 0, timer)
+    stream = SlidingWindowSender(0, np.zeros((4, 1), np.int32), IdentityQuantizer(), 2, 0, timer)
     switch = SwitchState(1, 2, 1)
     (rows,) = stream.start(0.0)
     assert stream.on_timeout(0.5) == [] and stream.deadline == 1.0
@@ -252,10 +258,10 @@ def test_timer_backs_off_and_ignores_retransmitted_packets():
     assert (timer.timeout, stream.deadline) == (2.0, 3.0)
     stream.on_timeout(3.0)
     assert timer.timeout == 4.0
-    (results,) = switch.on_packets(rows).to_all
+    (results,) = switch.on_packets(rows).broadcast_packets
     (rows,) = stream.on_packets(results, 3.5)
     assert timer.timeout == 4.0, "sent twice: which one was answered cannot be told"
-    stream.on_packets(switch.on_packets(rows).to_all[0], 4.0)
+    stream.on_packets(switch.on_packets(rows).broadcast_packets[0], 4.0)
     assert timer.timeout == pytest.approx(0.5 + 4 * 0.25)
     for _ in range(9):
         timer.back_off()
@@ -265,7 +271,7 @@ def test_timer_backs_off_and_ignores_retransmitted_packets():
 def test_switch_reports_missing_workers():
     switch = SwitchState(3, 2, 1)
     for worker in (0, 2):
-        stream = WorkerStream(
+        stream = SlidingWindowSender(
             worker, np.zeros((2, 1), np.int32), IdentityQuantizer(), 2, 0, RetransmissionTimer(1.0, 1.0)
         )
         assert switch.missing_workers() == ([] if worker == 0 else [1, 2])

@@ -10,10 +10,10 @@ import torch
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
-from geartrain.common.write import lock_folder
+from geartrain.common.output_files import lock_folder
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.trace.files import checksummed_json, read_checksummed_json
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.files import file_checksum
 from geartrain.training.checkpoint.manager import (

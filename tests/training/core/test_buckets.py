@@ -186,6 +186,6 @@ def test_nonfinite_loss_sets_flag_parameter(loss):
 
     model = EdgeCaseModel()
     buckets = GradientBuckets(bucket_layouts(trainable_parameters(model), None), lambda bucket: None, overlap=True)
-    TaskBackward(OneLoss(), model).run_into(buckets, Batch.pair(torch.ones(2, 3), torch.ones(2), 1.0))
+    TaskBackward(OneLoss(), model).backward_into_buckets(buckets, Batch.pair(torch.ones(2, 3), torch.ones(2), 1.0))
     torch.optim.SGD(trainable_parameters(model), lr=0.1).step()
     assert is_nonfinite(find_nonfinite_flag_param(model)) == (loss != 3.0)

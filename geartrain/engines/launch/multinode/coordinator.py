@@ -1,4 +1,4 @@
-"""The coordinator, which runs in a launch's first process and starts ranks in all slots."""
+"""The coordinator, which runs in a multi-node job's first process and has all its processes start ranks."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from geartrain.common.errors import RunError
 from geartrain.engines.launch.authentication import SignedConnection
-from geartrain.engines.launch.hosts import LaunchTopology
+from geartrain.engines.launch.host_discovery import LaunchTopology
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
-from geartrain.engines.launch.multinode.assignment import RankAssignment, assign_ranks
 from geartrain.engines.launch.multinode.messages import (
     ClockReply,
     ClockRequest,
+    CommandFinished,
     CommandResult,
-    FinishCommand,
     RankExited,
     RankOutput,
     RankUpdate,
-    SignalRank,
-    StartRank,
+    SignalRankRequest,
+    StartRankRequest,
 )
-from geartrain.engines.launch.rank_process import CLOCK_FILE, RankJob, write_step
+from geartrain.engines.launch.multinode.rank_assignment import RankAssignment, assign_ranks
+from geartrain.engines.launch.rank_process import TIME_ORIGIN_FILE, RankJob, write_current_step
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile
 from geartrain.perf.cluster.placement import ServicePlacement
 
-_CLOCK_SAMPLES = 5  # Round trips per offset estimate, of which the fastest is used; chosen.
-_CLOCK_TOLERANCE = 0.01  # Apparent offset in seconds that scheduling delays can cause on one host; chosen.
-_LOST_EXIT_CODE = -9  # status of a rank whose slot is gone; as if killed
+_NUM_CLOCK_OFFSET_SAMPLES = 5  # Round trips per offset estimate, of which the fastest is used; chosen.
+_CLOCK_OFFSET_TOLERANCE = 0.01  # Apparent offset in seconds that scheduling delays can cause on one host; chosen.
+_LOST_RANK_EXIT_CODE = -9  # status of a rank whose slot is gone; as if killed
 
 
 class Coordinator:
-    """Directs the slots of a multi-process launch.
+    """Starts ranks through slots: the processes that a launcher such as torchrun started.
 
     Args:
         topology: The processes of the launch.
@@ -52,28 +52,28 @@ class Coordinator:
 
     def __init__(self, topology: LaunchTopology, connections: Sequence[SignedConnection]) -> None:
         self.topology = topology
-        self._slots = [_SlotConnection(self, connection) for connection in connections]
+        self._slots = [_LauncherSlotConnection(self, connection) for connection in connections]
 
-    def assign(self, num_workers: int, services: Sequence[ServicePlacement]) -> RankAssignment:
-        """Assign workers and services to slots and devices."""
-        return assign_ranks(num_workers, services, self.topology.machines, self.topology.host_infos)
+    def assign_ranks(self, num_workers: int, services: Sequence[ServicePlacement]) -> RankAssignment:
+        """Assign worker and service ranks to launcher-started processes and CUDA devices."""
+        return assign_ranks(num_workers, services, self.topology.machine_by_rank, self.topology.host_infos)
 
-    def hosts(self, assignment: RankAssignment) -> SlotHosts:
+    def make_host_backend(self, assignment: RankAssignment) -> MultiNodeHostBackend:
         """Return the host backend that starts ranks according to `assignment`."""
-        return SlotHosts(self.topology, self._slots, assignment)
+        return MultiNodeHostBackend(self.topology, self._slots, assignment)
 
-    def finish(self, result: CommandResult) -> None:
-        """Tell all slots that the command has ended."""
+    def finish_command(self, result: CommandResult) -> None:
+        """Send the command's result to all launcher-started processes, which ends their request loops."""
         try:
             data = pickle.dumps(result)
         except Exception as error:
             data = pickle.dumps(CommandResult(error=f"its result cannot be sent to other processes: {error}"))
         for slot in self._slots:
-            slot.send_message(FinishCommand(data))
+            slot.send_message(CommandFinished(data))
 
 
-class _SlotConnection:
-    """The coordinator's end of the connection to a slot."""
+class _LauncherSlotConnection:
+    """The coordinator's connection to one launcher-started process."""
 
     def __init__(self, coordinator: Coordinator, connection: SignedConnection) -> None:
         self._connection, self._send_lock = connection, threading.Lock()
@@ -83,14 +83,14 @@ class _SlotConnection:
         threading.Thread(target=self._listen, name="slot", daemon=True).start()
 
     def send_message(self, message: Any) -> None:
-        """Send `message` from any thread. A dead slot is ignored here and reported by the listener."""
+        """Send `message` from any thread. A dead peer is ignored here and reported by the listener thread."""
         with self._send_lock, suppress(OSError):
             self._connection.send(message)
 
     def measure_clock_offset(self) -> float:
-        """Seconds by which the slot's monotonic clock is ahead of this process's."""
+        """Return the seconds by which the remote process's monotonic clock is ahead of this one's."""
         samples = []
-        for _ in range(_CLOCK_SAMPLES):
+        for _ in range(_NUM_CLOCK_OFFSET_SAMPLES):
             begin = time.monotonic()
             self.send_message(ClockRequest())
             remote_time = None if self.lost else self._clocks.get()
@@ -99,7 +99,7 @@ class _SlotConnection:
             end = time.monotonic()
             samples.append((end - begin, remote_time - (begin + end) / 2))
         clock_offset = min(samples)[1]
-        return 0.0 if abs(clock_offset) < _CLOCK_TOLERANCE else clock_offset
+        return 0.0 if abs(clock_offset) < _CLOCK_OFFSET_TOLERANCE else clock_offset
 
     def _listen(self) -> None:
         try:
@@ -110,27 +110,27 @@ class _SlotConnection:
             self.lost = True
             self._clocks.put(None)
             for process in self.processes.values():
-                process.mark_exited(_LOST_EXIT_CODE)
+                process.mark_exited(_LOST_RANK_EXIT_CODE)
 
     def _handle_message(self, message: Any) -> None:
         match message:
             case ClockReply():
                 self._clocks.put(message.seconds)
             case RankOutput():
-                _print(message.stream, message.data)
+                _write_to_fd(message.stream, message.data)
             case RankUpdate():
                 self.processes[message.process].apply_update(message)
             case RankExited():
-                self.processes[message.process].mark_exited(message.status)
+                self.processes[message.process].mark_exited(message.exit_code)
 
 
-def _print(stream: int, data: bytes) -> None:
+def _write_to_fd(stream: int, data: bytes) -> None:
     while data:
         data = data[os.write(stream, data) :]
 
 
 class RemoteProcess:
-    """Handle for a rank's process in a slot. Implements `ProcessHandle`.
+    """Handle for a rank's process under a launcher-started process (slot). Implements `ProcessHandle`.
 
     Args:
         connection: SignedConnection to the slot.
@@ -138,10 +138,10 @@ class RemoteProcess:
         clock_offset: Seconds by which the slot's clock is ahead.
     """
 
-    _numbers = itertools.count()
+    _process_ids = itertools.count()
 
-    def __init__(self, connection: _SlotConnection, rank: int, folder: str, clock_offset: float) -> None:
-        self.process_id = next(self._numbers)
+    def __init__(self, connection: _LauncherSlotConnection, rank: int, folder: str, clock_offset: float) -> None:
+        self.process_id = next(self._process_ids)
         self._connection, self._rank, self._folder, self._clock_offset = connection, rank, Path(folder), clock_offset
         self.sentinel, self._write = os.pipe()
         self._ended = threading.Event()
@@ -151,14 +151,14 @@ class RemoteProcess:
         """Write the rank's new files, step and heartbeat to the local run folder."""
         if not self._folder.exists():
             return  # The run was aborted.
-        for name, data in update.files.items():
+        for name, data in update.changed_files.items():
             temp_path = self._folder / f".{name}-{self._rank}"
             temp_path.write_bytes(data)
             temp_path.rename(self._folder / name)
-        write_step(str(self._folder), self._rank, update.step)
-        if update.beat is not None:
+        write_current_step(str(self._folder), self._rank, update.step)
+        if update.heartbeat is not None:
             beats = HeartbeatFile(str(self._folder), self._rank)
-            beats.write(replace(update.beat, timestamp=update.beat.timestamp - self._clock_offset))
+            beats.write(replace(update.heartbeat, timestamp=update.heartbeat.timestamp - self._clock_offset))
             beats.close()
 
     def mark_exited(self, status: int) -> None:
@@ -174,45 +174,49 @@ class RemoteProcess:
     def send_signal(self, signum: int) -> None:
         """Send a signal to the process if it is alive."""
         if not self._ended.is_set():
-            self._connection.send_message(SignalRank(self.process_id, signum))
+            self._connection.send_message(SignalRankRequest(self.process_id, signum))
 
     def __del__(self) -> None:
         os.close(self.sentinel)
 
 
-class SlotHosts:
-    """`HostBackend` that starts a run's ranks in launcher slots."""
+class MultiNodeHostBackend:
+    """Starts a run's ranks as children of the processes that a launcher started on each node."""
 
-    def __init__(self, topology: LaunchTopology, slots: Sequence[_SlotConnection], assignment: RankAssignment) -> None:
+    def __init__(
+        self, topology: LaunchTopology, slots: Sequence[_LauncherSlotConnection], assignment: RankAssignment
+    ) -> None:
         self._topology, self._slots, self._assignment = topology, slots, assignment
         self.address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
-        self._clock_offsets = {slot: slots[slot].measure_clock_offset() for slot in sorted(set(assignment.slots))}
+        self._clock_offsets = {
+            slot: slots[slot].measure_clock_offset() for slot in sorted(set(assignment.launcher_slot_by_rank))
+        }
         self._ranks: dict[int, RemoteProcess] = {}
 
-    def store(self) -> Any:
+    def create_store(self) -> Any:
         if self._topology.num_machines == 1:
             return create_server_store()
         return TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
 
-    def machines(self, job: RankJob) -> tuple[int, ...]:
-        return self._assignment.machines
+    def machine_by_rank(self, job: RankJob) -> tuple[int, ...]:
+        return self._assignment.machine_by_rank
 
-    def start(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> RemoteProcess:
-        slot = self._assignment.slots[rank]
+    def start_rank(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> RemoteProcess:
+        slot = self._assignment.launcher_slot_by_rank[rank]
         connection, clock_offset = self._slots[slot], self._clock_offsets[slot]
         if connection.lost:
             raise RunError(
                 f"process {slot} of the launch, on {self._topology.host_infos[slot].name}, has ended", rank=rank
             )
-        clock = Path(job.folder, CLOCK_FILE)
-        origin = float(clock.read_text()) if clock.exists() else job.origin
+        clock = Path(job.folder, TIME_ORIGIN_FILE)
+        origin = float(clock.read_text()) if clock.exists() else job.time_origin
         process = self._ranks[rank] = RemoteProcess(connection, rank, job.folder, clock_offset)
         connection.processes[process.process_id] = process
         prefix = f"[{rank}] " if prefix_output else ""
-        job = replace(job, origin=origin + clock_offset, clock_offset=clock_offset, environ={}, signing_key=b"")
-        connection.send_message(StartRank(process.process_id, rank, job, rank_env, prefix))
+        job = replace(job, time_origin=origin + clock_offset, clock_offset=clock_offset, environ={}, signing_key=b"")
+        connection.send_message(StartRankRequest(process.process_id, rank, job, rank_env, prefix))
         return process
 
-    def send(self, rank: int, beat: Heartbeat, signum: int) -> None:
+    def signal_rank(self, rank: int, beat: Heartbeat, signum: int) -> None:
         """Send a signal to a rank on behalf of the watchdog."""
         self._ranks[rank].send_signal(signum)

@@ -1,4 +1,4 @@
-"""Messages between the coordinator and the slots."""
+"""Messages between a multi-node job's coordinator and the launcher-started processes that host its ranks."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from geartrain.engines.launch.watchdog.heartbeat import Heartbeat
 
 
 @dataclass(frozen=True)
-class StartRank:
+class StartRankRequest:
     """Request to start a rank under the unique ID `process`.
 
     Attributes:
         rank_env: The environment variables that torchrun would set.
-        prefix: Prefix for each line of output.
+        output_prefix: Prefix for each line of output.
     """
 
     process: int
     rank: int
     job: RankJob
     rank_env: Mapping[str, str]
-    prefix: str
+    output_prefix: str
 
 
 @dataclass(frozen=True)
-class SignalRank:
+class SignalRankRequest:
     """Send a signal to a process."""
 
     process: int
@@ -38,11 +38,11 @@ class SignalRank:
 
 @dataclass(frozen=True)
 class ClockRequest:
-    """Request for a slot's monotonic clock reading."""
+    """Request for a remote process's monotonic time, used to estimate its clock offset."""
 
 
 @dataclass(frozen=True)
-class FinishCommand:
+class CommandFinished:
     """Notice that the command has ended. `result` is a pickled `CommandResult`."""
 
     result: bytes
@@ -61,7 +61,7 @@ class CommandResult:
 
 @dataclass(frozen=True)
 class ClockReply:
-    """A slot's monotonic clock reading."""
+    """Reply with a remote process's monotonic time, in seconds."""
 
     seconds: float
 
@@ -80,8 +80,8 @@ class RankUpdate:
 
     process: int
     step: int
-    beat: Heartbeat | None
-    files: Mapping[str, bytes] = field(repr=False)
+    heartbeat: Heartbeat | None
+    changed_files: Mapping[str, bytes] = field(repr=False)
 
 
 @dataclass(frozen=True)
@@ -89,4 +89,4 @@ class RankExited:
     """Notice that a rank has exited and all its files have been forwarded."""
 
     process: int
-    status: int
+    exit_code: int

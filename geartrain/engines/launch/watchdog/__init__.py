@@ -2,7 +2,7 @@
 
 heartbeat      each rank reports its main thread's state twice a second
 liveness       decides whether a thread is making progress
-connections    byte counts of a rank's sockets
+tcp_counters   byte counts of a rank's sockets
 watchdog       reads the heartbeats in the parent and decides when to abort
-verdict        picks the rank to blame and describes every rank's state
+hang_diagnosis picks the rank to blame and describes every rank's state
 """

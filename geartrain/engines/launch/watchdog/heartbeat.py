@@ -19,16 +19,16 @@ from types import FrameType
 from typing import Literal
 
 from geartrain.common.usercode.stack_frames import innermost_user_location, is_user_file
-from geartrain.engines.launch.recorder import Recorder
-from geartrain.engines.launch.watchdog import connections, procfs
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.engines.launch.watchdog import procfs, tcp_counters
 from geartrain.engines.launch.watchdog.liveness import LivenessProbe
-from geartrain.perf.trace.log import BlockedInterval, OpKey
+from geartrain.perf.trace.rank_log import BlockedInterval, OpKey
 
 HEARTBEAT_INTERVAL = 0.5  # seconds between two beats; chosen
 _PREALLOCATED_BYTES = 4096  # bytes that a file has from the start
 _WRAPPER_MODULES = ("torch.distributed.elastic.", "torch.distributed.c10d_logger")
 """Modules that only wrap a rank's program or each `torch.distributed` function."""
-_MAX_RECENT_OPS = 1000  # Operations searched for the one that a rank is blocked in; chosen.
+_MAX_COMM_OPS_SEARCHED = 1000  # Operations searched for the one that a rank is blocked in; chosen.
 _BUSY_CPU_FRACTION = 0.05  # CPU use above which a background task counts as busy; chosen.
 _UNRECORDED_WAIT_DELAY = 2.0  # Seconds until an unrecorded torch.distributed call counts as waiting; chosen.
 
@@ -67,17 +67,17 @@ class Heartbeat:
 
 def read_heartbeats(folder: str, num_ranks: int) -> list[Heartbeat | None]:
     """Return each rank's latest heartbeat, or None if it is missing or partly written."""
-    return [_read(_path(folder, rank)) for rank in range(num_ranks)]
+    return [_read_heartbeat(_heartbeat_path(folder, rank)) for rank in range(num_ranks)]
 
 
-def _read(path: Path) -> Heartbeat | None:
+def _read_heartbeat(path: Path) -> Heartbeat | None:
     with suppress(OSError, ValueError, TypeError):
         fields = json.loads(path.read_text(encoding="utf-8").partition("\n")[0])
         return Heartbeat(**{**fields, "progress": tuple(fields["progress"]), "peers": tuple(fields["peers"])})
     return None
 
 
-def mark_lost(folder: str, rank: int) -> None:
+def mark_rank_lost(folder: str, rank: int) -> None:
     """Write a heartbeat that marks `rank` as dead while the run continues."""
     file = HeartbeatFile(folder, rank)
     file.write(Heartbeat(state="lost"))
@@ -88,7 +88,7 @@ class HeartbeatFile:
     """The file that holds one rank's latest heartbeat."""
 
     def __init__(self, folder: str, rank: int) -> None:
-        self.path = _path(folder, rank)
+        self.path = _heartbeat_path(folder, rank)
         self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         if not self.path.stat().st_size:
             os.pwrite(self._descriptor, b" " * _PREALLOCATED_BYTES, 0)
@@ -100,7 +100,7 @@ class HeartbeatFile:
         os.pwrite(self._descriptor, json.dumps(asdict(beat), ensure_ascii=False).encode() + b"\n", 0)
 
 
-def _path(folder: str, rank: int) -> Path:
+def _heartbeat_path(folder: str, rank: int) -> Path:
     return Path(folder, f"rank-{rank}.beat")
 
 
@@ -113,33 +113,33 @@ class HeartbeatWriter:
         recorder: Provides the progress counters and current waits.
     """
 
-    def __init__(self, folder: str, rank: int, recorder: Recorder) -> None:
+    def __init__(self, folder: str, rank: int, recorder: RankLogRecorder) -> None:
         self._file, self._recorder = HeartbeatFile(folder, rank), recorder
         self._main = threading.main_thread().ident or 0
         self._probe, self._finished = LivenessProbe(), False
         self._progress: tuple[int, ...] = ()
         self._cpu_times: dict[str, float] = {}
         self._lock = threading.Lock()
-        threading.Thread(target=self._loop, name="heartbeat", daemon=True).start()
+        threading.Thread(target=self._heartbeat_loop, name="heartbeat", daemon=True).start()
 
     def finish(self) -> None:
         """Report that the program has finished. The process may stay until the other ranks finish."""
         self._finished = True
-        self._beat()
+        self._write_heartbeat()
 
-    def _loop(self) -> None:
+    def _heartbeat_loop(self) -> None:
         while self._file.path.exists():
-            self._beat()
+            self._write_heartbeat()
             time.sleep(HEARTBEAT_INTERVAL)
 
-    def _beat(self) -> None:
+    def _write_heartbeat(self) -> None:
         with self._lock, suppress(OSError):
-            self._file.write(replace(self._sample(), pid=os.getpid(), timestamp=time.monotonic()))
+            self._file.write(replace(self._current_heartbeat(), pid=os.getpid(), timestamp=time.monotonic()))
 
-    def _sample(self) -> Heartbeat:
-        before, self._progress = self._progress, self._recorder.progress
+    def _current_heartbeat(self) -> Heartbeat:
+        before, self._progress = self._progress, self._recorder.progress_counters
         if self._finished:
-            thread = _awaited_thread()
+            thread = _thread_blocking_shutdown()
             return Heartbeat(state="finished") if thread is None else self._shutdown_heartbeat(thread)
         entry = self._recorder.waits.get("")
         busy = (entry is not None and entry.reason == "sleep") or self._background_task_busy()
@@ -150,10 +150,10 @@ class HeartbeatWriter:
             self._probe.check()
         else:
             self._probe.reset()
-        function, location = _thread_location(self._main)
+        function, location = _thread_source_location(self._main)
         beat = self._waiting_heartbeat(entry) if entry else self._running_heartbeat(function)
         return replace(
-            beat, progress=self._progress, source_location=location, tcp_bytes=connections.bytes_by_connection()
+            beat, progress=self._progress, source_location=location, tcp_bytes=tcp_counters.bytes_by_connection()
         )
 
     def _shutdown_heartbeat(self, thread: threading.Thread) -> Heartbeat:
@@ -161,14 +161,14 @@ class HeartbeatWriter:
         if self._probe.thread is not thread:
             self._probe = LivenessProbe(thread)
         self._probe.check()
-        location = _thread_location(thread.ident or 0)[1]
+        location = _thread_source_location(thread.ident or 0)[1]
         idle = time.monotonic() - self._probe.last_active
         return Heartbeat(
             state="running", progress=self._progress, idle=idle, spinning=self._probe.spinning, source_location=location
         )
 
     def _waiting_heartbeat(self, entry: BlockedInterval) -> Heartbeat:
-        recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_RECENT_OPS)
+        recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_COMM_OPS_SEARCHED)
         peers = next((op.peers for op in recent if op.key == entry.key), ()) if entry.key else ()
         return Heartbeat(state="waiting", operation=_describe_operation(entry.reason, entry.key), peers=peers)
 
@@ -183,7 +183,7 @@ class HeartbeatWriter:
         if probe.in_same_syscall and idle > _UNRECORDED_WAIT_DELAY:
             if function:
                 return Heartbeat(state="waiting", operation=function)
-            recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_RECENT_OPS)
+            recent = itertools.islice(reversed(self._recorder.log.ops), _MAX_COMM_OPS_SEARCHED)
             if op := next((op for op in recent if op.done < 0 and not op.task_name), None):
                 return Heartbeat(state="waiting", operation=_describe_operation(op.kind, op.key), peers=op.peers)
         return Heartbeat(state="running", idle=idle, spinning=probe.spinning)
@@ -201,7 +201,7 @@ class HeartbeatWriter:
         return busy
 
 
-def _awaited_thread() -> threading.Thread | None:
+def _thread_blocking_shutdown() -> threading.Thread | None:
     """Return a non-daemon thread that is blocking interpreter shutdown, or None."""
     main = threading.main_thread()
     frame = sys._current_frames().get(main.ident or 0)
@@ -211,7 +211,7 @@ def _awaited_thread() -> threading.Thread | None:
     return None if frame is None else next(others, None)
 
 
-def _thread_location(thread: int) -> tuple[str, str]:
+def _thread_source_location(thread: int) -> tuple[str, str]:
     """Return a thread's `torch.distributed` call and source location, without keeping its frame."""
     frame = sys._current_frames().get(thread)
     return _distributed_call_name(frame), innermost_user_location(frame)

@@ -28,18 +28,18 @@ from geartrain.common.usercode.stack_frames import frame_variables, is_function_
 from geartrain.engines.launch.watchdog import procfs
 
 _BUSY_CPU_FRACTION = 0.05  # Chosen so that a loop polling 1000 times a second stays below it.
-_NUM_SAMPLES, _SAMPLE_INTERVAL = 5, 0.001  # Samples per check and seconds between them; chosen.
-_SUSPEND_THRESHOLD = 5.0  # A longer gap between checks, in seconds, means this process was suspended; chosen.
-_MIN_NEW_STATES = 2  # A single new state could be a rare state of a stuck loop; chosen.
-_MAX_STATES = 10_000
+_STACK_SAMPLES_PER_CHECK, _SAMPLE_INTERVAL = 5, 0.001  # Samples per check and seconds between them; chosen.
+_SUSPENDED_GAP_SECONDS = 5.0  # A longer gap between checks, in seconds, means this process was suspended; chosen.
+_MIN_NEW_STACK_HASHES = 2  # A single new state could be a rare state of a stuck loop; chosen.
+_MAX_STACK_HASHES = 10_000
 _MAX_DISPATCH_DEPTH = 16  # Frames searched for `__torch_dispatch__`; chosen.
-_VALUE_READ_METHODS = ("all", "allclose", "any", "equal", "item", "max", "mean", "min", "norm", "sum", "tolist")
+_TENSOR_READ_METHODS = ("all", "allclose", "any", "equal", "item", "max", "mean", "min", "norm", "sum", "tolist")
 """Methods used to poll a tensor's value. Samples always land on them, since they release the GIL."""
 _ARGUMENT_OPCODES = ("CACHE", "KW_NAMES", "LOAD_CONST", "LOAD_FAST", "LOAD_GLOBAL", "LOAD_NAME", "PRECALL", "PUSH_NULL")
 """Opcodes that load simple arguments between a function's name and its call."""
-_TEST_OPCODES = ("BINARY_SUBSCR", "COMPARE_OP", "POP_JUMP", "TO_BOOL", "UNARY_NOT")
-_PLAIN = (int, float, str, bytes, bool, type(None))
-_SIZED = (list, dict, set, tuple)
+_CONDITION_OPCODES = ("BINARY_SUBSCR", "COMPARE_OP", "POP_JUMP", "TO_BOOL", "UNARY_NOT")
+_PRIMITIVE_TYPES = (int, float, str, bytes, bool, type(None))
+_CONTAINER_TYPES = (list, dict, set, tuple)
 
 
 class LivenessProbe:
@@ -71,30 +71,30 @@ class LivenessProbe:
         self._switches = -1
 
     def check(self) -> None:
-        """Update the attributes from the thread's activity since the last check."""
+        """Sample the watched thread and update when it was last active and whether it is spinning."""
         if not procfs.AVAILABLE or self._was_descheduled() or self._made_progress():
             self.last_active, self.spinning = time.monotonic(), False
-            self._switches = procfs.voluntary_switches(self._thread)
-        self.in_same_syscall = self._switches == procfs.voluntary_switches(self._thread)
+            self._switches = procfs.voluntary_context_switches(self._thread)
+        self.in_same_syscall = self._switches == procfs.voluntary_context_switches(self._thread)
 
     def _was_descheduled(self) -> bool:
         """Return whether the thread was starved of CPU or suspended since the last check."""
-        before, self._run_time = self._run_time, procfs.scheduler_times(self._thread)[0]
-        stopped = time.monotonic() - max(self._last_check, self.last_active) > _SUSPEND_THRESHOLD
+        before, self._run_time = self._run_time, procfs.running_and_queued_seconds(self._thread)[0]
+        stopped = time.monotonic() - max(self._last_check, self.last_active) > _SUSPENDED_GAP_SECONDS
         return stopped or (self._run_time == before and procfs.is_runnable(self._thread))
 
     def _made_progress(self) -> bool:
-        busy, sleep = self._is_busy(), procfs.sleep_id(self._thread)
-        states, in_interpreter = self._sample()
+        busy, sleep = self._is_using_cpu(), procfs.current_sleep_id(self._thread)
+        states, in_interpreter = self._sample_stack_hashes()
         self.spinning |= busy
         external_activity = procfs.io_bytes(self._thread), procfs.descendant_activity()
         before, self._external_activity = self._external_activity, external_activity
         new = sum(state not in self._states for state in states)
-        if len(self._states) > _MAX_STATES:
+        if len(self._states) > _MAX_STACK_HASHES:
             self._states.clear()
         self._states.update(states)
         # On a busy machine it may still have been on its way into the sleep when this state was new.
-        if new >= _MIN_NEW_STATES or (self._sleep is None and sleep is not None):
+        if new >= _MIN_NEW_STACK_HASHES or (self._sleep is None and sleep is not None):
             self._sleep = sleep
             return True
         same_sleep = sleep is not None and sleep == self._sleep
@@ -105,7 +105,7 @@ class LivenessProbe:
             or procfs.waits_for_disk(self._thread)
         )
 
-    def _is_busy(self) -> bool:
+    def _is_using_cpu(self) -> bool:
         """Return whether the process, excluding the probing thread, used the CPU since the last check.
 
         Time spent waiting in the run queue is excluded.
@@ -113,13 +113,13 @@ class LivenessProbe:
         cpu_time, now, runqueue_time = (
             time.process_time() - time.thread_time(),
             time.monotonic(),
-            procfs.scheduler_times(self._thread)[1],
+            procfs.running_and_queued_seconds(self._thread)[1],
         )
         available_time = max(0.0, now - self._last_check - (runqueue_time - self._runqueue_time))
         before, self._cpu_time, self._last_check, self._runqueue_time = self._cpu_time, cpu_time, now, runqueue_time
         return cpu_time - before > _BUSY_CPU_FRACTION * available_time
 
-    def _sample(self) -> tuple[list[int], bool]:
+    def _sample_stack_hashes(self) -> tuple[list[int], bool]:
         """Return several stack hashes taken in quick succession, and whether the thread is only in Python.
 
         The flag is true if any sample is between bytecodes, or if all are value reads. Long native calls match neither,
@@ -127,7 +127,7 @@ class LivenessProbe:
         """
         _warm_bytecode_cache(self._ident)
         states, between, reads = [], False, True
-        for _ in range(_NUM_SAMPLES):
+        for _ in range(_STACK_SAMPLES_PER_CHECK):
             state, point = _sample_thread(self._ident)
             states.append(state)
             between |= point == "between"
@@ -140,10 +140,13 @@ ExecutionPoint = Literal["between", "reads", "inside"]
 """A sampled thread's position: between bytecodes, reading a value, or inside other native code."""
 
 
-def is_polling_value(thread: int) -> bool:
-    """Return whether every sample finds `thread` reading a value. Does not inspect its variables."""
+def is_polling_tensor_value(thread: int) -> bool:
+    """Return whether every stack sample finds `thread` reading a value, as in a loop on `tensor.item()`.
+
+    The thread's variables are not inspected.
+    """
     _warm_bytecode_cache(thread)
-    for _ in range(_NUM_SAMPLES):
+    for _ in range(_STACK_SAMPLES_PER_CHECK):
         if _execution_point(_skip_dispatch_frames(sys._current_frames().get(thread))) != "reads":
             return False
         time.sleep(_SAMPLE_INTERVAL)
@@ -156,7 +159,7 @@ def _warm_bytecode_cache(thread: int) -> None:
     if frame is not None:
         code = frame.f_code
         del frame
-        _value_read_offsets(code)
+        _value_read_bytecode_offsets(code)
 
 
 def _sample_thread(thread: int) -> tuple[int, ExecutionPoint]:
@@ -186,19 +189,19 @@ def _execution_point(frame: FrameType | None) -> ExecutionPoint:
     if frame is None or frame.f_lasti < 0:
         return "inside"
     # With CUDA, a value read may be waiting for real work on the device.
-    if frame.f_lasti in _value_read_offsets(frame.f_code) and not torch.cuda.is_initialized():
+    if frame.f_lasti in _value_read_bytecode_offsets(frame.f_code) and not torch.cuda.is_initialized():
         return "reads"
     name = dis.opname[frame.f_code.co_code[frame.f_lasti]]
     return "between" if "JUMP" in name or name == "RESUME" else "inside"
 
 
 @lru_cache(maxsize=1024)
-def _value_read_offsets(code: CodeType) -> frozenset[int]:
-    """Return the bytecode offsets that test, compare, index or call one of `_VALUE_READ_METHODS`."""
+def _value_read_bytecode_offsets(code: CodeType) -> frozenset[int]:
+    """Return the bytecode offsets that test, compare, index or call one of `_TENSOR_READ_METHODS`."""
     offsets, called = set(), ""
     for instruction in dis.get_instructions(code):
         name = instruction.opname
-        if name.startswith(_TEST_OPCODES) or (name == "CALL" and called in _VALUE_READ_METHODS):
+        if name.startswith(_CONDITION_OPCODES) or (name == "CALL" and called in _TENSOR_READ_METHODS):
             offsets.add(instruction.offset)
         if name in ("LOAD_ATTR", "LOAD_METHOD"):
             called = str(instruction.argval)
@@ -223,10 +226,10 @@ def _hash_stack(frame: FrameType | None, with_variables: bool) -> int:
 
 def _hash_variables(frame: FrameType) -> int:
     """Return a hash that changes when a variable is rebound or a container changes size."""
-    return hash(tuple(_fingerprint(value) for _, value in frame_variables(frame)))
+    return hash(tuple(_fingerprint_variable(value) for _, value in frame_variables(frame)))
 
 
-def _fingerprint(value: object) -> tuple[object, ...]:
-    if type(value) in _PLAIN:
+def _fingerprint_variable(value: object) -> tuple[object, ...]:
+    if type(value) in _PRIMITIVE_TYPES:
         return (value,)
-    return (id(value), len(value)) if type(value) in _SIZED else (id(value),)  # type: ignore[arg-type]
+    return (id(value), len(value)) if type(value) in _CONTAINER_TYPES else (id(value),)  # type: ignore[arg-type]

@@ -18,23 +18,25 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from geartrain.engines.launch.children import is_stopped
-from geartrain.engines.launch.watchdog.connections import reverse_connection
-from geartrain.engines.launch.watchdog.heartbeat import HEARTBEAT_INTERVAL, Heartbeat, read_heartbeats
-from geartrain.engines.launch.watchdog.verdict import (
-    HangVerdict,
+from geartrain.engines.launch.child_processes import is_stopped
+from geartrain.engines.launch.watchdog.hang_diagnosis import (
+    HangDiagnosis,
     RankCondition,
     RankObservation,
     describe_fault,
     diagnose_hang,
-    shorten,
+    truncate_source_line,
 )
+from geartrain.engines.launch.watchdog.heartbeat import HEARTBEAT_INTERVAL, Heartbeat, read_heartbeats
+from geartrain.engines.launch.watchdog.tcp_counters import reverse_connection_key
 
 _STALE_HEARTBEAT_AGE = 4 * HEARTBEAT_INTERVAL  # Seconds until the process status is checked; chosen.
-_SUSPEND_THRESHOLD = 10 * HEARTBEAT_INTERVAL  # A longer gap between checks means this process was suspended; chosen.
+_SUSPENDED_GAP_SECONDS = (
+    10 * HEARTBEAT_INTERVAL
+)  # A longer gap between checks means this process was suspended; chosen.
 
 
-SendSignal = Callable[[int, Heartbeat, signal.Signals], None]
+SignalRankFn = Callable[[int, Heartbeat, signal.Signals], None]
 """Sends a signal to a rank, given the rank, its last heartbeat and the signal."""
 
 
@@ -65,9 +67,9 @@ class Watchdog:
         roles: Sequence[str],
         timeout: float,
         can_lose: Callable[[int], bool] = lambda rank: False,
-        send: SendSignal = signal_local_rank,
+        send: SignalRankFn = signal_local_rank,
     ) -> None:
-        self.verdict: HangVerdict | None = None
+        self.verdict: HangDiagnosis | None = None
         self.removed: dict[int, str] = {}
         self._folder, self._roles, self._timeout, self._can_lose, self._signal = folder, roles, timeout, can_lose, send
         self._beats: list[Heartbeat | None] = [None] * len(roles)
@@ -75,7 +77,7 @@ class Watchdog:
         self._warned = False
         self._lock = threading.Lock()
         self._stop_event = threading.Event()
-        self._thread = threading.Thread(target=self._loop, name="watchdog", daemon=True)
+        self._thread = threading.Thread(target=self._monitor_loop, name="watchdog", daemon=True)
 
     def __enter__(self) -> Watchdog:
         self._thread.start()
@@ -91,24 +93,24 @@ class Watchdog:
             self.verdict, self.removed, self._warned = None, {}, False
             self._beats = [None] * len(self._roles)
 
-    def _loop(self) -> None:
+    def _monitor_loop(self) -> None:
         last_check = time.monotonic()
         while not self._stop_event.wait(HEARTBEAT_INTERVAL):
             now = time.monotonic()
             with self._lock:
-                if now - last_check > _SUSPEND_THRESHOLD:
+                if now - last_check > _SUSPENDED_GAP_SECONDS:
                     self._last_progress = [now] * len(self._roles)
                 if self.verdict is None:
-                    self._check(now)
+                    self._check_ranks(now)
             last_check = now
 
-    def _check(self, now: float) -> None:
-        self._read(now)
-        observations = [self._observe(rank, now) for rank in range(len(self._roles))]
+    def _check_ranks(self, now: float) -> None:
+        self._read_heartbeats(now)
+        observations = [self._observe_rank(rank, now) for rank in range(len(self._roles))]
         if all(observations):
-            self._decide([observation for observation in observations if observation])
+            self._abort_or_warn_if_stalled([observation for observation in observations if observation])
 
-    def _read(self, now: float) -> None:
+    def _read_heartbeats(self, now: float) -> None:
         """Read new heartbeats and update each rank's time of last progress."""
         beats = [
             new or old for new, old in zip(read_heartbeats(self._folder, len(self._roles)), self._beats, strict=True)
@@ -121,7 +123,7 @@ class Watchdog:
                 self._last_progress[rank] = now
         self._beats = beats
 
-    def _observe(self, rank: int, now: float) -> RankObservation | None:
+    def _observe_rank(self, rank: int, now: float) -> RankObservation | None:
         """Return the state of `rank`, or None before its first heartbeat."""
         beat = self._beats[rank]
         if beat is None:
@@ -138,7 +140,7 @@ class Watchdog:
             condition = "hangs" if stalled >= self._timeout else "works"
         return RankObservation(condition, beat, stalled)
 
-    def _decide(self, observations: Sequence[RankObservation]) -> None:
+    def _abort_or_warn_if_stalled(self, observations: Sequence[RankObservation]) -> None:
         stalled = [observation.stalled_seconds >= self._timeout for observation in observations]
         stopped = [
             rank
@@ -146,22 +148,24 @@ class Watchdog:
             if observation.condition == "stopped" and stalled[rank]
         ]
         conditions = {observation.condition for observation in observations}
-        spinning = any(observation.condition == "hangs" and observation.beat.spinning for observation in observations)
+        spinning = any(
+            observation.condition == "hangs" and observation.heartbeat.spinning for observation in observations
+        )
         is_stuck = spinning or "waits" in conditions or {"hangs", "finished"} <= conditions
         if stopped or (all(stalled) and is_stuck):
             self._abort(observations)
         elif all(stalled) and "hangs" in conditions:
             rank = next(rank for rank, observation in enumerate(observations) if observation.condition == "hangs")
             self._warn_once(
-                f"no rank has made progress for {self._timeout:g} s; {self._name(rank)} waits", observations[rank]
+                f"no rank has made progress for {self._timeout:g} s; {self._rank_label(rank)} waits", observations[rank]
             )
         elif stalled.count(False) == 1 and "waits" in conditions:
             rank = stalled.index(False)
             if observations[rank].condition == "works" and observations[rank].stalled_seconds <= self._timeout / 2:
-                text = f"all other ranks have waited for {self._name(rank)} for {self._timeout:g} s; it computes"
+                text = f"all other ranks have waited for {self._rank_label(rank)} for {self._timeout:g} s; it computes"
                 self._warn_once(text, observations[rank])
 
-    def _name(self, rank: int) -> str:
+    def _rank_label(self, rank: int) -> str:
         return f"rank {rank} ({self._roles[rank]})"
 
     def _abort(self, observations: Sequence[RankObservation]) -> None:
@@ -172,26 +176,28 @@ class Watchdog:
             and self._can_lose(verdict.rank)
         ):
             self.removed[verdict.rank] = describe_fault(observations[verdict.rank])
-            self._send(verdict.rank, observations[verdict.rank], signal.SIGKILL)
+            self._signal_rank(verdict.rank, observations[verdict.rank], signal.SIGKILL)
             self._last_progress = [time.monotonic()] * len(self._roles)
             return
         self.verdict = verdict
         for rank, observation in enumerate(observations):
-            self._send(rank, observation, signal.SIGKILL if observation.condition == "stopped" else signal.SIGTERM)
+            self._signal_rank(
+                rank, observation, signal.SIGKILL if observation.condition == "stopped" else signal.SIGTERM
+            )
 
-    def _send(self, rank: int, observation: RankObservation, signum: signal.Signals) -> None:
+    def _signal_rank(self, rank: int, observation: RankObservation, signum: signal.Signals) -> None:
         if observation.condition not in ("finished", "lost"):
-            self._signal(rank, observation.beat, signum)
+            self._signal(rank, observation.heartbeat, signum)
 
     def _warn_once(self, text: str, observation: RankObservation) -> None:
         """Print at most one warning per run, for behavior that may or may not be a hang."""
         if not self._warned:
             self._warned = True
-            where = shorten(observation.beat.source_location)
+            where = truncate_source_line(observation.heartbeat.source_location)
             print(f"{text}{f' at {where}' if where else ''}; the run continues", file=sys.stderr)
 
 
 def _inter_rank_bytes(beats: Sequence[Heartbeat | None]) -> dict[str, int]:
     """Return the byte counts of connections between ranks. Other connections do not show progress."""
     byte_counts = {name: nbytes for beat in beats if beat for name, nbytes in beat.tcp_bytes.items()}
-    return {name: nbytes for name, nbytes in byte_counts.items() if reverse_connection(name) in byte_counts}
+    return {name: nbytes for name, nbytes in byte_counts.items() if reverse_connection_key(name) in byte_counts}

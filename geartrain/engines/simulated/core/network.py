@@ -21,19 +21,19 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from geartrain.engines.simulated.core.fairness import fair_rates, fair_rates_vectorized
+from geartrain.engines.simulated.core.max_min_fairness import fair_rates, fair_rates_vectorized
 
-_MAX_PYTHON_PAIRS = 96
+_MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY = 96
 """Most (flow, link) pairs to solve in pure Python. Measured: 64 to 128 perform equally."""
 
-_MAX_PRUNING_LINKS = 96
-"""Most links of new flows for which finding the unaffected rates pays off (heuristic)."""
+_MAX_LINKS_FOR_PARTIAL_SOLVE = 96
+"""Limit on the links of new network flows up to which only affected flows are recomputed (heuristic)."""
 
 _RATE_RTOL = 1e-12
 """Relative tolerance for treating a rate as unchanged; summation order affects the last bits."""
 
-_PRUNING_RTOL = 1e-6
-"""Relative safety margin when excluding unaffected flows from a solve. Affects only speed."""
+_PARTIAL_SOLVE_RTOL = 1e-6
+"""Relative safety margin for skipping unaffected flows when bandwidth shares are recomputed. Affects only speed."""
 
 
 class Flow:
@@ -144,7 +144,7 @@ class FluidNetwork:
         self._sequence += 1
         self._active[flow.sequence] = flow
         if not flow.links:
-            self._schedule(flow, now)
+            self._schedule_completion(flow, now)
             return flow
         uncontended = True
         for link, weight in zip(flow.links, flow.weights, strict=True):
@@ -156,7 +156,7 @@ class FluidNetwork:
                 self._busy_since[link] = now
             link_flows[flow.sequence] = flow, weight
         if uncontended:
-            self._set_rate(flow, fair_rates([flow], self._capacities)[0])
+            self._set_flow_rate(flow, fair_rates([flow], self._capacities)[0])
         else:
             self._new_flows.append(flow)
         return flow
@@ -173,7 +173,7 @@ class FluidNetwork:
     def next_event(self) -> float:
         """Update the flow rates and return the earliest completion time, or infinity if there is none."""
         if self._dirty_links:
-            self._solve()
+            self._recompute_flow_rates()
         heap = self._heap
         while heap:
             finish, _, flow = heap[0]
@@ -193,9 +193,9 @@ class FluidNetwork:
             flow = heapq.heappop(self._heap)[2]
             flow.ended = True
             ended.append(flow)
-        ended.sort(key=_by_sequence)
+        ended.sort(key=_flow_start_order)
         for flow in ended:
-            self._remove(flow)
+            self._remove_flow(flow)
         for flow in ended:
             flow.done(now)
         return ended
@@ -207,7 +207,7 @@ class FluidNetwork:
             assert now <= due, f"a flow was due at {due!r}, before {now!r}"
             self._now = now
 
-    def _remove(self, flow: Flow) -> None:
+    def _remove_flow(self, flow: Flow) -> None:
         del self._active[flow.sequence]
         if flow.links:
             self._min_ended_rate = min(self._min_ended_rate, flow.rate)
@@ -221,9 +221,9 @@ class FluidNetwork:
             else:
                 self.link_busy[link] += self._now - self._busy_since[link]
 
-    def _solve(self) -> None:
+    def _recompute_flow_rates(self) -> None:
         """Recompute the rates of all flows reachable from the changed links."""
-        groups = self._dirty_components()
+        groups = self._affected_flow_components()
         if groups is None:
             # Solve all flows: finding a large component costs more than the vectorized solve.
             self._table.sync_flows(self._active)
@@ -236,9 +236,9 @@ class FluidNetwork:
         self._new_flows.clear()
         self._min_ended_rate = math.inf
         for flow, rate in changes:
-            self._set_rate(flow, rate)
+            self._set_flow_rate(flow, rate)
 
-    def _dirty_components(self) -> list[list[Flow]] | None:
+    def _affected_flow_components(self) -> list[list[Flow]] | None:
         """Return the connected components of flows on the changed links, or None if one is large."""
         seen: set[int] = set()
         groups = []
@@ -258,7 +258,7 @@ class FluidNetwork:
         link saturates, given the old rates of the other flows.
         """
         links = dict.fromkeys(link for flow in self._new_flows for link in flow.links)
-        if len(links) > _MAX_PRUNING_LINKS:
+        if len(links) > _MAX_LINKS_FOR_PARTIAL_SOLVE:
             return 0.0
         return min(self._min_ended_rate, min(map(self._saturation_rate, links), default=math.inf))
 
@@ -286,14 +286,14 @@ class FluidNetwork:
                     continue
                 group[sequence] = flow
                 pairs += len(flow.links)
-                if pairs > _MAX_PYTHON_PAIRS:
+                if pairs > _MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY:
                     return None
                 new_links = [other for other in flow.links if other not in seen]
                 seen.update(new_links)
                 frontier += new_links
         return list(group.values())
 
-    def _set_rate(self, flow: Flow, rate: float) -> None:
+    def _set_flow_rate(self, flow: Flow, rate: float) -> None:
         if abs(rate - flow.rate) <= _RATE_RTOL * flow.rate:
             return
         now = self._now
@@ -306,9 +306,9 @@ class FluidNetwork:
             self._table.rates[flow.slot] = rate
         # A flow that is due is complete: recomputing its end from what is left would let rounding delay it.
         if not due:
-            self._schedule(flow, now + flow.remaining / rate if rate else math.inf)
+            self._schedule_completion(flow, now + flow.remaining / rate if rate else math.inf)
 
-    def _schedule(self, flow: Flow, finish: float) -> None:
+    def _schedule_completion(self, flow: Flow, finish: float) -> None:
         flow.finish_time = finish
         heapq.heappush(self._heap, (finish, flow.sequence, flow))
         if len(self._heap) > 64 + 4 * len(self._active):
@@ -355,7 +355,7 @@ class _FlowTable:
 
     def changed_rates(self, stable_threshold: float) -> list[tuple[Flow, float]]:
         """Return (flow, new rate) for each changed flow. Rates below `stable_threshold` stay fixed."""
-        stable = self._alive & (self.rates > 0) & (self.rates < stable_threshold * (1 - _PRUNING_RTOL))
+        stable = self._alive & (self.rates > 0) & (self.rates < stable_threshold * (1 - _PARTIAL_SOLVE_RTOL))
         rows = np.flatnonzero(self._alive & ~stable)
         capacities = self._capacities
         if len(rows) < np.count_nonzero(self._alive):
@@ -393,7 +393,7 @@ class _FlowTable:
         self._num_dead = 0
 
 
-def _by_sequence(flow: Flow) -> int:
+def _flow_start_order(flow: Flow) -> int:
     return flow.sequence
 
 

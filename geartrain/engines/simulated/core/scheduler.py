@@ -26,24 +26,24 @@ from geartrain.engines.simulated.core.network import FluidNetwork
 
 HANG_TIMEOUT = 30
 """Wall-clock seconds without a thread switch or CPU use before a run is aborted (heuristic)."""
-EXTERNAL_TIMEOUT = 5.0
+EXTERNAL_THREAD_TIMEOUT = 5.0
 """Wall-clock seconds to wait for idle threads outside the simulation (heuristic)."""
 EXTERNAL_POLL_INTERVAL = 0.1
 """Wall-clock seconds between polls for threads outside the simulation (heuristic)."""
 MIN_BUSY_CPU_SECONDS = 0.01
 """CPU seconds that distinguish a busy rank from a blocked one, even on a loaded host (heuristic)."""
-POLL_SECONDS = 1e-6
+FAILED_POLL_SECONDS = 1e-6
 """Virtual seconds that an unsuccessful poll takes (heuristic)."""
-POLLS_BEFORE_SKIP = 64
+POLLS_BEFORE_CLOCK_SKIP = 64
 """Number of consecutive polls after which the clock skips to the next event."""
-MAX_POLLS = 4 * POLLS_BEFORE_SKIP
+MAX_POLLS_BEFORE_DEADLOCK = 4 * POLLS_BEFORE_CLOCK_SKIP
 """Number of consecutive polls that count as a deadlock when no event is pending (heuristic)."""
-MAX_TIMED_POLLS = 10_000
+MAX_POLLS_WITH_TIMEOUT = 10_000
 """Poll limit for loops that also read the clock (heuristic).
 
 Such a loop may time out by itself, so virtual time advances in growing increments.
 """
-FREE_CLOCK_READS = 10_000
+MAX_ZERO_COST_CLOCK_READS = 10_000
 """Number of `ctx.clock` reads at one instant after which reads start to take time (heuristic)."""
 
 
@@ -59,10 +59,10 @@ class SimulationStopped(BaseException):
     """Raised in simulated threads to unwind them when the run ends. User code must not catch it."""
 
 
-class SwitchListener(Protocol):
+class ThreadSwitchListener(Protocol):
     """Receives a callback on every thread switch, in order to swap per-rank state."""
 
-    def on_switch(self, thread: SimThread) -> None: ...
+    def switch_links(self, thread: SimThread) -> None: ...
 
 
 class SimEvent:
@@ -134,7 +134,7 @@ class SimThread:
         self.wake_token = 0
         self.calls = 0
         self.polls = 0  # unsuccessful polls since it last computed or waited
-        self.polls_at_last_read = -POLLS_BEFORE_SKIP
+        self.polls_at_last_read = -POLLS_BEFORE_CLOCK_SKIP
         self.read_time, self.reads = -1.0, 0  # time of the last `local_time` call, and calls at that time
         self.waits_for: SimEvent | None = None
         self.ended = SimEvent(f"the end of background task {name!r} of rank {rank}")
@@ -154,12 +154,12 @@ class _CurrentThread(threading.local):
     thread: SimThread | None = None
 
 
-_current = _CurrentThread()
+_current_thread = _CurrentThread()
 
 
 def current_sim_thread() -> SimThread | None:
     """Return the caller's `SimThread`, or None outside the simulation."""
-    return _current.thread
+    return _current_thread.thread
 
 
 class Scheduler:
@@ -175,7 +175,7 @@ class Scheduler:
         self._explain = explain
         self.now = 0.0
         self.threads: list[SimThread] = []
-        self.listener: SwitchListener | None = None
+        self.listener: ThreadSwitchListener | None = None
         self.running: SimThread | None = None
         self.failure: BaseException | None = None
         self.stopping = False
@@ -206,15 +206,17 @@ class Scheduler:
         """Create a thread that starts at virtual time `now`. Its OS thread blocks until scheduled."""
         thread = SimThread(rank, name, daemon)
         thread.now = thread.host_time = now
-        thread.os_thread = threading.Thread(target=self._run, args=(thread, body), daemon=True, name=repr(thread))
+        thread.os_thread = threading.Thread(
+            target=self._run_thread, args=(thread, body), daemon=True, name=repr(thread)
+        )
         self.threads.append(thread)
         self._num_alive += not daemon
-        self._push(now, thread)
+        self._enqueue_thread(now, thread)
         thread.os_thread.start()
         return thread
 
-    def _run(self, thread: SimThread, body: Callable[[], Any]) -> None:
-        _current.thread = thread
+    def _run_thread(self, thread: SimThread, body: Callable[[], Any]) -> None:
+        _current_thread.thread = thread
         thread.lock.acquire()
         try:
             if not self.stopping:
@@ -235,11 +237,11 @@ class Scheduler:
         if self.stopping:
             return
         try:
-            self.sync()
+            self.run_earlier_events()
         except SimulationStopped:
             return
         self._num_alive -= not thread.daemon
-        self.fire(thread.ended)
+        self.fire_event(thread.ended)
         if thread.name and thread.error is None:
             self.threads.remove(thread)  # a program may spawn any number of background tasks
         if self._num_alive == 0:
@@ -247,14 +249,14 @@ class Scheduler:
             return
         next_thread = self._next_thread()
         if next_thread is not None:
-            self._hand_off(next_thread)
+            self._resume_thread(next_thread)
 
     def run(self) -> None:
         """Run all threads to completion. Ctrl-C stops them and is re-raised."""
         try:
             next_thread = self._next_thread()
             if next_thread is not None:
-                self._hand_off(next_thread)
+                self._resume_thread(next_thread)
             self._wait_until_finished()
         except KeyboardInterrupt as interrupt:
             self.failure = interrupt
@@ -282,7 +284,7 @@ class Scheduler:
                 self._fail(None, self.running)
 
     def _join_thread(self, thread: SimThread) -> None:
-        """Unwind and join a blocked thread. A running thread sees `stopping` at its next charge."""
+        """Unwind and join a blocked thread. A running thread stops when it next advances its clock."""
         if thread.lock.locked():
             with contextlib.suppress(RuntimeError):
                 thread.lock.release()
@@ -312,7 +314,7 @@ class Scheduler:
 
     def current_thread(self) -> SimThread:
         """Return the caller's `SimThread`. Raises `GeartrainError` if it has none."""
-        thread = _current.thread
+        thread = _current_thread.thread
         if thread is None:
             raise GeartrainError(
                 "a thread that is not a rank called into the simulated cluster; start threads with ctx.spawn"
@@ -320,16 +322,16 @@ class Scheduler:
         thread.calls += 1
         return thread
 
-    def charge(self, seconds: float) -> None:
+    def advance_thread_clock(self, seconds: float) -> None:
         """Advance the calling thread's clock by `seconds` of computation."""
         if self.stopping:
             raise SimulationStopped
-        thread = _current.thread
+        thread = _current_thread.thread
         if thread is not None:
             thread.now += seconds
             thread.polls = 0
 
-    def sync(self) -> SimThread:
+    def run_earlier_events(self) -> SimThread:
         """Run all events that precede the calling thread's clock, and return the thread."""
         if self.stopping:
             raise SimulationStopped
@@ -338,8 +340,8 @@ class Scheduler:
             queue = self._queue
             next_time = min(queue[0][0] if queue else inf, self._next_passive_time)
             if next_time <= thread.now or self.network.next_event() <= thread.now:
-                self._push(thread.now, thread)
-                self._switch(thread)
+                self._enqueue_thread(thread.now, thread)
+                self._switch_thread(thread)
             else:
                 self.now = thread.now
         return thread
@@ -363,7 +365,7 @@ class Scheduler:
         """Abort the run with `failure`. Intended for timer callbacks."""
         self._stop(failure)
 
-    def kill(self, rank: int) -> None:
+    def kill_rank(self, rank: int) -> None:
         """Suspend all threads of a rank until the run ends. Intended for timer callbacks."""
         killed = [thread for thread in self.threads if thread.rank == rank]
         for thread in killed:
@@ -372,7 +374,7 @@ class Scheduler:
             self.threads.remove(thread)
         self._killed += killed
 
-    def fire(self, event: SimEvent) -> None:
+    def fire_event(self, event: SimEvent) -> None:
         """Complete `event` at the current time and wake its waiters."""
         event.done = True
         event.time = self.now
@@ -380,7 +382,7 @@ class Scheduler:
             if thread.wake_token == token:
                 thread.wake_token += 1
                 wake_time = max(self.now, thread.now)
-                self._push(wake_time, thread)
+                self._enqueue_thread(wake_time, thread)
                 if thread.on_wake_scheduled is not None:
                     thread.on_wake_scheduled(wake_time)
         event.waiters.clear()
@@ -388,7 +390,8 @@ class Scheduler:
     def wait(self, event: SimEvent, deadline: float | None = None) -> bool:
         """Block until `event` fires. Return False, cancelling nothing, if `deadline` passes first.
 
-        If the event fires before the thread's own time, its clock stays unchanged, so no prior `sync` is needed.
+        If the event fires before the thread's own time, its clock stays unchanged, so `run_earlier_events` is not
+        needed.
         """
         if self.stopping:
             raise SimulationStopped
@@ -397,27 +400,27 @@ class Scheduler:
             thread.polls = 0
             return True
         if deadline is not None and deadline <= thread.now:
-            self.sync()
+            self.run_earlier_events()
             if not event.done:
                 self.count_failed_poll(f"waits for {event}, with an expired deadline")
             return event.done
         thread.polls = 0
         event.waiters.append((thread, thread.wake_token))
         if deadline is not None:
-            self._push(deadline, thread)
+            self._enqueue_thread(deadline, thread)
         thread.waits_for = event
-        self._switch(thread)
+        self._switch_thread(thread)
         thread.waits_for = None
         thread.wake_token += 1
         return event.done
 
     def poll(self, event: SimEvent) -> bool:
         """Return whether `event` has fired. A failed poll takes time, so that busy loops make progress."""
-        thread = self.sync()
+        thread = self.run_earlier_events()
         if event.done:
             thread.polls = 0
             return True
-        self.back_off(f"polling for {event}")
+        self.back_off_polling(f"polling for {event}")
         return event.done
 
     def read_clock(self) -> float:
@@ -428,7 +431,7 @@ class Scheduler:
         thread.now += _clock_read_seconds(thread.polls)
         return thread.now
 
-    def local_time(self) -> float:
+    def thread_time(self) -> float:
         """Return the calling thread's time, normally without advancing it.
 
         If the program spins on the clock, time does advance and other threads run, since it may be waiting for one of
@@ -439,20 +442,20 @@ class Scheduler:
             thread.read_time, thread.reads = thread.now, 0
         thread.reads += 1
         thread.polls_at_last_read = thread.polls
-        if thread.reads > FREE_CLOCK_READS:
-            thread.now += _clock_read_seconds(thread.reads - FREE_CLOCK_READS)
+        if thread.reads > MAX_ZERO_COST_CLOCK_READS:
+            thread.now += _clock_read_seconds(thread.reads - MAX_ZERO_COST_CLOCK_READS)
             thread.read_time = thread.now
-            self.sync()
+            self.run_earlier_events()
         return thread.now
 
     def count_failed_poll(self, description: str) -> None:
         """Count an unsuccessful poll, which takes no time unless it is repeated many times."""
         thread = self.current_thread()
         thread.polls += 1
-        if thread.polls > POLLS_BEFORE_SKIP:
-            self.back_off(description)
+        if thread.polls > POLLS_BEFORE_CLOCK_SKIP:
+            self.back_off_polling(description)
 
-    def back_off(self, description: str) -> None:
+    def back_off_polling(self, description: str) -> None:
         """Advance time after an unsuccessful poll, skipping to the next event after many polls.
 
         Polls by other threads do not count as events. If all threads only poll and none reads the clock, the run is
@@ -461,29 +464,29 @@ class Scheduler:
         thread = self.current_thread()
         thread.polls += 1
         num_polls = thread.polls
-        if num_polls > POLLS_BEFORE_SKIP:
-            next_time, pollers = self._next_progress()
+        if num_polls > POLLS_BEFORE_CLOCK_SKIP:
+            next_time, pollers = self._next_non_poll_event()
             has_timeout = any(_polls_with_timeout(other) for other in (thread, *pollers))
             if next_time < inf:
                 thread.now = max(thread.now, next_time)
-            elif num_polls > (MAX_TIMED_POLLS if has_timeout else MAX_POLLS):
+            elif num_polls > (MAX_POLLS_WITH_TIMEOUT if has_timeout else MAX_POLLS_BEFORE_DEADLOCK):
                 self.wait(SimEvent(f"{description}, though nothing else can happen"))
             elif _polls_with_timeout(thread):
-                thread.now += POLL_SECONDS * 2 ** min((num_polls - POLLS_BEFORE_SKIP) // 16, 20)
+                thread.now += FAILED_POLL_SECONDS * 2 ** min((num_polls - POLLS_BEFORE_CLOCK_SKIP) // 16, 20)
             else:
                 thread.now = max([thread.now, *(other.now for other in pollers)])
-        thread.now += POLL_SECONDS
-        self.sync()
+        thread.now += FAILED_POLL_SECONDS
+        self.run_earlier_events()
         thread.polls = num_polls
 
-    def _next_progress(self) -> tuple[float, list[SimThread]]:
+    def _next_non_poll_event(self) -> tuple[float, list[SimThread]]:
         """Return the time of the next event other than a poll, and the threads that are busy-polling."""
         next_time, pollers = self.network.next_event(), []
         for when, _, _, item, token in self._queue:
             if not isinstance(item, SimThread):
                 next_time = min(next_time, when)
             elif item.wake_token == token:
-                if item.polls > POLLS_BEFORE_SKIP:
+                if item.polls > POLLS_BEFORE_CLOCK_SKIP:
                     pollers.append(item)
                 else:
                     next_time = min(next_time, when)
@@ -495,20 +498,20 @@ class Scheduler:
         """Block the calling thread on a condition outside the simulation while other threads run."""
         thread = self.current_thread()
         self._external_waiters.append((thread, is_ready))
-        self._switch(thread)
+        self._switch_thread(thread)
 
     def _wake_external_waiters(self) -> None:
-        """Wake the threads whose external condition has become true."""
+        """Wake the simulated threads whose awaited condition outside the simulation has become true."""
         for entry in [entry for entry in self._external_waiters if entry[1]()]:
             self._external_waiters.remove(entry)
-            self._push(max(self.now, entry[0].now), entry[0])
+            self._enqueue_thread(max(self.now, entry[0].now), entry[0])
 
     def _block_on_external(self) -> bool:
         """Wait in real time for external input when no event is pending. Return False on timeout."""
         if not self._external_waiters and all(thread.single_threaded for thread in self.threads):
             return False
         cpu_time, idle_seconds = self.external_cpu_time(), 0.0
-        while idle_seconds < EXTERNAL_TIMEOUT and not self.stopping:
+        while idle_seconds < EXTERNAL_THREAD_TIMEOUT and not self.stopping:
             if self.poll_external is not None and self.poll_external(EXTERNAL_POLL_INTERVAL):
                 return True
             self._wake_external_waiters()
@@ -524,7 +527,7 @@ class Scheduler:
 
     # --- thread switching ---
 
-    def _push(self, when: float, thread: SimThread) -> None:
+    def _enqueue_thread(self, when: float, thread: SimThread) -> None:
         self._sequence += 1
         heapq.heappush(self._queue, (when, thread.rank, self._sequence, thread, thread.wake_token))
 
@@ -566,7 +569,7 @@ class Scheduler:
             item()
 
     def _has_pending_events(self) -> bool:
-        """Return whether any event other than a passive timer is pending."""
+        """Return whether any simulation event is pending, ignoring rank-independent timers such as injected faults."""
         return bool(self._queue) or self.network.next_event() < inf
 
     def _run_passive_timer(self) -> None:
@@ -575,19 +578,19 @@ class Scheduler:
         self.now = max(self.now, when)
         callback()
 
-    def _switch(self, current: SimThread) -> None:
+    def _switch_thread(self, current: SimThread) -> None:
         next_thread = self._next_thread()
         if next_thread is current:
             current.wake_token += 1
             return
         if next_thread is not None:
-            self._hand_off(next_thread)
+            self._resume_thread(next_thread)
         current.lock.acquire()
         if self.stopping:
             raise SimulationStopped
         self._notify_switch(current)
 
-    def _hand_off(self, thread: SimThread) -> None:
+    def _resume_thread(self, thread: SimThread) -> None:
         self.switches += 1
         self.running = thread
         thread.wake_token += 1
@@ -595,14 +598,14 @@ class Scheduler:
 
     def _notify_switch(self, thread: SimThread) -> None:
         if self.listener is not None:
-            self.listener.on_switch(thread)
+            self.listener.switch_links(thread)
 
 
 def _clock_read_seconds(reads: int) -> float:
     """Return the virtual seconds of one clock read: tiny at first, more after many consecutive reads."""
-    return POLL_SECONDS / 10 * 2.0 ** min(max(0, reads - POLLS_BEFORE_SKIP), 14)
+    return FAILED_POLL_SECONDS / 10 * 2.0 ** min(max(0, reads - POLLS_BEFORE_CLOCK_SKIP), 14)
 
 
 def _polls_with_timeout(thread: SimThread) -> bool:
     """Return whether a polling thread also reads the clock, so that its loop may time out."""
-    return 0 <= thread.polls - thread.polls_at_last_read <= POLLS_BEFORE_SKIP
+    return 0 <= thread.polls - thread.polls_at_last_read <= POLLS_BEFORE_CLOCK_SKIP

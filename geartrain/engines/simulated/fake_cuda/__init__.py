@@ -2,10 +2,10 @@
 
 PyTorch treats a rank's "cuda" tensors as tensors of an accelerator that runs CPU kernels (see `kernels`). `torch.cuda`
 reports devices, streams and memory based on the cluster file and the rank's virtual time (see `driver`). Call `install`
-once per process, before the script runs. It cannot be undone. `inventory` lists every patch.
+once per process, before the script runs. It cannot be undone. `patch_inventory` lists every patch.
 """
 
-from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec as FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec as FakeGpuSpec
 from geartrain.engines.simulated.fake_cuda.install import FakeCudaReport as FakeCudaReport
 from geartrain.engines.simulated.fake_cuda.install import as_cpu_view as as_cpu_view
 from geartrain.engines.simulated.fake_cuda.install import install as install

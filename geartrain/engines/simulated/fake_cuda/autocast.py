@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, core, kernel_registrar
+from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, kernel_registrar, torch_c
 
 DISPATCH_KEY = "AutocastPrivateUse1"
 
@@ -97,7 +97,7 @@ NORM_DTYPE_OVERLOADS = {"norm.Scalar": "ScalarOpt_dtype", "norm.ScalarOpt_dim": 
 
 BANNED_OP = "binary_cross_entropy"
 
-_excluded = core.DispatchKeySet(core.DispatchKey.AutocastPrivateUse1)
+_autocast_dispatch_keys = torch_c.DispatchKeySet(torch_c.DispatchKey.AutocastPrivateUse1)
 _DTYPE_ORDER = {torch.bfloat16: 1, torch.float16: 1, torch.float32: 2}
 
 
@@ -114,13 +114,13 @@ class FakeCudaAutocast:
         """Register the autocast kernels and make the "cuda" autocast settings control them."""
         aten = kernel_registrar("aten")
         kernel_registrar("_").fallback(DISPATCH_KEY, torch.library.fallthrough_kernel, False)
-        for name in core._dispatch_get_all_op_names():
-            if core._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA"):
+        for name in torch_c._dispatch_get_all_op_names():
+            if torch_c._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA"):
                 op_name = name.removeprefix("aten::")
                 aten.impl(op_name, DISPATCH_KEY, self._make_kernel(op_name), False)
-        core.set_autocast_enabled(BACKEND_NAME, torch.is_autocast_enabled("cuda"))  # autocast may already be active
+        torch_c.set_autocast_enabled(BACKEND_NAME, torch.is_autocast_enabled("cuda"))  # autocast may already be active
         for name in ("set_autocast_enabled", "set_autocast_dtype"):
-            setattr(torch, name, _mirror_to_backend(getattr(torch, name)))
+            setattr(torch, name, _mirror_setter_to_backend(getattr(torch, name)))
         clear = torch.clear_autocast_cache
 
         def clear_all() -> None:
@@ -137,23 +137,23 @@ class FakeCudaAutocast:
             nonlocal op
             if op is None:
                 op = getattr(getattr(torch.ops.aten, base), NORM_DTYPE_OVERLOADS.get(name, overload) or "default")
-            with core._ExcludeDispatchKeyGuard(_excluded):
-                return self._call(name, op, args, kwargs)
+            with torch_c._ExcludeDispatchKeyGuard(_autocast_dispatch_keys):
+                return self._call_with_casts(name, op, args, kwargs)
 
         return run
 
-    def _call(self, name: str, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _call_with_casts(self, name: str, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if name == BANNED_OP:
             raise RuntimeError(
                 "torch.nn.functional.binary_cross_entropy and torch.nn.BCELoss are unsafe to autocast: use "
                 "binary_cross_entropy_with_logits or torch.nn.BCEWithLogitsLoss"
             )
         if name in FP32_DTYPE_ARG_OPS or name in NORM_DTYPE_OVERLOADS:
-            return _call_with_fp32_output(op, args, kwargs) if _is_eligible(args[0]) else op(*args, **kwargs)
+            return _call_with_fp32_output(op, args, kwargs) if _is_autocast_eligible(args[0]) else op(*args, **kwargs)
         if name in LOWER_PRECISION_OPS:
             target_dtype = torch.get_autocast_dtype("cuda")
         elif name in PROMOTE_OPS:
-            types = [item.dtype for item in _flatten((*args, *kwargs.values())) if _is_eligible(item)]
+            types = [item.dtype for item in _flatten((*args, *kwargs.values())) if _is_autocast_eligible(item)]
             target_dtype = max((torch.get_autocast_dtype("cuda"), *types), key=lambda dtype: _DTYPE_ORDER.get(dtype, 2))
         else:
             target_dtype = torch.float32
@@ -165,7 +165,9 @@ class FakeCudaAutocast:
         """Cast every autocast-eligible tensor in `value` to `target_dtype`."""
         if isinstance(value, Tensor):
             return (
-                self._cast_tensor(value, target_dtype) if _is_eligible(value) and value.dtype != target_dtype else value
+                self._cast_tensor(value, target_dtype)
+                if _is_autocast_eligible(value) and value.dtype != target_dtype
+                else value
             )
         if isinstance(value, list | tuple):
             return [self.cast(item, target_dtype) for item in value]
@@ -204,13 +206,13 @@ def _flatten(values: Iterable[Any]) -> Iterable[Any]:
             yield value
 
 
-def _is_eligible(value: Any) -> bool:
+def _is_autocast_eligible(value: Any) -> bool:
     return (
         isinstance(value, Tensor) and value.is_floating_point() and value.dtype is not torch.float64 and value.is_cuda
     )
 
 
-def _mirror_to_backend(setter: Callable[..., None]) -> Callable[..., None]:
+def _mirror_setter_to_backend(setter: Callable[..., None]) -> Callable[..., None]:
     """Wrap an autocast setter so that setting "cuda" also sets the fake backend."""
 
     def set_both(*args: Any) -> None:

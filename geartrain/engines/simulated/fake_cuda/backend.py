@@ -17,18 +17,18 @@ from torch.utils import backend_registration
 
 from geartrain.common.errors import ConfigurationError
 
-core: Any = torch._C
+torch_c: Any = torch._C
 """`torch._C`, typed as Any because its stubs lack most of what the fake device needs."""
 
 BACKEND_NAME = "simulated_cuda"
 """Internal name of the fake device type, which appears in PyTorch's C++ error messages."""
 
-_CUDA, _LAZY = 1, 17  # numbers of device types
+_CUDA_DEVICE_TYPE, _LAZY_DEVICE_TYPE = 1, 17  # numbers of device types
 
-_keep_alive: list[Any] = []  # the core does not keep these alive
+_objects_kept_alive: list[Any] = []  # the core does not keep these alive
 
 
-class _BackendHooks(core._acc.PrivateUse1Hooks):  # type: ignore[misc]
+class _BackendHooks(torch_c._acc.PrivateUse1Hooks):  # type: ignore[misc]
     def is_available(self) -> bool:
         return True
 
@@ -39,14 +39,14 @@ class _BackendHooks(core._acc.PrivateUse1Hooks):  # type: ignore[misc]
         return True
 
 
-class _DeviceGuard(core._acc.DeviceGuard):  # type: ignore[misc]
+class _DeviceGuard(torch_c._acc.DeviceGuard):  # type: ignore[misc]
     def type_(self) -> Any:
-        return core._autograd.DeviceType.PrivateUse1
+        return torch_c._autograd.DeviceType.PrivateUse1
 
 
 def register_backend() -> None:
     """Permanently register the PrivateUse1 backend. Raises `ConfigurationError` if it is taken."""
-    current_name = core._get_privateuse1_backend_name()
+    current_name = torch_c._get_privateuse1_backend_name()
     if current_name == BACKEND_NAME:
         return
     if current_name != "privateuseone":
@@ -57,16 +57,16 @@ def register_backend() -> None:
     backend_registration.rename_privateuse1_backend(BACKEND_NAME)
     setattr(torch, BACKEND_NAME, torch.cuda)  # PyTorch calls this module to initialize the device lazily
     sys.modules[f"torch.{BACKEND_NAME}"] = torch.cuda
-    _keep_alive.extend((_BackendHooks(), _DeviceGuard()))
-    core._acc.register_python_privateuseone_hook(_keep_alive[0])
-    core._acc.register_python_privateuseone_device_guard(_keep_alive[1])
+    _objects_kept_alive.extend((_BackendHooks(), _DeviceGuard()))
+    torch_c._acc.register_python_privateuseone_hook(_objects_kept_alive[0])
+    torch_c._acc.register_python_privateuseone_device_guard(_objects_kept_alive[1])
     _install_cuda_guard()
 
 
 def kernel_registrar(namespace: str) -> Any:
     """Return a handle for permanently registering kernels in an operator namespace ("_" for all)."""
     library = torch.library.Library(namespace, "IMPL")
-    _keep_alive.append(library)
+    _objects_kept_alive.append(library)
     return library.m
 
 
@@ -78,7 +78,7 @@ def _install_cuda_guard() -> None:
     """
     name = "libc10.dylib" if sys.platform == "darwin" else "libc10.so"
     library = ctypes.CDLL(os.path.join(os.path.dirname(torch.__file__), "lib", name))
-    guards = (ctypes.c_void_p * (_LAZY + 1)).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
-    if not guards[_CUDA]:
-        guards[_CUDA] = guards[_LAZY]
-    core._ensureCUDADeviceGuardSet()
+    guards = (ctypes.c_void_p * (_LAZY_DEVICE_TYPE + 1)).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
+    if not guards[_CUDA_DEVICE_TYPE]:
+        guards[_CUDA_DEVICE_TYPE] = guards[_LAZY_DEVICE_TYPE]
+    torch_c._ensureCUDADeviceGuardSet()

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_flash: Any = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default
-_flash_backward: Any = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward.default
+_cpu_flash_attention: Any = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default
+_cpu_flash_attention_backward: Any = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward.default
 
 
 # --- attention --------------------------------------------------------------------------------------------------------
@@ -26,7 +26,7 @@ def flash_attention(
     scale: Any = None,
 ) -> tuple[Any, ...]:
     """Implement `_scaled_dot_product_flash_attention`. Outputs that the CPU does not use are empty."""
-    out, logsumexp = _flash(q, k, v, dropout, causal, scale=scale)
+    out, logsumexp = _cpu_flash_attention(q, k, v, dropout, causal, scale=scale)
     placeholder = torch.empty((), dtype=torch.int64)
     return out, logsumexp, placeholder, placeholder, q.shape[2], k.shape[2], placeholder, placeholder, torch.empty(())
 
@@ -50,7 +50,9 @@ def flash_attention_backward(
     scale: Any = None,
 ) -> tuple[Tensor, ...]:
     """Gradients of queries, keys and values."""
-    gradients: tuple[Tensor, ...] = _flash_backward(grad, q, k, v, out, logsumexp, dropout, causal, scale=scale)
+    gradients: tuple[Tensor, ...] = _cpu_flash_attention_backward(
+        grad, q, k, v, out, logsumexp, dropout, causal, scale=scale
+    )
     return gradients
 
 
@@ -67,7 +69,7 @@ def efficient_attention(
 ) -> tuple[Tensor, ...]:
     """Implement `_scaled_dot_product_efficient_attention`. The unused dropout RNG outputs are empty."""
     placeholder = torch.empty((), dtype=torch.int64)
-    return (*_flash(q, k, v, dropout, causal, attn_mask=bias, scale=scale), placeholder, placeholder)
+    return (*_cpu_flash_attention(q, k, v, dropout, causal, attn_mask=bias, scale=scale), placeholder, placeholder)
 
 
 def efficient_attention_backward(
@@ -87,7 +89,9 @@ def efficient_attention_backward(
     scale: Any = None,
 ) -> tuple[Tensor | None, ...]:
     """Return the gradients of the queries, keys and values, and None for the bias."""
-    gradients = _flash_backward(grad, q, k, v, out, logsumexp, dropout, causal, attn_mask=bias, scale=scale)
+    gradients = _cpu_flash_attention_backward(
+        grad, q, k, v, out, logsumexp, dropout, causal, attn_mask=bias, scale=scale
+    )
     return (*gradients, None)
 
 

@@ -15,12 +15,12 @@ _POINTWISE_OPS = (
     "lerp addcmul addcdiv eq ne lt le gt ge logical_and logical_or logical_xor bitwise_and bitwise_or bitwise_xor "
     "where mse_loss smooth_l1_loss huber_loss binary_cross_entropy"
 )
-_OTHER_OPS = (
+_NON_POINTWISE_OPS = (
     "mm addmm bmm baddbmm addbmm mv addmv dot vdot addr convolution embedding native_layer_norm native_group_norm "
     "native_batch_norm nll_loss_forward nll_loss2d_forward cat gather scatter scatter_add index_select index_add "
     "masked_select _scaled_dot_product_flash_attention _scaled_dot_product_efficient_attention"
 )
-SAME_DEVICE_OPS = frozenset((*_POINTWISE_OPS.split(), *_OTHER_OPS.split()))
+SAME_DEVICE_OPS = frozenset((*_POINTWISE_OPS.split(), *_NON_POINTWISE_OPS.split()))
 """Operators that need all tensors on one device, named without the in-place `_` suffix."""
 
 

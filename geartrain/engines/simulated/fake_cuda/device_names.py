@@ -9,19 +9,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, core
+from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, torch_c
 from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
 
 _MAX_DEVICES = 64
 _PLAIN_TENSOR_TYPES = (Tensor, torch.nn.Parameter)
 
 _OriginalDevice = torch.device
-_base: Any = core.TensorBase
-_device_of, _device_index = _base.device.__get__, _base.get_device
+_TensorBase: Any = torch_c.TensorBase
+_original_device_getter, _device_index = _TensorBase.device.__get__, _TensorBase.get_device
 _cuda_devices: list[torch.device] = [_OriginalDevice("cuda", index) for index in range(_MAX_DEVICES)]
 
 
-def to_public_device(device: Any) -> torch.device:
+def to_user_visible_device(device: Any) -> torch.device:
     """Return the "cuda" device for a fake backend device. Other devices are returned unchanged."""
     public_device: torch.device = _cuda_devices[device.index or 0] if device.type == BACKEND_NAME else device
     return public_device
@@ -52,22 +52,23 @@ class DeviceTranslator:
     def install(self) -> None:
         """Patch the tensor properties and methods that report or change the device."""
         tensor: Any = Tensor
-        tensor.device, tensor.is_cuda = property(_public_device), property(_is_cuda)
-        tensor.data = property(_base.data.__get__, self._set_data)
+        tensor.device, tensor.is_cuda = property(_user_visible_device), property(_is_cuda)
+        tensor.data = property(_TensorBase.data.__get__, self._set_tensor_data)
         tensor.to, tensor.new_tensor = (
-            self._with_device_translation(_base.to),
-            self._with_device_translation(_base.new_tensor),
+            self._with_device_translation(_TensorBase.to),
+            self._with_device_translation(_TensorBase.new_tensor),
         )
-        tensor.cuda, tensor.type = self._make_cuda(), _type
-        tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_base._make_wrapper_subclass))
+        tensor.cuda, tensor.type = self._make_cuda_method(), _patched_tensor_type
+        tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_TensorBase._make_wrapper_subclass))
         torch.as_tensor = self._with_device_translation(torch.as_tensor)
         namespace: Any = torch
         namespace._has_compatible_shallow_copy_type = _can_set_data
-        group, key_of = core._group_tensors_by_device_and_dtype, core._dispatch_key_for_device
-        core._group_tensors_by_device_and_dtype = lambda *args: {
-            (device and to_public_device(device), dtype): tensors for (device, dtype), tensors in group(*args).items()
+        group, key_of = torch_c._group_tensors_by_device_and_dtype, torch_c._dispatch_key_for_device
+        torch_c._group_tensors_by_device_and_dtype = lambda *args: {
+            (device and to_user_visible_device(device), dtype): tensors
+            for (device, dtype), tensors in group(*args).items()
         }
-        core._dispatch_key_for_device = lambda device: key_of(BACKEND_NAME if device == "cuda" else device)
+        torch_c._dispatch_key_for_device = lambda device: key_of(BACKEND_NAME if device == "cuda" else device)
 
     def _with_device_translation(self, function: Callable[..., Any]) -> Callable[..., Any]:
         to_backend = self.to_backend_device
@@ -82,18 +83,18 @@ class DeviceTranslator:
 
         return wrapper
 
-    def _make_cuda(self) -> Callable[..., Any]:
+    def _make_cuda_method(self) -> Callable[..., Any]:
         to_backend = self.to_backend_device
 
         def cuda(
             self: Tensor, device: Any = None, non_blocking: bool = False, memory_format: Any = torch.preserve_format
         ) -> Any:
             resolved = to_backend("cuda" if device is None else device)
-            return _base.to(self, resolved, non_blocking=non_blocking, memory_format=memory_format)
+            return _TensorBase.to(self, resolved, non_blocking=non_blocking, memory_format=memory_format)
 
         return cuda
 
-    def _set_data(self, tensor: Tensor, data: Tensor) -> None:
+    def _set_tensor_data(self, tensor: Tensor, data: Tensor) -> None:
         """Set `tensor.data`, which may change the device, as `Module.to` does for parameters."""
         old_index, new_index = _device_index(tensor), _device_index(data)
         if old_index != new_index and type(tensor) in _PLAIN_TENSOR_TYPES and type(data) in _PLAIN_TENSOR_TYPES:
@@ -101,30 +102,30 @@ class DeviceTranslator:
                 self._relabeler.mark_cpu(tensor)
             if new_index >= 0:
                 self._relabeler.mark_cuda(tensor, new_index)
-        _base.data.__set__(tensor, data)
+        _TensorBase.data.__set__(tensor, data)
 
 
-def _public_device(self: Tensor) -> torch.device:
+def _user_visible_device(self: Tensor) -> torch.device:
     if type(self) in _PLAIN_TENSOR_TYPES:
         index = _device_index(self)
         if index >= 0:
             resolved: torch.device = _cuda_devices[index]
             return resolved
-    return to_public_device(_device_of(self))
+    return to_user_visible_device(_original_device_getter(self))
 
 
 def _is_cuda(self: Tensor) -> bool:
-    return _public_device(self).type == "cuda"
+    return _user_visible_device(self).type == "cuda"
 
 
-def _type(self: Tensor, dtype: Any = None, non_blocking: bool = False, **kwargs: Any) -> Any:
+def _patched_tensor_type(self: Tensor, dtype: Any = None, non_blocking: bool = False, **kwargs: Any) -> Any:
     """Implement `Tensor.type`: return the type name, or convert the tensor if `dtype` is given."""
     if dtype is None:
-        return str(_base.type(self)).replace(BACKEND_NAME, "cuda")
+        return str(_TensorBase.type(self)).replace(BACKEND_NAME, "cuda")
     name = dtype if isinstance(dtype, str) else f"{getattr(dtype, '__module__', '')}.{getattr(dtype, '__name__', '')}"
     if name.startswith("torch.cuda."):
-        return self.cuda().to(_base.type(torch.empty(0), name.replace(".cuda", "")).dtype)
-    return _base.type(self, dtype, non_blocking=non_blocking, **kwargs)
+        return self.cuda().to(_TensorBase.type(torch.empty(0), name.replace(".cuda", "")).dtype)
+    return _TensorBase.type(self, dtype, non_blocking=non_blocking, **kwargs)
 
 
 def _can_set_data(input: Tensor, from_: Tensor) -> bool:
@@ -132,13 +133,13 @@ def _can_set_data(input: Tensor, from_: Tensor) -> bool:
     return type(input) in _PLAIN_TENSOR_TYPES and type(from_) in _PLAIN_TENSOR_TYPES and input.layout == from_.layout
 
 
-class _DeviceMeta(type):
+class _DeviceMetaclass(type):
     # Bound to the true class, and no descriptor: `isinstance(x, torch.device)` stays as fast as it was.
     __instancecheck__ = _OriginalDevice.__instancecheck__
     __subclasscheck__ = _OriginalDevice.__subclasscheck__
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        return to_public_device(_OriginalDevice(*args, **kwargs))
+        return to_user_visible_device(_OriginalDevice(*args, **kwargs))
 
 
 class TorchDevicePatch:
@@ -152,7 +153,7 @@ class TorchDevicePatch:
 
     def __init__(self, on_early_compile: Callable[[], None]) -> None:
         self._on_early_compile = on_early_compile
-        self._class = _DeviceMeta("device", (), {"__module__": "torch", "__doc__": _OriginalDevice.__doc__})
+        self._class = _DeviceMetaclass("device", (), {"__module__": "torch", "__doc__": _OriginalDevice.__doc__})
         self._compile = torch.compile
 
     def install(self) -> None:

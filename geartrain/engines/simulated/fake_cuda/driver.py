@@ -16,10 +16,10 @@ from typing import Any
 import torch
 
 from geartrain.common.torch_compat import fake_nccl_available
-from geartrain.engines.simulated.core.streams import GpuTimeline
+from geartrain.engines.simulated.core.cuda_streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import events
-from geartrain.engines.simulated.fake_cuda.backend import core
-from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
 
 CUDA_VERSION = "12.6"
@@ -27,7 +27,7 @@ CUDA_VERSION = "12.6"
 NCCL_VERSION = (2, 27, 3)
 
 
-_DEFAULT_PROPERTIES = {
+_DEFAULT_DEVICE_PROPERTIES = {
     "is_integrated": 0,
     "is_multi_gpu_board": 0,
     "max_threads_per_multi_processor": 2048,
@@ -45,10 +45,10 @@ _DEFAULT_PROPERTIES = {
 def hide_host_gpus() -> None:
     """Make a CUDA build see no real device, and keep the host's `CUDA_VISIBLE_DEVICES` from limiting fake ones."""
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    if hasattr(core, "_cuda_getDeviceCount"):
+    if hasattr(torch_c, "_cuda_getDeviceCount"):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            core._cuda_getDeviceCount()  # C++ caches the first count.
+            torch_c._cuda_getDeviceCount()  # C++ caches the first count.
     del os.environ["CUDA_VISIBLE_DEVICES"]
 
 
@@ -79,13 +79,13 @@ class FakeCudaDriver:
         """
         cuda: Any = torch.cuda
         for name, function in self._c_bindings().items():
-            setattr(core, name, function)
+            setattr(torch_c, name, function)
         cuda._exchange_device, cuda._maybe_exchange_device = self._exchange_device, self._maybe_exchange_device
         cuda._lazy_init = self._wrap_lazy_init(cuda._lazy_init)
         cuda._device_count_nvml = lambda: -1  # NVML would count the real devices
         cuda._is_in_bad_fork = lambda: False  # A CUDA build sets this if the parent merely counted devices.
         cuda.default_generators = generators
-        cuda._cudart = self._runtime()
+        cuda._cudart = self._cudart_stub()
         cuda.nvtx._nvtx = _NoOpNvtx()
         version: Any = torch.version
         version.cuda = CUDA_VERSION
@@ -97,7 +97,7 @@ class FakeCudaDriver:
         visible = cuda._parse_visible_devices() if "CUDA_VISIBLE_DEVICES" in os.environ else None
         return self.devices.count if visible is None else min(len(visible), self.devices.count)
 
-    def _properties(self, index: int) -> Any:
+    def _device_properties(self, index: int) -> Any:
         devices, (major, minor) = self.devices, self.devices.capability
         return SimpleNamespace(
             name=devices.name,
@@ -107,7 +107,7 @@ class FakeCudaDriver:
             multi_processor_count=devices.multiprocessors,
             uuid=f"simulated-{index}",
             pci_bus_id=index,
-            **_DEFAULT_PROPERTIES,
+            **_DEFAULT_DEVICE_PROPERTIES,
         )
 
     # --- the current device and its stream --------------------------------------------------------------------------
@@ -157,7 +157,7 @@ class FakeCudaDriver:
         """Call `_exchange_device`. PyTorch tells the two functions apart by identity."""
         return self._exchange_device(index)
 
-    def _stream(self, index: int) -> tuple[int, int, int]:
+    def _current_stream(self, index: int) -> tuple[int, int, int]:
         return self._current_streams.get(index, 0), index, events.CUDA_DEVICE_TYPE
 
     def _set_stream(self, stream_id: int, device_index: int, device_type: int) -> None:
@@ -182,7 +182,7 @@ class FakeCudaDriver:
             "_cuda_maybeExchangeDevice": self._exchange_device,
             "_cuda_canDeviceAccessPeer": lambda device, peer: device != peer,
             "_cuda_getArchFlags": lambda: "sm_{}{}".format(*self.devices.capability),
-            "_cuda_getCurrentStream": self._stream,
+            "_cuda_getCurrentStream": self._current_stream,
             "_cuda_getCurrentRawStream": lambda index: self._current_streams.get(index, 0),
             "_cuda_getDefaultStream": lambda index: (0, index, events.CUDA_DEVICE_TYPE),
             "_cuda_setStream": self._set_stream,
@@ -231,9 +231,9 @@ class FakeCudaDriver:
 
     def _init(self) -> None:
         cuda: Any = torch.cuda
-        cuda._get_device_properties = self._properties
+        cuda._get_device_properties = self._device_properties
 
-    def _runtime(self) -> Any:
+    def _cudart_stub(self) -> Any:
         """Return a stub for the CUDA runtime functions that scripts call directly."""
         names = (
             "cudaProfilerStart",
@@ -246,11 +246,11 @@ class FakeCudaDriver:
             cudaError=SimpleNamespace(success=0),
             cudaGetErrorString=str,
             cudaMemGetInfo=self._memory_info,
-            **dict.fromkeys(names, _succeed),
+            **dict.fromkeys(names, _return_cuda_success),
         )
 
 
-def _succeed(*args: Any) -> int:
+def _return_cuda_success(*args: Any) -> int:
     return 0
 
 
@@ -258,4 +258,4 @@ class _NoOpNvtx:
     """NVTX stub whose functions do nothing."""
 
     def __getattr__(self, name: str) -> Callable[..., int]:
-        return _succeed
+        return _return_cuda_success

@@ -12,20 +12,20 @@ from typing import Any
 from torch import Tensor
 from torch.utils._device import _device_constructors
 
-from geartrain.engines.simulated.core.streams import GpuTimeline
+from geartrain.engines.simulated.core.cuda_streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import (
     backend,
     cuda_only_kernels,
     events,
     patches,
     pinned,
-    recurrent,
+    rnn_kernels,
     storages,
 )
 from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
 from geartrain.engines.simulated.fake_cuda.device_names import DeviceTranslator, TorchDevicePatch
-from geartrain.engines.simulated.fake_cuda.devices import FakeGpuSpec
 from geartrain.engines.simulated.fake_cuda.driver import FakeCudaDriver, hide_host_gpus
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.fake_cuda.kernels import FakeCudaKernels, OpCallback
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
@@ -43,7 +43,7 @@ class FakeCudaReport:
         self._driver = driver
 
     @property
-    def used(self) -> bool:
+    def gpu_used(self) -> bool:
         """Whether the script has used a GPU."""
         return self._driver.used
 
@@ -84,7 +84,7 @@ def install(
 
     def restore_for_compiler() -> None:
         pinning.restore_factories()
-        patches.register_torchscript_builtins(pinned.FACTORIES)
+        patches.register_torchscript_builtins(pinned.TENSOR_FACTORIES)
 
     device_class = TorchDevicePatch(restore_for_compiler)
 
@@ -95,8 +95,8 @@ def install(
         DeviceTranslator(relabeler, lambda: driver.index).install()
         storages.install(memory.on_resize)
         pinning.install()
-        patches.register_torchscript_builtins(["device", "as_tensor", *pinned.FACTORIES])
-        extra_kernels: dict[str, Any] = {**cuda_only_kernels.KERNELS, **recurrent.KERNELS}
+        patches.register_torchscript_builtins(["device", "as_tensor", *pinned.TENSOR_FACTORIES])
+        extra_kernels: dict[str, Any] = {**cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
         FakeCudaKernels(
             relabeler, extra_kernels, memory.on_alloc, lambda: driver.index, on_op, generators.wrap_random_kernel
         ).register()
@@ -120,7 +120,7 @@ def install(
     storages.patch_storage_creation()
     pinning.activate_on_first_pin()
     device_class.install()
-    patches.register_torchscript_builtins(["device", *pinned.FACTORIES])
+    patches.register_torchscript_builtins(["device", *pinned.TENSOR_FACTORIES])
     patches.reject_cuda_graphs()
     patches.reject_data_parallel()
     patches.reject_strided_nested_creation()

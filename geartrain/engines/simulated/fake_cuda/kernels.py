@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from geartrain.engines.simulated.fake_cuda import cuda_only_kernels, device_checks
-from geartrain.engines.simulated.fake_cuda.backend import core, kernel_registrar
+from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar, torch_c
 from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
 
 KernelFn = Callable[..., Any]
@@ -30,10 +30,10 @@ _DISPATCH_KEYS = ("PrivateUse1", "CUDA")  # "CUDA" covers device arguments that 
 _SCALAR_TYPES = frozenset((int, float, bool, str, type(None), complex, torch.dtype, torch.layout, torch.memory_format))
 _TENSOR_TYPES = frozenset((Tensor, Parameter))
 _CPU = torch.device("cpu")
-_device_index = core.TensorBase.get_device
-_dimensions = core.TensorBase.dim
-_set_metadata: Any = torch.ops.aten.set_.source_Tensor._op
-_alias: Any = torch.ops.aten.alias.default._op
+_device_index = torch_c.TensorBase.get_device
+_tensor_ndim = torch_c.TensorBase.dim
+_aten_set_tensor: Any = torch.ops.aten.set_.source_Tensor._op
+_aten_alias: Any = torch.ops.aten.alias.default._op
 
 
 class FakeCudaKernels:
@@ -81,9 +81,9 @@ class FakeCudaKernels:
             kernel = self._functional_kernel(call, returns_view, device_checks.requires_same_device(schema.name))
         if torch.Tag.nondeterministic_seeded in op.tags:
             kernel = self._wrap_random(kernel)
-        return self._with_callback(op, kernel) if self._on_op else kernel
+        return self._with_op_callback(op, kernel) if self._on_op else kernel
 
-    def _with_callback(self, op: Any, kernel: KernelFn) -> KernelFn:
+    def _with_op_callback(self, op: Any, kernel: KernelFn) -> KernelFn:
         on_op = self._on_op
         assert on_op is not None
 
@@ -97,10 +97,10 @@ class FakeCudaKernels:
     def register(self) -> None:
         """Permanently register all kernels with the dispatcher."""
         aten, others = kernel_registrar("aten"), kernel_registrar("_")
-        has_kernel = core._dispatch_has_kernel_for_dispatch_key
+        has_kernel = torch_c._dispatch_has_kernel_for_dispatch_key
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # overriding composite kernels is intended
-            for name in core._dispatch_get_all_op_names():
+            for name in torch_c._dispatch_get_all_op_names():
                 namespace, _, op_name = name.partition("::")
                 composed = has_kernel(name, "CompositeImplicitAutograd") and not has_kernel(name, "CPU")
                 if namespace == "aten" and op_name not in PASSTHROUGH_OPS and not composed:
@@ -195,7 +195,7 @@ class FakeCudaKernels:
                     if arg_device >= 0:
                         maybe_mixed |= 0 <= index != arg_device
                         index, arg = arg_device, cpu_view(arg)
-                    elif _dimensions(arg):
+                    elif _tensor_ndim(arg):
                         maybe_mixed = True
                 elif arg_type not in _SCALAR_TYPES:
                     maybe_mixed = maybe_mixed or (
@@ -226,7 +226,7 @@ class FakeCudaKernels:
             for arg in args:
                 if type(arg) in _TENSOR_TYPES:
                     arg_device = _device_index(arg)
-                    if arg_device != target_device and check_devices and (arg_device >= 0 or _dimensions(arg)):
+                    if arg_device != target_device and check_devices and (arg_device >= 0 or _tensor_ndim(arg)):
                         device_checks.check_same_device((target, *args))
                     if arg_device >= 0:
                         arg = cpu_view(arg)
@@ -291,7 +291,7 @@ class FakeCudaKernels:
         """Return a CPU alias of an `out` argument that the kernel may resize."""
         if isinstance(value, Tensor):
             return (
-                _alias(self._relabeler.cpu_view(value)) if _device_index(value) >= 0 else value
+                _aten_alias(self._relabeler.cpu_view(value)) if _device_index(value) >= 0 else value
             )  # the detached view itself cannot be resized
         return [self._to_cpu_out(arg) for arg in value]
 
@@ -303,7 +303,7 @@ class FakeCudaKernels:
         elif target is not cpu_view and (target.shape != cpu_view.shape or target.data_ptr() != cpu_view.data_ptr()):
             index = _device_index(target)
             self._relabeler.mark_cpu(target)
-            _set_metadata(target, cpu_view)
+            _aten_set_tensor(target, cpu_view)
             self._relabeler.mark_cuda(target, index)
 
 

@@ -13,17 +13,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import core
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
-_BLOCK_BYTES = 512
-_storage_of = core.TensorBase.untyped_storage
+_ALLOCATION_GRANULARITY_BYTES = 512
+_storage_of = torch_c.TensorBase.untyped_storage
 
 
 class _StorageRef(weakref.ref[Any]):
     """Weak reference to a live storage, with its device index and size in bytes."""
 
-    __slots__ = ("index", "nbytes")
-    index: int
+    __slots__ = ("device_index", "nbytes")
+    device_index: int
     nbytes: int
 
 
@@ -50,9 +50,9 @@ class FakeCudaMemory:
         """Record the storage of a new CUDA tensor. Raises `torch.OutOfMemoryError` if it does not fit."""
         storage = _storage_of(tensor)
         ref = _StorageRef(storage, self._on_free)
-        ref.index = tensor.get_device()
-        ref.nbytes = -(-storage.nbytes() // _BLOCK_BYTES) * _BLOCK_BYTES
-        stats = self.device_stats(ref.index)
+        ref.device_index = tensor.get_device()
+        ref.nbytes = -(-storage.nbytes() // _ALLOCATION_GRANULARITY_BYTES) * _ALLOCATION_GRANULARITY_BYTES
+        stats = self.device_stats(ref.device_index)
         if stats.current + ref.nbytes > self._total:
             raise self._oom_error(ref, stats)
         self._live_storages[id(ref)] = ref
@@ -62,19 +62,22 @@ class FakeCudaMemory:
         requested, total, in_use = (f"{size / 2**30:.2f} GiB" for size in (request.nbytes, self._total, stats.current))
         return torch.OutOfMemoryError(
             f"CUDA out of memory. Tried to allocate {requested}. GPU "
-            f"{request.index} has a total capacity of {total}, of "
+            f"{request.device_index} has a total capacity of {total}, of "
             f"which {in_use} is allocated by PyTorch."
         )
 
     def _on_free(self, ref: _StorageRef) -> None:
         del self._live_storages[id(ref)]
-        self._devices[ref.index].free(ref.nbytes)
+        self._devices[ref.device_index].free(ref.nbytes)
 
     def on_resize(self, storage: Any, nbytes: int) -> None:
         """Record a storage resize, as when FSDP frees unsharded parameters."""
         for ref in self._live_storages.values():
             if ref() is storage:
-                stats, blocks = self._devices[ref.index], -(-nbytes // _BLOCK_BYTES) * _BLOCK_BYTES
+                stats, blocks = (
+                    self._devices[ref.device_index],
+                    -(-nbytes // _ALLOCATION_GRANULARITY_BYTES) * _ALLOCATION_GRANULARITY_BYTES,
+                )
                 stats.free(ref.nbytes)
                 stats.allocate(blocks)
                 ref.nbytes = blocks

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import core
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
-FACTORIES = [
+TENSOR_FACTORIES = [
     "arange",
     "empty",
     "empty_like",
@@ -38,9 +38,9 @@ FACTORIES = [
     "zeros_like",
 ]
 
-FACTORY_METHODS = ["new_empty", "new_empty_strided", "new_full", "new_ones", "new_zeros"]
+TENSOR_FACTORY_METHODS = ["new_empty", "new_empty_strided", "new_full", "new_ones", "new_zeros"]
 
-_storage_of = core.TensorBase.untyped_storage
+_storage_of = torch_c.TensorBase.untyped_storage
 
 
 class PinnedMemoryPatches:
@@ -53,8 +53,8 @@ class PinnedMemoryPatches:
     def __init__(self, activate: Callable[[], None]) -> None:
         self._activate = activate
         self._originals: Mapping[Any, Mapping[str, Callable[..., Tensor]]] = {
-            torch: {name: getattr(torch, name) for name in FACTORIES},
-            Tensor: {name: getattr(Tensor, name) for name in FACTORY_METHODS},
+            torch: {name: getattr(torch, name) for name in TENSOR_FACTORIES},
+            Tensor: {name: getattr(Tensor, name) for name in TENSOR_FACTORY_METHODS},
         }
 
     def activate_on_first_pin(self) -> None:
@@ -66,7 +66,7 @@ class PinnedMemoryPatches:
             return unpinned.pin_memory()
 
         tensor.pin_memory = pin
-        self._wrap_factories(self._activating_factory)
+        self._wrap_factories(self._wrap_factory_to_activate_gpu)
 
     def restore_factories(self) -> None:
         """Restore PyTorch's tensor factories, for a script that compiles before it uses a GPU."""
@@ -75,15 +75,17 @@ class PinnedMemoryPatches:
     def install(self) -> None:
         """Install the fake pinning functions once the script has used a GPU."""
         tensor: Any = Tensor
-        tensor.pin_memory, tensor.is_pinned = _pin, _is_pinned
-        self._wrap_factories(lambda owner, name, factory: _pinning_factory(factory))
+        tensor.pin_memory, tensor.is_pinned = _pin_memory, _is_pinned
+        self._wrap_factories(lambda owner, name, factory: _wrap_factory_to_pin(factory))
 
     def _wrap_factories(self, wrap: Callable[[Any, str, Callable[..., Tensor]], Callable[..., Tensor]]) -> None:
         for owner, factories in self._originals.items():
             for name, factory in factories.items():
                 setattr(owner, name, wrap(owner, name, factory))
 
-    def _activating_factory(self, owner: Any, name: str, factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    def _wrap_factory_to_activate_gpu(
+        self, owner: Any, name: str, factory: Callable[..., Tensor]
+    ) -> Callable[..., Tensor]:
         @functools.wraps(factory)
         def wrapper(*args: Any, **kwargs: Any) -> Tensor:
             if not kwargs.get("pin_memory"):
@@ -100,7 +102,7 @@ def _mark_pinned(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def _pinning_factory(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _wrap_factory_to_pin(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(factory)
     def wrapper(*args: Any, **kwargs: Any) -> Tensor:
         return _mark_pinned(factory(*args, **kwargs)) if kwargs.pop("pin_memory", False) else factory(*args, **kwargs)
@@ -108,7 +110,7 @@ def _pinning_factory(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
     return wrapper
 
 
-def _pin(self: Tensor, device: Any = None) -> Tensor:
+def _pin_memory(self: Tensor, device: Any = None) -> Tensor:
     if self.is_cuda:
         raise RuntimeError(f"cannot pin '{self.type()}' only dense CPU tensors can be pinned")
     return self if _is_pinned(self) else _mark_pinned(self.clone())

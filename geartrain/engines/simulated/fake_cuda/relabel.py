@@ -16,25 +16,25 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.simulated.fake_cuda.backend import core
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
 _PRIVATEUSE1_TYPE = 20
-_CPU = 0xFF00  # type 0, index -1
-_MAX_IMPL_WORDS = 24  # stays within a TensorImpl
+_CPU_DEVICE_BITS = 0xFF00  # type 0, index -1
+_MAX_TENSOR_IMPL_WORDS = 24  # stays within a TensorImpl
 
 # Views of the entire address space. Indexing takes 0.05 microseconds; a ctypes object per address takes ten times that.
-_memory_u64 = (ctypes.c_uint64 * (1 << 59)).from_address(0)
-_memory_u16 = (ctypes.c_uint16 * (1 << 61)).from_address(0)
+_address_space_u64 = (ctypes.c_uint64 * (1 << 59)).from_address(0)
+_address_space_u16 = (ctypes.c_uint16 * (1 << 61)).from_address(0)
 
-_detach = core.TensorBase.detach
+_detach = torch_c.TensorBase.detach
 
 
 class DeviceRelabeler:
     """Rewrites a tensor's device in place. Raises `ConfigurationError` on unsupported builds."""
 
     def __init__(self) -> None:
-        cpu_tensor, device_tensor = torch.empty(2, 3), core._acc.create_empty_tensor((2, 3), torch.float32)
-        self._keys_offset = _find_keys_offset(cpu_tensor)
+        cpu_tensor, device_tensor = torch.empty(2, 3), torch_c._acc.create_empty_tensor((2, 3), torch.float32)
+        self._keys_offset = _find_dispatch_keys_offset(cpu_tensor)
         self._keys_xor_mask = _dispatch_key_bits(cpu_tensor) ^ _dispatch_key_bits(device_tensor)
         self._device_offset = _find_device_offset(cpu_tensor, device_tensor, self._keys_offset)
         self._self_test()
@@ -42,23 +42,23 @@ class DeviceRelabeler:
     def mark_cuda(self, tensor: Tensor, index: int) -> Tensor:
         """Relabel a CPU tensor as being on device `index`, and return it."""
         impl = tensor._cdata
-        _memory_u16[(impl >> 1) + self._device_offset] = _PRIVATEUSE1_TYPE | index << 8
-        _memory_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
+        _address_space_u16[(impl >> 1) + self._device_offset] = _PRIVATEUSE1_TYPE | index << 8
+        _address_space_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
         return tensor
 
     def mark_cpu(self, tensor: Tensor) -> Tensor:
         """Relabel a fake CUDA tensor as a CPU tensor, and return it."""
         impl = tensor._cdata
-        _memory_u16[(impl >> 1) + self._device_offset] = _CPU
-        _memory_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
+        _address_space_u16[(impl >> 1) + self._device_offset] = _CPU_DEVICE_BITS
+        _address_space_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
         return tensor
 
     def cpu_view(self, tensor: Tensor) -> Tensor:
         """Return a detached CPU tensor that shares memory with `tensor`."""
         alias: Tensor = _detach(tensor)
         impl = alias._cdata
-        _memory_u16[(impl >> 1) + self._device_offset] = _CPU
-        _memory_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
+        _address_space_u16[(impl >> 1) + self._device_offset] = _CPU_DEVICE_BITS
+        _address_space_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
         return alias
 
     def _self_test(self) -> None:
@@ -79,14 +79,14 @@ def _unsupported_build_error() -> ConfigurationError:
 
 
 def _dispatch_key_bits(tensor: Tensor) -> int:
-    return int(core._dispatch_keys(tensor).raw_repr())
+    return int(torch_c._dispatch_keys(tensor).raw_repr())
 
 
-def _find_keys_offset(tensor: Tensor) -> int:
+def _find_dispatch_keys_offset(tensor: Tensor) -> int:
     """Return the offset of the dispatch key set in `TensorImpl`, in 64-bit words."""
     impl, keys = tensor._cdata >> 3, _dispatch_key_bits(tensor)
-    for word in range(_MAX_IMPL_WORDS):
-        if _memory_u64[impl + word] == keys:
+    for word in range(_MAX_TENSOR_IMPL_WORDS):
+        if _address_space_u64[impl + word] == keys:
             return word
     raise _unsupported_build_error()
 
@@ -94,8 +94,8 @@ def _find_keys_offset(tensor: Tensor) -> int:
 def _find_device_offset(cpu_tensor: Tensor, device_tensor: Tensor, end: int) -> int:
     """Return the offset of the device type and index in `TensorImpl`, in 16-bit units."""
     impls = [tensor._cdata >> 1 for tensor in (cpu_tensor, device_tensor)]
-    expected = [_CPU, _PRIVATEUSE1_TYPE]
-    offsets = [offset for offset in range(4 * end) if [_memory_u16[impl + offset] for impl in impls] == expected]
+    expected = [_CPU_DEVICE_BITS, _PRIVATEUSE1_TYPE]
+    offsets = [offset for offset in range(4 * end) if [_address_space_u16[impl + offset] for impl in impls] == expected]
     if len(offsets) != 1:
         raise _unsupported_build_error()
     return offsets[0]

@@ -14,13 +14,13 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import core
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
-_OriginalGenerator: Any = core.Generator
+_OriginalGenerator: Any = torch_c.Generator
 _cpu_generator = torch.default_generator
 
 
-class Generator(core.Generator):  # type: ignore[misc]
+class Generator(torch_c.Generator):  # type: ignore[misc]
     """A CPU generator that reports a CUDA device."""
 
     def __new__(cls, device: Any = "cpu") -> Self:
@@ -40,27 +40,27 @@ class Generator(core.Generator):  # type: ignore[misc]
 class DeviceGenerator(Generator):
     """A device's default generator, which shares the CPU generator until it is seeded separately."""
 
-    independent = False
+    is_seeded_separately = False
 
     def manual_seed(self, seed: int) -> Self:
-        if self.independent or seed != _cpu_generator.initial_seed():
-            self.independent = True
+        if self.is_seeded_separately or seed != _cpu_generator.initial_seed():
+            self.is_seeded_separately = True
             super().manual_seed(seed)
         return self
 
     def seed(self) -> int:
-        self.independent = True
+        self.is_seeded_separately = True
         return int(super().seed())
 
     def initial_seed(self) -> int:
-        return int(super().initial_seed() if self.independent else _cpu_generator.initial_seed())
+        return int(super().initial_seed() if self.is_seeded_separately else _cpu_generator.initial_seed())
 
     def get_state(self) -> Tensor:
-        return super().get_state() if self.independent else _cpu_generator.get_state()
+        return super().get_state() if self.is_seeded_separately else _cpu_generator.get_state()
 
     def set_state(self, new_state: Tensor) -> Self:
-        self.independent = not torch.equal(new_state, _cpu_generator.get_state())
-        if self.independent:
+        self.is_seeded_separately = not torch.equal(new_state, _cpu_generator.get_state())
+        if self.is_seeded_separately:
             super().set_state(new_state)
         return self
 
@@ -74,7 +74,7 @@ class FakeCudaGenerators:
     def install(self) -> None:
         """Patch `torch.Generator`, and make `torch.manual_seed` reconnect devices to the CPU generator."""
         namespace: Any = torch
-        namespace.Generator = _GeneratorMeta(
+        namespace.Generator = _GeneratorMetaclass(
             "Generator", (), {"__module__": "torch", "__doc__": _OriginalGenerator.__doc__}
         )
         seed = namespace.random._manual_seed_impl
@@ -82,7 +82,7 @@ class FakeCudaGenerators:
         def seed_all(value: int) -> Any:
             generator = seed(value)
             for device in self.devices:
-                device.independent = False
+                device.is_seeded_separately = False
             return generator
 
         namespace.random._manual_seed_impl = seed_all
@@ -95,7 +95,7 @@ class FakeCudaGenerators:
             device = requested if isinstance(requested, DeviceGenerator) else self.devices[torch.cuda.current_device()]
             if requested is device:
                 del kwargs["generator"]
-            if not device.independent or requested not in (None, device):
+            if not device.is_seeded_separately or requested not in (None, device):
                 return kernel(*args, **kwargs)
             cpu_state = _cpu_generator.get_state()
             _cpu_generator.set_state(_OriginalGenerator.get_state(device))
@@ -108,7 +108,7 @@ class FakeCudaGenerators:
         return run
 
 
-class _GeneratorMeta(type):
+class _GeneratorMetaclass(type):
     __instancecheck__ = _OriginalGenerator.__instancecheck__
     __subclasscheck__ = _OriginalGenerator.__subclasscheck__
 

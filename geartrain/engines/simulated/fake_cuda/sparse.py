@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import core, kernel_registrar
+from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar, torch_c
 from geartrain.engines.simulated.fake_cuda.relabel import DeviceRelabeler
 
 DISPATCH_KEYS = ("SparsePrivateUse1", "SparseCUDA")
@@ -29,7 +29,7 @@ _ACCESSOR_OPS = (
     "aten::sparse_dim",
     "aten::dense_dim",
 )
-_device_index = core.TensorBase.get_device
+_device_index = torch_c.TensorBase.get_device
 
 
 class SparseKernels:
@@ -46,16 +46,16 @@ class SparseKernels:
     def register(self) -> None:
         """Permanently register the sparse kernels with the dispatcher."""
         aten, others = kernel_registrar("aten"), kernel_registrar("_")
-        names = [name for name in core._dispatch_get_all_op_names() if name.startswith("aten::")]
-        sparse_ops = [name for name in names if core._dispatch_has_kernel_for_dispatch_key(name, "SparseCPU")]
+        names = [name for name in torch_c._dispatch_get_all_op_names() if name.startswith("aten::")]
+        sparse_ops = [name for name in names if torch_c._dispatch_has_kernel_for_dispatch_key(name, "SparseCPU")]
         for key in DISPATCH_KEYS:
-            others.fallback(key, self._run, False)
+            others.fallback(key, self._run_op, False)
             for name in sparse_ops:  # a composite kernel would treat the tensors as dense
                 base, _, overload = name.removeprefix("aten::").partition(".")
                 op = getattr(getattr(torch.ops.aten, base), overload or "default")
-                aten.impl(name.removeprefix("aten::"), key, functools.partial(self._run, op), False)
+                aten.impl(name.removeprefix("aten::"), key, functools.partial(self._run_op, op), False)
 
-    def _run(self, op: Any, *args: Any, **kwargs: Any) -> Any:
+    def _run_op(self, op: Any, *args: Any, **kwargs: Any) -> Any:
         if op._schema.name in _ACCESSOR_OPS:
             return self._call_accessor(args[0], op._op)
         schema, index = op._schema, self._output_device((*args, *kwargs.values()))

@@ -8,17 +8,25 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.backend import core
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
-_storage_of = core.TensorBase.untyped_storage
-_base: Any = core.StorageBase
-_device_of, _new_storage, _resize = _base.device.__get__, _base.__new__, _base.resize_
+_storage_of = torch_c.TensorBase.untyped_storage
+_StorageBase: Any = torch_c.StorageBase
+_original_device_getter, _new_storage, _original_resize = (
+    _StorageBase.device.__get__,
+    _StorageBase.__new__,
+    _StorageBase.resize_,
+)
 
 
 def patch_storage_creation() -> None:
     """Patch the creation of storages on a device, which loading a checkpoint relies on."""
     storage: Any = torch.UntypedStorage
-    storage.__new__, storage.to, storage.device = _new, _to, property(_device)
+    storage.__new__, storage.to, storage.device = (
+        _patched_storage_new,
+        _patched_storage_to,
+        property(_patched_storage_device),
+    )
 
 
 def install(on_resize: Callable[[Any, int], None]) -> None:
@@ -30,23 +38,23 @@ def install(on_resize: Callable[[Any, int], None]) -> None:
 
     def resize(self: Any, size: int) -> Any:
         on_resize(self, size)
-        return _resize(self, size)
+        return _original_resize(self, size)
 
     tensor: Any = Tensor
     storage: Any = torch.UntypedStorage
-    tensor.untyped_storage, storage.resize_ = _labeled_storage, resize
+    tensor.untyped_storage, storage.resize_ = _storage_with_cuda_device, resize
 
 
-def _labeled_storage(self: Tensor) -> Any:
+def _storage_with_cuda_device(self: Tensor) -> Any:
     storage = _storage_of(self)
     if self.is_cuda:
         storage.home = self.device
     return storage
 
 
-def _device(self: Any) -> torch.device:
+def _patched_storage_device(self: Any) -> torch.device:
     cuda_device: torch.device | None = getattr(self, "home", None)
-    return _device_of(self) if cuda_device is None else cuda_device
+    return _original_device_getter(self) if cuda_device is None else cuda_device
 
 
 def _resolve_cuda_device(device: Any) -> torch.device | None:
@@ -57,7 +65,7 @@ def _resolve_cuda_device(device: Any) -> torch.device | None:
     return torch.device("cuda", torch.cuda.current_device() if resolved.index is None else resolved.index)
 
 
-def _new(cls: Any, *args: Any, device: Any = None, **kwargs: Any) -> Any:
+def _patched_storage_new(cls: Any, *args: Any, device: Any = None, **kwargs: Any) -> Any:
     cuda_device = None if device is None else _resolve_cuda_device(device)
     if cuda_device is None:
         return _new_storage(cls, *args, **kwargs, **({} if device is None else {"device": device}))
@@ -66,6 +74,6 @@ def _new(cls: Any, *args: Any, device: Any = None, **kwargs: Any) -> Any:
     return storage
 
 
-def _to(self: Any, *, device: Any, non_blocking: bool = False) -> Any:
+def _patched_storage_to(self: Any, *, device: Any, non_blocking: bool = False) -> Any:
     resolved = _resolve_cuda_device(device) or torch.device(device)
     return self if resolved == self.device else torch.UntypedStorage(self.nbytes(), device=resolved).copy_(self)

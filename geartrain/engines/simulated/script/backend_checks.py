@@ -28,16 +28,16 @@ def check_devices(tensors: Sequence[Tensor], backend: str) -> None:
             )
 
 
-def check_call(call: CollectiveCall, backend: str) -> None:
+def check_collective_supported(call: CollectiveCall, backend: str) -> None:
     """Raise the backend's error if it does not support this collective call."""
     for item in call.items:
         for tensor in (*item.inputs, *item.outputs):
-            check_tensor(call.kind, tensor)
+            reject_dtensor(call.kind, tensor)
         if call.kind == "all_gather" and "nccl" not in backend:
             _check_equal_sizes(item.inputs[0], item.outputs)
 
 
-def check_tensor(kind: str, tensor: Tensor) -> None:
+def reject_dtensor(kind: str, tensor: Tensor) -> None:
     """Raise `NotImplementedError`, as PyTorch does, if a communication call is given a DTensor."""
     if type(tensor) not in (Tensor, Parameter) and not isinstance(tensor, Buffer) and is_dtensor_like(tensor):
         raise NotImplementedError(

@@ -15,18 +15,18 @@ import torch.distributed as dist
 from geartrain.common.errors import StrategyError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import add_group_to_world
-from geartrain.engines.simulated.compute import SpeedSampler
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
-from geartrain.engines.simulated.script.client import connect_thread, get_client, main_client
-from geartrain.engines.simulated.script.group import BACKEND, RemoteGroup
+from geartrain.engines.simulated.op_timing import ComputeSpeedSampler
+from geartrain.engines.simulated.script.process_group import BACKEND, RemoteGroup
+from geartrain.engines.simulated.script.scheduler_client import connect_thread, get_client, main_thread_client
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.trace.log import RankLog, Span
+from geartrain.perf.trace.rank_log import RankLog, Span
 from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
 from geartrain.training.core.control_plane import ControlEntry, ControlLog, ControlPlane
-from geartrain.training.core.datagrams import Datagrams, Packets
+from geartrain.training.core.datagrams import DatagramEndpoint, Packets
 
 _object_ids = count()
-_generations = count()
+_context_ids = count()
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class RankSetup:
     placement: Placement
     rank: int
     seed: int
-    speed_sampler: SpeedSampler
+    speed_sampler: ComputeSpeedSampler
 
 
 class _RemoteObject:
@@ -70,12 +70,12 @@ def rank_context() -> Context | None:
 
     A new context is created whenever the default process group has changed.
     """
-    if main_client() is None:
+    if main_thread_client() is None:
         return None
     if not dist.is_initialized():
         dist.init_process_group("gloo")
     if _ProcessState.context is None or _ProcessState.context.workers is not dist.group.WORLD:
-        _ProcessState.context = RemoteContext(_ProcessState.setup, next(_generations))
+        _ProcessState.context = RemoteContext(_ProcessState.setup, next(_context_ids))
     return _ProcessState.context
 
 
@@ -88,7 +88,7 @@ class RemoteContext(Context):
     """
 
     role = "worker"
-    meta = False
+    uses_meta_tensors = False
 
     def __init__(self, setup: RankSetup, generation: int) -> None:
         placement = setup.placement
@@ -145,11 +145,11 @@ class RemoteContext(Context):
         work.wait()
         return int(work.source_rank())
 
-    def datagrams(self, size: int) -> Datagrams:
+    def datagrams(self, size: int) -> DatagramEndpoint:
         self._num_datagrams += 1
         return _RemoteDatagrams(f"{self._scope}datagrams-{self._num_datagrams}")
 
-    def shared(self, name: str, like: torch.Tensor) -> torch.Tensor:
+    def thread_shared_tensor(self, name: str, like: torch.Tensor) -> torch.Tensor:
         if name not in self._shared:
             self._shared[name] = like.detach().clone()
         return self._shared[name]
@@ -240,7 +240,7 @@ class _RemoteBackgroundTask(BackgroundTask):
                 notifier.send("notify")
                 task_client.request("end")
             except BaseException as error:
-                task_client.fail(error)
+                task_client.report_failure(error)
             finally:
                 task_client.close()
 
@@ -256,7 +256,7 @@ class _RemoteBackgroundTask(BackgroundTask):
         return self._joined or bool(self._ended.call("ready"))
 
 
-class _RemoteDatagrams(Datagrams):
+class _RemoteDatagrams(DatagramEndpoint):
     receive_buffer_bytes = SimulatedDatagrams.receive_buffer_bytes
     reliable = True
 
@@ -297,7 +297,11 @@ class _RemoteControlPlane(ControlPlane):
     has_virtual_clock = True
 
     def __init__(
-        self, ctx: Context, generators: dict[str, torch.Generator], log: _RemoteObject, speed_sampler: SpeedSampler
+        self,
+        ctx: Context,
+        generators: dict[str, torch.Generator],
+        log: _RemoteObject,
+        speed_sampler: ComputeSpeedSampler,
     ) -> None:
         self._ctx, self._generators, self._log, self._speed_sampler = ctx, generators, log, speed_sampler
 
@@ -316,7 +320,7 @@ class _RemoteControlPlane(ControlPlane):
     def resume_clock_at(self, timestamp: float) -> None:
         get_client().request("sleep", timestamp - get_client().sim_thread.now)
 
-    def written(self) -> RankLog:
+    def current_rank_log(self) -> RankLog:
         result: RankLog = self._log.call("get_log")
         return result
 

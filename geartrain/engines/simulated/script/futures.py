@@ -13,10 +13,10 @@ from typing import Any
 
 from torch.futures import Future
 
-from geartrain.engines.simulated.script.client import SchedulerClient, get_client, register_internal_thread
-from geartrain.engines.simulated.script.threads import read_sleep_marker
+from geartrain.engines.simulated.script.blocked_threads import read_sleep_marker
+from geartrain.engines.simulated.script.scheduler_client import SchedulerClient, get_client, register_internal_thread
 
-CHECK_INTERVAL = 0.02
+BLOCKED_CHECK_SECONDS = 0.02
 """Wall-clock seconds between checks for a rank that is blocked on a future (heuristic)."""
 
 real_sleep = time.sleep
@@ -63,7 +63,7 @@ class _FutureWatcher:
         """Resolve the futures of threads that slept between two checks without a pending request."""
         previous_markers: dict[int, str] = {}
         while True:
-            real_sleep(CHECK_INTERVAL)
+            real_sleep(BLOCKED_CHECK_SECONDS)
             entries = self.entries = [entry for entry in self.entries if not entry[1].done()]
             if not entries:
                 self.has_entries.clear()
@@ -81,14 +81,14 @@ class _FutureWatcher:
                     client.sim_thread.now = max(client.sim_thread.now, watcher_thread.now)
 
 
-_watcher = _FutureWatcher()
+_future_watcher = _FutureWatcher()
 
 
 def resolve_if_stuck(resolve: Callable[[], None], future: Future[Any]) -> None:
     """Call `resolve` from the watcher thread if the caller blocks on `future` in native code."""
-    _watcher.entries.append((resolve, future, get_client(), threading.get_native_id()))
-    _watcher.has_entries.set()
-    if _watcher.thread is None:
-        _watcher.thread = threading.Thread(target=_watcher.watch, name="futures", daemon=True)
+    _future_watcher.entries.append((resolve, future, get_client(), threading.get_native_id()))
+    _future_watcher.has_entries.set()
+    if _future_watcher.thread is None:
+        _future_watcher.thread = threading.Thread(target=_future_watcher.watch, name="futures", daemon=True)
         register_internal_thread()
-        _watcher.thread.start()
+        _future_watcher.thread.start()

@@ -25,29 +25,29 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from geartrain.common.errors import RankFailed, ScriptError
 from geartrain.common.seeding import derive_seed
-from geartrain.common.torch_compat import Store, override_rendezvous, redirected_groups, reset_world
+from geartrain.common.torch_compat import Store, override_rendezvous, redirect_groups_to_backend, reset_group_table
 from geartrain.common.torch_compat.compiler import KernelParameter, compiler_patches
 from geartrain.common.usercode.exit_guard import describe_exit_status
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.common.usercode.stack_frames import format_source_location, register_entry_point, user_stack
-from geartrain.engines.simulated.compute import OpTimingMode
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
-from geartrain.engines.simulated.script.client import (
+from geartrain.engines.simulated.op_timing import OpTimingMode
+from geartrain.engines.simulated.script.context import RankSetup, set_rank_setup
+from geartrain.engines.simulated.script.process_group import BACKEND
+from geartrain.engines.simulated.script.scheduler_client import (
     RankProcessState,
     SchedulerClient,
     get_client,
-    main_client,
+    main_thread_client,
     set_main_client,
 )
-from geartrain.engines.simulated.script.clock import ScriptClock, install_clock
-from geartrain.engines.simulated.script.context import RankSetup, set_rank_setup
-from geartrain.engines.simulated.script.group import BACKEND
 from geartrain.engines.simulated.script.store import FileStore, RemoteStore, TCPStore
-from geartrain.perf.capture import accounting
+from geartrain.engines.simulated.script.virtual_clock import ScriptClock, install_clock
+from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.fused_cost import fused_kernel_cost
 from geartrain.perf.compute.compute import MissingDtypeWarning
 
-_HOST = "127.0.0.1"
+_LOOPBACK_ADDRESS = "127.0.0.1"
 
 
 @dataclass(frozen=True)
@@ -82,10 +82,10 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
         if gpu is not None:
             gpu.install()
         with ExitStack() as stack:
-            stack.enter_context(redirected_groups(BACKEND, RemoteStore(), rank, len(program.environment)))
+            stack.enter_context(redirect_groups_to_backend(BACKEND, RemoteStore(), rank, len(program.environment)))
             if mode is not None:
                 stack.enter_context(mode)
-                accounting.set_account(mode, mode.repeats)
+                compute_accounting.set_compute_account(mode, mode.repeats)
             _run_as_main(program, rank)
         _run_exit_handlers()
         _flush_output()
@@ -93,7 +93,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
         status = 0
     except BaseException as error:
         _flush_output()
-        client.fail(error)
+        client.report_failure(error)
     finally:
         os._exit(status)
 
@@ -146,7 +146,7 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
     )
     torch.set_num_threads(1)
     torch.backends.mha.set_fastpath_enabled(False)  # the fused layer operator has no cost model
-    reset_world()
+    reset_group_table()
     seeds = [derive_seed(program.seed, rank, purpose) for purpose in ("torch", "python", "numpy")]
     torch.manual_seed(seeds[0])
     random.seed(seeds[1])
@@ -157,8 +157,8 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
         for store in (TCPStore, FileStore):
             if hasattr(module, store.__name__):
                 setattr(module, store.__name__, store)
-    _reject_spawn(rank)
-    register_optimizer_step_post_hook(lambda *_: _count_step(client.shared))
+    _reject_multiprocessing_spawn(rank)
+    register_optimizer_step_post_hook(lambda *_: _count_optimizer_step(client.shared))
     install_compile_hooks(None if program.real_clock else install_clock(client))
 
 
@@ -176,8 +176,8 @@ def _reset_exit_handlers() -> None:
         atexit.register(handler)
 
 
-def _count_step(shared: RankProcessState) -> None:
-    shared.steps += 1
+def _count_optimizer_step(shared: RankProcessState) -> None:
+    shared.optimizer_steps += 1
 
 
 class ForwardedOutput:
@@ -194,7 +194,7 @@ class ForwardedOutput:
         self._client, self._name, self._stream, self._prefix, self._line = client, name, stream, prefix, ""
 
     def write(self, text: str) -> int:
-        if main_client() is None:  # in a process that the rank has started
+        if main_thread_client() is None:  # in a process that the rank has started
             return int(self._stream.write(text))
         if not self._prefix:
             self._client.send("print", self._name, text)
@@ -222,7 +222,7 @@ def _after_carriage_return(line: str) -> str:
     return line.removesuffix("\r").rpartition("\r")[2]
 
 
-def _reject_spawn(rank: int) -> None:
+def _reject_multiprocessing_spawn(rank: int) -> None:
     """Make `torch.multiprocessing.spawn` raise, since every rank would spawn its own set of ranks."""
 
     def make_stub(name: str) -> Callable[..., Any]:
@@ -256,11 +256,11 @@ def install_compile_hooks(clock: ScriptClock | None) -> None:
 
     @contextmanager
     def compiling() -> Iterator[None]:
-        with accounting.uncharged(), clock.in_real_time() if clock else nullcontext():
+        with compute_accounting.uncharged(), clock.in_real_time() if clock else nullcontext():
             yield
 
     def on_kernel_run(parameters: Sequence[KernelParameter], arguments: Sequence[Any]) -> None:
-        accounting.charge(fused_kernel_cost(parameters, arguments))
+        compute_accounting.charge_op_cost(fused_kernel_cost(parameters, arguments))
 
     patch_on_import(compiler_patches(compiling, on_kernel_run))
 
@@ -277,7 +277,7 @@ def install_rpc_hooks(rank: int, world_size: int) -> None:
         """Create a real TCP store, which PyTorch's native RPC threads can query."""
         shared, is_master = RemoteStore("rpc/"), rank == 0
         port = 0 if is_master else int(shared.get("port"))  # 0: any that is free
-        store = make_store(_HOST, port, world_size, is_master=is_master, wait_for_workers=False)
+        store = make_store(_LOOPBACK_ADDRESS, port, world_size, is_master=is_master, wait_for_workers=False)
         if is_master:
             shared.set("port", str(store.port))
         rpc_store: Store = store

@@ -9,8 +9,8 @@ from typing import Any
 from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedQueue
 from geartrain.engines.simulated.control_plane import SimulatedControlLog
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
-from geartrain.engines.simulated.fabric import Fabric, RankState
-from geartrain.perf.trace.log import RankLog, Span, StepMark
+from geartrain.engines.simulated.simulation_state import Fabric, RankState
+from geartrain.perf.trace.rank_log import RankLog, Span, StepLogEntry
 from geartrain.training.core.datagrams import Packets
 
 
@@ -53,11 +53,11 @@ class RemoteNotifier:
 
     def version(self) -> int:
         """Return the number of notifications so far."""
-        self._notifier.scheduler.sync()
+        self._notifier.scheduler.run_earlier_events()
         return self._notifier.count
 
     def notify(self) -> None:
-        self._notifier.scheduler.sync()
+        self._notifier.scheduler.run_earlier_events()
         self._notifier.notify()
 
     def wait(self, seen_version: int, deadline: float | None) -> bool:
@@ -66,7 +66,7 @@ class RemoteNotifier:
 
 
 class RemoteDatagramEndpoint:
-    """Remote interface to `Datagrams`, with `operation` split into `begin` and `end` calls."""
+    """Remote interface to `DatagramEndpoint`, with `operation` split into `begin` and `end` calls."""
 
     def __init__(self, datagrams: SimulatedDatagrams) -> None:
         self._datagrams = datagrams
@@ -102,7 +102,7 @@ class RemoteRankLog:
 
     def begin_step(self, step: int, values: dict[str, Any]) -> None:
         self._state.step = step
-        self._state.log.steps.append(StepMark(step, self._fabric.scheduler.current_thread().now, values=values))
+        self._state.log.steps.append(StepLogEntry(step, self._fabric.scheduler.current_thread().now, values=values))
 
     def end_step(self, values: dict[str, Any]) -> None:
         mark = self._state.log.steps[-1]

@@ -8,18 +8,18 @@ from functools import partial
 
 from geartrain.common.platforms import require_posix
 from geartrain.common.usercode.main_module import MainModule
-from geartrain.engines.launch.environment import DEFAULT_MASTER_PORT, make_torchrun_env
+from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.diagnostics import FailureExplainer
-from geartrain.engines.simulated.fabric import Fabric
-from geartrain.engines.simulated.isolation import call_in_forkable_process
+from geartrain.engines.simulated.gpu_isolation import call_in_forkable_process
 from geartrain.engines.simulated.script.preload import preload_torch_modules
-from geartrain.engines.simulated.script.processes import run_forked
 from geartrain.engines.simulated.script.rank_main import SimulatedScript
-from geartrain.perf.cluster.load import LOCAL
+from geartrain.engines.simulated.script.rank_processes import run_script_in_forked_ranks
+from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.compute import ComputeModel
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 
 
 def simulate_script(
@@ -58,7 +58,9 @@ def simulate_script(
     main = MainModule(script, tuple(args), module)
     main.check()
     placement = Placement(cluster, ranks)
-    nodes = (0,) * ranks if cluster.name == LOCAL else placement.nodes  # its one node per rank only models compute
+    nodes = (
+        (0,) * ranks if cluster.name == LOCAL_CLUSTER_NAME else placement.nodes
+    )  # its one node per rank only models compute
     make_env = partial(
         make_torchrun_env, address="127.0.0.1", port=DEFAULT_MASTER_PORT, run_id="simulated", agent_store=False
     )
@@ -74,4 +76,4 @@ def _simulate(
     preload_torch_modules(program.main)
     explain = FailureExplainer()
     explain.fabric = Fabric(Placement(cluster, len(program.environment)), algorithms, explain)
-    return run_forked(program, explain.fabric, compute)
+    return run_script_in_forked_ranks(program, explain.fabric, compute)

@@ -18,11 +18,11 @@ from torch import Tensor
 
 from geartrain.common.errors import RunError
 
-_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
+_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 _MAX_MAPPING_BYTES = 1 << 45
 """Bytes of address space to request first, out of the 2^47 that a process has."""
 _MIN_MAPPING_BYTES = 1 << 30
-_ALIGNMENT = 64
+_ALIGNMENT_BYTES = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class SharedMemory:
         size = _MAX_MAPPING_BYTES
         while True:
             try:
-                self._map = mmap.mmap(-1, size, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _NO_RESERVE)
+                self._map = mmap.mmap(-1, size, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
                 break
             except (OSError, ValueError) as error:
                 size >>= 1
@@ -86,7 +86,7 @@ class SharedMemory:
         return cached.detach()
 
 
-class SharedRegion:
+class SharedMemoryRegion:
     """Allocator for one rank's region of shared memory. Freed blocks are reused for equal sizes."""
 
     def __init__(self, memory: SharedMemory, index: int) -> None:
@@ -97,14 +97,18 @@ class SharedRegion:
         self._sizes: dict[int, int] = {}
         self._lock = threading.Lock()
 
-    def pack(self, tensor: Tensor) -> SharedTensorRef | SharedSparseRef:
+    def store_tensor(self, tensor: Tensor) -> SharedTensorRef | SharedSparseRef:
         """Copy `tensor` into shared memory and return a reference. Dense tensors become contiguous."""
         if tensor.layout is torch.sparse_coo:
             coalesced = tensor.detach().coalesce()
-            return SharedSparseRef(self._pack(coalesced.indices()), self._pack(coalesced.values()), tuple(tensor.shape))
-        return self._pack(tensor)
+            return SharedSparseRef(
+                self._store_dense_tensor(coalesced.indices()),
+                self._store_dense_tensor(coalesced.values()),
+                tuple(tensor.shape),
+            )
+        return self._store_dense_tensor(tensor)
 
-    def _pack(self, tensor: Tensor) -> SharedTensorRef:
+    def _store_dense_tensor(self, tensor: Tensor) -> SharedTensorRef:
         shape = tuple(tensor.shape)
         if tensor.is_meta:
             return SharedTensorRef(None, shape, tensor.dtype)
@@ -114,7 +118,9 @@ class SharedRegion:
         return packed
 
     def _allocate(self, nbytes: int) -> int:
-        size = max(_ALIGNMENT, 1 << (nbytes - 1).bit_length() if nbytes < mmap.PAGESIZE else _round_up_to_pages(nbytes))
+        size = max(
+            _ALIGNMENT_BYTES, 1 << (nbytes - 1).bit_length() if nbytes < mmap.PAGESIZE else _round_up_to_pages(nbytes)
+        )
         with self._lock:
             free = self._free.get(size)
             if free:
@@ -126,7 +132,7 @@ class SharedRegion:
             return offset
 
     def free(self, offsets: Sequence[int]) -> None:
-        """Free the blocks at these offsets."""
+        """Free the shared memory blocks at these byte offsets."""
         for offset in offsets:
             self._free.setdefault(self._sizes[offset], []).append(offset)
 
@@ -135,8 +141,8 @@ def _round_up_to_pages(nbytes: int) -> int:
     return -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
 
 
-class BlockLease:
-    """Returns a block to its rank once nothing in the scheduler's process references it."""
+class MemoryBlockLease:
+    """Returns a shared memory block to its rank once nothing in the scheduler's process references it."""
 
     __slots__ = ("_freed_offsets", "_offset")
 
@@ -151,18 +157,18 @@ def borrow_tensor(memory: SharedMemory, packed: SharedTensorRef | SharedSparseRe
     """Return a view of a rank's tensor. When it is deleted, its blocks go to `freed_offsets`."""
     tensor: Any = memory.view(packed)
     parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
-    tensor.lent = [BlockLease(part.offset, freed_offsets) for part in parts if part.offset is not None]
+    tensor.lent = [MemoryBlockLease(part.offset, freed_offsets) for part in parts if part.offset is not None]
     tensor.packed = packed
     return tensor  # type: ignore[no-any-return]
 
 
-def to_shared_ref(tensor: Any, region: SharedRegion) -> SharedTensorRef | SharedSparseRef:
+def to_shared_ref(tensor: Any, region: SharedMemoryRegion) -> SharedTensorRef | SharedSparseRef:
     """Return a tensor's shared memory reference, copying it into `region` if it has none."""
     if getattr(tensor, "packed", None) is None:
         freed = _FreeOnAppend(region)
-        packed = region.pack(tensor)
+        packed = region.store_tensor(tensor)
         parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
-        tensor.lent = [BlockLease(part.offset, freed) for part in parts if part.offset is not None]
+        tensor.lent = [MemoryBlockLease(part.offset, freed) for part in parts if part.offset is not None]
         tensor.packed = packed
     ref: SharedTensorRef | SharedSparseRef = tensor.packed
     return ref
@@ -171,7 +177,7 @@ def to_shared_ref(tensor: Any, region: SharedRegion) -> SharedTensorRef | Shared
 class _FreeOnAppend(list[int]):
     """List substitute that frees every block offset appended to it."""
 
-    def __init__(self, region: SharedRegion) -> None:
+    def __init__(self, region: SharedMemoryRegion) -> None:
         super().__init__()
         self._region = region
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from geartrain.common.torch_compat import Store
-from geartrain.engines.simulated.script.client import get_client
+from geartrain.engines.simulated.script.scheduler_client import get_client
 
 DEFAULT_TIMEOUT = timedelta(minutes=5)
 """Default store timeout, the same as PyTorch's."""

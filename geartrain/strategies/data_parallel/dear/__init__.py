@@ -45,8 +45,18 @@ from geartrain.distributed.cost_terms import (
     sum_traffic,
 )
 from geartrain.perf.compute.compute import update_op_cost
-from geartrain.strategies.data_parallel.dear.cost import GroupTimes, estimate_step_time, layers_by_group, module_groups
-from geartrain.strategies.data_parallel.dear.reducer import DeARExchange, DeARReducer, Implementation, pick_faster
+from geartrain.strategies.data_parallel.dear.cost import (
+    DeARBucketTimes,
+    estimate_step_time,
+    layers_by_group,
+    module_groups,
+)
+from geartrain.strategies.data_parallel.dear.reducer import (
+    CollectiveImplementation,
+    DeARExchange,
+    DeARReducer,
+    pick_faster_collective,
+)
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
@@ -66,9 +76,9 @@ from geartrain.training.authoring import (
 from geartrain.training.core.optimizer_step import lost_overlap_notes
 from geartrain.training.core.strategy import Paper
 
-_DEFAULT_THRESHOLD = 25 * 2**20
-_TUNING_BOUNDS = (10**6, 10**8)
-"""Lower and upper bound for tuning the threshold, in bytes."""
+_DEFAULT_BUCKET_BYTES = 25 * 2**20
+_BUCKET_BYTES_TUNING_BOUNDS = (10**6, 10**8)
+"""Lower and upper bound for tuning the gradient bucket size, in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,19 +126,21 @@ class DeAR(Strategy):
         "exchange": ("native", "ring"),
     }
 
-    bucket_size: Size | None = _DEFAULT_THRESHOLD
+    bucket_size: Size | None = _DEFAULT_BUCKET_BYTES
     modules_per_bucket: Count | None = None
     exchange: DeARExchange = "native"
     tune: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.modules_per_bucket is not None and (self.bucket_size != _DEFAULT_THRESHOLD or self.tune):
+        if self.modules_per_bucket is not None and (self.bucket_size != _DEFAULT_BUCKET_BYTES or self.tune):
             raise StrategyError(
                 f"dear: modules_per_bucket={self.modules_per_bucket} says what a group is, and so does bucket_size.\n"
                 "  give modules_per_bucket alone, or bucket_size and tune without it"
             )
-        if self.tune and not (self.bucket_size and _TUNING_BOUNDS[0] <= self.bucket_size <= _TUNING_BOUNDS[1]):
+        if self.tune and not (
+            self.bucket_size and _BUCKET_BYTES_TUNING_BOUNDS[0] <= self.bucket_size <= _BUCKET_BYTES_TUNING_BOUNDS[1]
+        ):
             raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
@@ -158,40 +170,47 @@ class DeAR(Strategy):
             workload, self.bucket_size if self.modules_per_bucket is None else None, self.modules_per_bucket
         )
         numels = [sum(workload.parameters[i].numel for i in group) for group in groups]
-        cost_by_numel = {numel: self._group_cost(numel, workload, placement, compute_model) for numel in set(numels)}
+        cost_by_numel = {
+            numel: self._bucket_comm_cost(numel, workload, placement, compute_model) for numel in set(numels)
+        }
         group_costs = [cost_by_numel[numel] for numel in numels]
         update = [_update_time(group, workload, placement, compute_model) for group in groups]
         scatter, gather = (
-            [group_cost.scatter for group_cost in group_costs],
-            [group_cost.gather for group_cost in group_costs],
+            [group_cost.reduce_scatter_seconds for group_cost in group_costs],
+            [group_cost.all_gather_seconds for group_cost in group_costs],
         )
-        group_times = GroupTimes(
-            layers=layers_by_group(workload, groups), scatter=scatter, gather=gather, update=update
+        group_times = DeARBucketTimes(
+            layers=layers_by_group(workload, groups),
+            reduce_scatter_seconds=scatter,
+            all_gather_seconds=gather,
+            optimizer_seconds=update,
         )
         times = estimate_step_time(compute.forward_by_layer, compute.backward, group_times)
         return Cost(
-            compute=times.seconds - times.exposed,
-            exposed_communication=times.exposed,
-            hidden_communication=sum(scatter) + sum(gather) - times.exposed,
+            compute=times.seconds - times.exposed_comm_seconds,
+            exposed_communication=times.exposed_comm_seconds,
+            hidden_communication=sum(scatter) + sum(gather) - times.exposed_comm_seconds,
             sent=sum_traffic((group_cost.sent for group_cost in group_costs), placement.num_ranks),
             memory=cost_terms.worker_memory(
-                workload, compute.samples, shards=sum(group_cost.shard_bytes for group_cost in group_costs)
+                workload, compute.max_local_batch_size, shards=sum(group_cost.shard_bytes for group_cost in group_costs)
             ),
             notes=(f"{len(groups)} group(s), their halves one after another", *self._cost_notes(group_costs)),
         )
 
-    def _group_cost(
+    def _bucket_comm_cost(
         self, numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
-    ) -> _GroupCost:
+    ) -> _BucketCommCost:
         """Estimate one group's reduce-scatter and all-gather. For "measured", take the faster estimate."""
         workers = placement.num_workers
-        costs: dict[Implementation, _GroupCost] = {}
+        costs: dict[CollectiveImplementation, _BucketCommCost] = {}
         if self.exchange != "ring":
             padded = numel + -numel % workers
             scatter, scatter_traffic = cost_terms.backend_collective_cost(placement, "reduce_scatter", padded, workload)
             gather, gather_traffic = cost_terms.backend_collective_cost(placement, "all_gather", padded, workload)
             sent = tuple(a + b for a, b in zip(scatter_traffic, gather_traffic, strict=True))
-            costs["native"] = _GroupCost("native", scatter, gather, sent, padded // workers * workload.element_size)
+            costs["native"] = _BucketCommCost(
+                "native", scatter, gather, sent, padded // workers * workload.element_size
+            )
         if self.exchange != "native":
             scatter, _ = cost_terms.p2p_collective_cost(
                 placement, "reduce_scatter", "ring", numel, workload, compute_model
@@ -199,12 +218,17 @@ class DeAR(Strategy):
             gather, _ = cost_terms.p2p_collective_cost(placement, "all_gather", "ring", numel, workload, compute_model)
             # As in an all-reduce, worker r ends the first half with chunk r + 1.
             _, sent = cost_terms.p2p_collective_cost(placement, "all_reduce", "ring", numel, workload, compute_model)
-            costs["ring"] = _GroupCost("ring", scatter, gather, sent, 0)
+            costs["ring"] = _BucketCommCost("ring", scatter, gather, sent, 0)
         return costs[
-            pick_faster({implementation: cost.scatter + cost.gather for implementation, cost in costs.items()})
+            pick_faster_collective(
+                {
+                    implementation: cost.reduce_scatter_seconds + cost.all_gather_seconds
+                    for implementation, cost in costs.items()
+                }
+            )
         ]
 
-    def _cost_notes(self, group_costs: Sequence[_GroupCost]) -> list[str]:
+    def _cost_notes(self, group_costs: Sequence[_BucketCommCost]) -> list[str]:
         notes = []
         if self.exchange == "measured":
             rings = sum(cost.implementation == "ring" for cost in group_costs)
@@ -217,18 +241,18 @@ class DeAR(Strategy):
 
 
 @dataclass(frozen=True)
-class _GroupCost:
-    """Cost of one group: reduce-scatter and all-gather seconds, per-rank traffic, and shard size."""
+class _BucketCommCost:
+    """Cost of one gradient bucket: reduce-scatter and all-gather seconds, per-rank traffic, and shard size."""
 
-    implementation: Implementation
-    scatter: float
-    gather: float
+    implementation: CollectiveImplementation
+    reduce_scatter_seconds: float
+    all_gather_seconds: float
     sent: tuple[Traffic, ...]
     shard_bytes: int
 
 
 def _update_time(group: Sequence[int], workload: Workload, placement: Placement, compute_model: ComputeModel) -> float:
-    """Return the seconds of a group's optimizer update on the slowest worker."""
+    """Return the seconds of the optimizer step for one parameter bucket on the slowest worker."""
     update = update_op_cost(workload, sum(workload.parameters[i].numel for i in group))
     # A fused optimizer launches a fixed number of kernels; an unfused one launches them per tensor.
     per_tensor = workload.update_kernels // len(workload.parameters)
@@ -245,7 +269,9 @@ def _build_reducer(strategy: DeAR, ctx: Context, model: nn.Module, optimizer: Op
         bucket_size=strategy.bucket_size,
         modules_per_bucket=strategy.modules_per_bucket,
         exchange=strategy.exchange,
-        tuner=BayesianTuner(*_TUNING_BOUNDS, start=float(strategy.bucket_size or 0)) if strategy.tune else None,
+        tuner=BayesianTuner(*_BUCKET_BYTES_TUNING_BOUNDS, start=float(strategy.bucket_size or 0))
+        if strategy.tune
+        else None,
     )
 
 
@@ -264,7 +290,7 @@ class _DeARHooks(StepHooks):
 
     def after_forward(self, parameter: nn.Parameter) -> None:
         if self._reducer.has_pending_update(parameter):
-            self._reducer.apply_unused()
+            self._reducer.update_unused_buckets()
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
         self._reducer.buckets.flag_nonfinite(parameter, value)
@@ -314,7 +340,7 @@ class _DeARHooks(StepHooks):
         reducer.discard_pending_updates()
         if reducer.tuner and tuning:
             reducer.tuner.load_state_dict(tuning)
-            reducer.use_threshold(reducer.tuner.value)
+            reducer.set_bucket_size(reducer.tuner.value)
 
     def finish(self) -> None:
         self._reducer.apply_pending_updates()

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from geartrain.distributed.cost_terms import Workload, sequential_finish_time
-from geartrain.perf.workload.spec import UNUSED
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER
 from geartrain.training.attach.forward_order import group_consecutive
 
 
@@ -26,29 +26,29 @@ class DeARStepTime:
 
     Attributes:
         seconds: Total step time.
-        exposed: Seconds for which the worker is blocked on communication.
+        exposed_comm_seconds: Seconds for which the worker is blocked on communication.
     """
 
     seconds: float
-    exposed: float
+    exposed_comm_seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
-class GroupTimes:
+class DeARBucketTimes:
     """Timings of the parameter groups, in forward order.
 
     Attributes:
         layers: For each group, the layers that use its parameters; None for an unused parameter.
-        scatter, gather, update: Seconds of each group's reduce-scatter, all-gather and optimizer update.
+        reduce_scatter_seconds, all_gather_seconds, optimizer_seconds: Durations for each group.
     """
 
     layers: Sequence[Sequence[int | None]]
-    scatter: Sequence[float]
-    gather: Sequence[float]
-    update: Sequence[float]
+    reduce_scatter_seconds: Sequence[float]
+    all_gather_seconds: Sequence[float]
+    optimizer_seconds: Sequence[float]
 
 
-def estimate_step_time(forward: Sequence[float], backward: Sequence[float], groups: GroupTimes) -> DeARStepTime:
+def estimate_step_time(forward: Sequence[float], backward: Sequence[float], groups: DeARBucketTimes) -> DeARStepTime:
     """Return the step time given by the recurrence in the module docstring.
 
     Args:
@@ -60,32 +60,32 @@ def estimate_step_time(forward: Sequence[float], backward: Sequence[float], grou
         now += backward[layer]
         grad_ready_times[layer] = now
     ready = [max(now if layer is None else grad_ready_times[layer] for layer in layers) for layers in groups.layers]
-    end = max(now, sequential_finish_time(ready[::-1], groups.scatter[::-1]))
+    end = max(now, sequential_finish_time(ready[::-1], groups.reduce_scatter_seconds[::-1]))
     return DeARStepTime(end, stalled + end - now)
 
 
-def _estimate_forward(forward: Sequence[float], groups: GroupTimes) -> tuple[float, float]:
+def _estimate_forward(forward: Sequence[float], groups: DeARBucketTimes) -> tuple[float, float]:
     """Return the seconds from the first all-gather to the end of forward, and the seconds stalled."""
     needed = [-1] * len(forward)
     for group, layers in enumerate(groups.layers):
         for layer in layers:
             if layer is not None:
                 needed[layer] = group
-    now, stalled, pending, gathered = 0.0, 0.0, 0, groups.gather[0]
+    now, stalled, pending, gathered = 0.0, 0.0, 0, groups.all_gather_seconds[0]
     for last, seconds in [*zip(needed, forward, strict=True), (len(groups.layers) - 1, 0.0)]:
         while pending <= last:
             stalled += max(0.0, gathered - now)
             now = max(now, gathered)
             if pending + 1 < len(groups.layers):
-                gathered = now + groups.gather[pending + 1]
-            now += groups.update[pending]
+                gathered = now + groups.all_gather_seconds[pending + 1]
+            now += groups.optimizer_seconds[pending]
             pending += 1
         now += seconds
     return now, stalled
 
 
 def module_groups(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:
-    """Return each group's indices into `workload.parameters`. See `group_consecutive`."""
+    """Group consecutive modules into buckets, and return each bucket's indices into `workload.parameters`."""
     parameters, modules = workload.parameters, list[list[int]]()
     for index, parameter in enumerate(parameters):
         owner = parameter.name.rpartition(".")[0]
@@ -98,8 +98,8 @@ def module_groups(workload: Workload, threshold: int | None, count: int | None) 
 
 
 def layers_by_group(workload: Workload, groups: Sequence[Sequence[int]]) -> list[list[int | None]]:
-    """Return, for each group, the index of the layer that uses each of its parameters."""
+    """Return, for each gradient bucket, the index of the layer that uses each of its parameters."""
     used: dict[int, int | None] = {}
     for number, layer in enumerate(workload.layers):
-        used.update({p.index: None if layer.name == UNUSED else number for p in layer.parameters})
+        used.update({p.index: None if layer.name == UNUSED_PARAMS_LAYER else number for p in layer.parameters})
     return [[used[workload.parameters[position].index] for position in group] for group in groups]

@@ -23,41 +23,47 @@ from geartrain.common.errors import RunError
 from geartrain.distributed.collectives.autotune import benchmark_collectives
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import as_subgroup
-from geartrain.distributed.collectives.registry import NATIVE, get_collective
+from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, get_collective
 from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 from geartrain.training.attach.forward_order import ForwardUseTracker, group_consecutive, parameters_per_module
 from geartrain.training.authoring import Context, StrategyError
-from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, is_unused, trainable_parameters
+from geartrain.training.core.buckets import (
+    Bucket,
+    BucketLayout,
+    GradientBuckets,
+    is_gradient_unused,
+    trainable_parameters,
+)
 
-Implementation = Literal["native", "ring"]
+CollectiveImplementation = Literal["native", "ring"]
 DeARExchange = Literal["native", "ring", "measured"]
 
 _RING_TIME_RATIO = 0.95
 """The ring is used if it takes less than this fraction of the native time (a chosen noise margin)."""
 
 
-def pick_faster(seconds: Mapping[Implementation, float]) -> Implementation:
+def pick_faster_collective(seconds: Mapping[CollectiveImplementation, float]) -> CollectiveImplementation:
     """Return the clearly faster implementation, or the native one if the times are close."""
     if len(seconds) == 1:
         return next(iter(seconds))
     return "ring" if seconds["ring"] < _RING_TIME_RATIO * seconds["native"] else "native"
 
 
-def _make_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], Implementation]:
+def _make_collective_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
     """Return a function from message bytes to the implementation to use, the same on all workers."""
     if exchange != "measured":
         return lambda nbytes: exchange
     choice = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
 
-    def fastest(nbytes: int) -> Implementation:
+    def fastest(nbytes: int) -> CollectiveImplementation:
         scatter_times, gather_times = (
             choice.at_nearest_size("reduce_scatter", nbytes),
             choice.at_nearest_size("all_gather", nbytes),
         )
-        return pick_faster(
+        return pick_faster_collective(
             {
-                "native": scatter_times[NATIVE] + gather_times[NATIVE],
+                "native": scatter_times[NATIVE_ALGORITHM_NAME] + gather_times[NATIVE_ALGORITHM_NAME],
                 "ring": scatter_times["ring"] + gather_times["ring"],
             }
         )
@@ -65,11 +71,11 @@ def _make_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], Impl
     return fastest
 
 
-def _ring_scatter(flat: Tensor, group: dist.ProcessGroup) -> None:
+def _ring_reduce_scatter(flat: Tensor, group: dist.ProcessGroup) -> None:
     reduce_scatter_in_place(flat, as_subgroup(group), 1)
 
 
-def _ring_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
+def _ring_all_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
     all_gather_in_place(flat, as_subgroup(group), 1)
 
 
@@ -81,17 +87,17 @@ class _FusionGroup:
     flat: Tensor
     shard: Tensor | None
 
-    def scatter(self, queue: BackgroundCollectives) -> None:
+    def start_reduce_scatter(self, queue: BackgroundCollectives) -> None:
         if self.shard is None:
-            queue.start(self.flat, function=_ring_scatter)
+            queue.start(self.flat, function=_ring_reduce_scatter)
         else:
-            queue.start(self.shard, self.flat, function=get_collective("reduce_scatter", NATIVE))
+            queue.start(self.shard, self.flat, function=get_collective("reduce_scatter", NATIVE_ALGORITHM_NAME))
 
-    def gather(self, queue: BackgroundCollectives) -> None:
+    def start_all_gather(self, queue: BackgroundCollectives) -> None:
         if self.shard is None:
-            queue.start(self.flat, function=_ring_gather)
+            queue.start(self.flat, function=_ring_all_gather)
         else:
-            queue.start(self.flat, self.shard, function=get_collective("all_gather", NATIVE))
+            queue.start(self.flat, self.shard, function=get_collective("all_gather", NATIVE_ALGORITHM_NAME))
 
 
 class DeARReducer:
@@ -130,11 +136,11 @@ class DeARReducer:
         self._ctx, self._model, self._optimizer = ctx, model, optimizer
         self._bucket_size, self._modules_per_bucket, self.tuner = bucket_size, modules_per_bucket, tuner
         self.parameters = trainable_parameters(model)
-        self._select_implementation = _make_selector(exchange, ctx)
+        self._select_implementation = _make_collective_selector(exchange, ctx)
         group = ctx.group(range(ctx.num_workers))
         assert group is not None, "every worker is in it"
-        self._queue = BackgroundCollectives(ctx, group, _ring_scatter, "halves")
-        self._first_use = ForwardUseTracker(model, self._update_through)
+        self._queue = BackgroundCollectives(ctx, group, _ring_reduce_scatter, "halves")
+        self._first_use = ForwardUseTracker(model, self._update_buckets_up_to)
         self._owned = parameters_per_module(model)
         self._used: set[nn.Parameter] = set()
         self._hyperparameters: list[dict[str, Any]] = []
@@ -157,29 +163,31 @@ class DeARReducer:
         parameters = [tuple(p for k in group for p in self._owned[k])[::-1] for group in members]
         implementations = [self._select_implementation(sum(p.nbytes for p in group)) for group in parameters]
         layouts = [
-            self._layout(group, implementation)
+            self._bucket_layout(group, implementation)
             for group, implementation in zip(parameters, implementations, strict=True)
         ]
-        buckets = GradientBuckets(layouts[::-1], self._scatter, overlap=False)
+        buckets = GradientBuckets(layouts[::-1], self._start_reduce_scatter, overlap=False)
         flats = buckets.flat_buffers[::-1]
         before = [p.grad for p in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
         buckets.move_all_grads_to_buckets()
-        groups = [self._group(*args) for args in zip(parameters, flats, implementations, strict=True)]
+        groups = [self._make_fusion_group(*args) for args in zip(parameters, flats, implementations, strict=True)]
         for parameter, gradient in zip(self.parameters, before, strict=True):
             parameter.grad = gradient
         self._first_use.assign_groups({p: k for k, group in enumerate(parameters) for p in group})
         self._group_of = {p: k for k, group in enumerate(parameters) for p in group}
         return buckets, groups
 
-    def _layout(self, parameters: tuple[nn.Parameter, ...], implementation: Implementation) -> BucketLayout:
+    def _bucket_layout(
+        self, parameters: tuple[nn.Parameter, ...], implementation: CollectiveImplementation
+    ) -> BucketLayout:
         numel = sum(p.numel() for p in parameters)
         padding = -numel % self._ctx.num_workers if implementation == "native" else 0
         return BucketLayout(parameters, (0, numel + padding))
 
-    def _group(
-        self, parameters: tuple[nn.Parameter, ...], flat: Tensor, implementation: Implementation
+    def _make_fusion_group(
+        self, parameters: tuple[nn.Parameter, ...], flat: Tensor, implementation: CollectiveImplementation
     ) -> _FusionGroup:
         gradients = [(p, p.grad) for p in parameters if p.grad is not None]  # adopted just before: all of them
         shard = flat.new_empty(flat.numel() // self._ctx.num_workers) if implementation == "native" else None
@@ -206,14 +214,14 @@ class DeARReducer:
 
     def flush(self) -> None:
         """Start the remaining reduce-scatters after backward, with zeros for missing gradients."""
-        self.apply_unused()
+        self.update_unused_buckets()
         self.buckets.flush()
         self._first_use.end_step(self._used)
 
-    def _scatter(self, bucket: Bucket) -> None:
+    def _start_reduce_scatter(self, bucket: Bucket) -> None:
         if self.weight != 1:
             bucket.flat.mul_(self.weight)
-        self._groups[-1 - bucket.index].scatter(self._queue)
+        self._groups[-1 - bucket.index].start_reduce_scatter(self._queue)
 
     # --- step and the next forward ----------------------------------------------------------------------------------
 
@@ -230,11 +238,11 @@ class DeARReducer:
             self._gather_all()
             update_all()
         if self.tuner:
-            self._tune(self.tuner)
+            self._tune_bucket_size(self.tuner)
 
     def _gather_all(self) -> None:
         for group in self._groups:
-            group.gather(self._queue)
+            group.start_all_gather(self._queue)
             for parameter, gradient in group.gradients:
                 parameter.grad = gradient
         self.wait()
@@ -244,25 +252,25 @@ class DeARReducer:
         groups = self._optimizer.param_groups
         self._hyperparameters = [{key: _snapshot(value) for key, value in g.items() if key != "params"} for g in groups]
         self._pending = 0
-        self._groups[0].gather(self._queue)
-        self._update_through(self._first_use.last_untriggered_group)
+        self._groups[0].start_all_gather(self._queue)
+        self._update_buckets_up_to(self._first_use.last_untriggered_group)
 
-    def _update_through(self, last: int) -> None:
-        """Apply the pending updates of all groups up to and including `last`."""
+    def _update_buckets_up_to(self, last: int) -> None:
+        """Apply the deferred optimizer updates of all parameter buckets up to and including `last`."""
         while self._pending <= last:
             self._queue.wait()
             group, self._pending = self._pending, self._pending + 1
             if self._pending < len(self._groups):
-                self._groups[self._pending].gather(self._queue)
-            self._update(self._groups[group])
+                self._groups[self._pending].start_all_gather(self._queue)
+            self._step_bucket(self._groups[group])
 
-    def _update(self, group: _FusionGroup) -> None:
+    def _step_bucket(self, group: _FusionGroup) -> None:
         """Step the optimizer for one group, by hiding the gradients of all other parameters."""
         saved_grads = [(p, p.grad) for p in self.parameters if p.grad is not None]
         for parameter, _ in saved_grads:
             parameter.grad = None
         for parameter, gradient in group.gradients:
-            skip = parameter in self.unused or (parameter in self.locally_unused and is_unused(gradient))
+            skip = parameter in self.unused or (parameter in self.locally_unused and is_gradient_unused(gradient))
             parameter.grad = None if skip else gradient
         groups = self._optimizer.param_groups
         originals = [dict(current) for current in groups]
@@ -280,14 +288,14 @@ class DeARReducer:
         """Return whether an update of this parameter is pending."""
         return self._group_of[parameter] >= self._pending
 
-    def apply_unused(self) -> None:
-        """Update the groups that the finished forward pass did not use."""
-        self._update_through(len(self._groups) - 1)
+    def update_unused_buckets(self) -> None:
+        """Apply the deferred optimizer updates of the parameter buckets that the forward pass did not use."""
+        self._update_buckets_up_to(len(self._groups) - 1)
 
     def apply_pending_updates(self) -> None:
         """Apply the update that is pending, between steps."""
         self._last_step_time = None  # do not time the next step: it has no all-gather to wait for
-        self._update_through(len(self._groups) - 1)
+        self._update_buckets_up_to(len(self._groups) - 1)
 
     def discard_pending_updates(self) -> None:
         """Discard the pending updates, because other weights are being loaded."""
@@ -296,22 +304,22 @@ class DeARReducer:
 
     # --- tuning -----------------------------------------------------------------------------------------------------
 
-    def _tune(self, tuner: BayesianTuner) -> None:
+    def _tune_bucket_size(self, tuner: BayesianTuner) -> None:
         ctx, since = self._ctx, self._last_step_time
         self._last_step_time = ctx.clock.now()
         if since is None or not tuner.observe(self._last_step_time - since):
             return
         self.apply_pending_updates()
-        value = torch.zeros(1, dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
+        value = torch.zeros(1, dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
         if ctx.rank == 0:
             value.fill_(tuner.propose())
         dist.broadcast(value, group=ctx.workers, group_src=0)
-        self.use_threshold(value.item())
+        self.set_bucket_size(value.item())
 
-    def use_threshold(self, value: float) -> None:
-        """Rebuild the groups for a new threshold, keeping the parameters and optimizer state."""
+    def set_bucket_size(self, value: float) -> None:
+        """Rebuild the gradient buckets for a new size in bytes, keeping the parameters and optimizer state."""
         assert self.tuner is not None, "only asked for where there is one"
-        self.tuner.use(value)
+        self.tuner.set_current_value(value)
         self.buckets.close()
         self.buckets, self._groups = self._build_groups()
         self._pending = len(self._groups)

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from geartrain.common.errors import ConfigurationError
 
 _GRID_POINTS = 200
-"""Points among which the next trial is chosen."""
+"""Number of candidate values from which Bayesian optimization chooses the next trial."""
 
 
 class BayesianTuner:
@@ -84,7 +84,7 @@ class BayesianTuner:
             return self._most_promising()
         return min(self._tried, key=lambda trial: trial[1])[0]
 
-    def use(self, value: float) -> None:
+    def set_current_value(self, value: float) -> None:
         """Make a proposed value the current one."""
         self.value, self.done = value, len(self._tried) >= self._trials
 

@@ -39,7 +39,7 @@ import torch.distributed as dist
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging import mixing
-from geartrain.distributed.averaging.membership import ElasticGroup
+from geartrain.distributed.averaging.elastic_group import ElasticGroup
 from geartrain.distributed.averaging.replica_groups import (
     ReplicaGroup,
     assign_replica_groups,
@@ -47,7 +47,7 @@ from geartrain.distributed.averaging.replica_groups import (
     grouped_collective_cost,
     l2_distance,
 )
-from geartrain.distributed.collectives.survivors import average_over_survivors, find_survivors
+from geartrain.distributed.collectives.surviving_ranks import average_over_survivors, find_survivors
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.sharded_optimizer import ShardOptimizer, shard_layout
 from geartrain.perf.capture.meta_ops import copy_or_charge
@@ -61,7 +61,7 @@ from geartrain.strategies.decentralized.adpsgd.averagers import (
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.authoring import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
-from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
 
 
@@ -111,7 +111,7 @@ class ADPSGD(Strategy):
     on_lost_worker = "survives"
     on_resize = "own"
 
-    graph: mixing.PairGraph = "random"
+    graph: mixing.PairwiseGossipGraphName = "random"
     averages_per_step: Count | None = None
     steps_per_average: Count | None = None
     hierarchical: bool = False
@@ -138,7 +138,7 @@ class ADPSGD(Strategy):
         min_step_time = 0.0 if self.steps_per_average is None else seconds / self.steps_per_average
         for leader, exchanges in self._exchanges_per_step(leaders, max(step, min_step_time), seconds).items():
             sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
-        gap = mixing.spectral_gap(mixing.expected_pair_matrix(self.graph, len(leaders)))
+        gap = mixing.spectral_gap(mixing.expected_pairwise_mixing_matrix(self.graph, len(leaders)))
         return Cost(
             compute=compute.forward_backward + compute.update + copy_seconds,
             exposed_communication=intra_node_seconds,
@@ -146,7 +146,7 @@ class ADPSGD(Strategy):
             hidden_communication=seconds,
             sent=tuple(sent),
             memory=cost_terms.worker_memory(
-                workload, compute.samples, gradients="moved", averaging=3 * workload.gradient_bytes
+                workload, compute.max_local_batch_size, gradients="moved", averaging=3 * workload.gradient_bytes
             ),
             notes=(
                 f"an exchange sends {workload.gradient_bytes} bytes each way, exactly; how many there are in a step, "
@@ -169,7 +169,9 @@ class ADPSGD(Strategy):
         return counts
 
 
-def exchange_time(place: Placement, leaders: Sequence[int], nbytes: int, graph: mixing.PairGraph = "random") -> float:
+def exchange_time(
+    place: Placement, leaders: Sequence[int], nbytes: int, graph: mixing.PairwiseGossipGraphName = "random"
+) -> float:
     """Return the round-trip seconds 2 alpha + 2 S/B, averaged over all pairs; 0 if there are none."""
     pairs = [
         (leaders[i], leaders[j])
@@ -218,18 +220,20 @@ class _ADPSGDWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         if self._averager is not None:
-            self._averager.allow(self._strategy.averages_per_step or inf)
+            self._averager.set_exchange_budget(self._strategy.averages_per_step or inf)
         batch = self._replica_group.reweight_batch(batches.take().to(self._ctx.device))
-        loss = self._backward.run_into(self._buckets, batch)
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
         self._replica_group.all_reduce(self._buckets.flat_buffers)
         if self._replica_group.is_leader:
             self._enforce_step_limit()
             with self._shared.locked() as flat:
                 self._update.apply()
                 copy_or_charge(self._snapshot, flat)
-        self._update.advance()
+        self._update.advance_lr_schedule()
         self._replica_group.broadcast([self._snapshot])
-        return StepResult(None if self._ctx.meta else loss.mean.item(), batch.num_samples, items=loss.items)
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
+        )
 
     def _enforce_step_limit(self) -> None:
         """Block after `steps_per_average` gradients without an average, unless no partner is left."""
@@ -253,7 +257,7 @@ class _ADPSGDWorker(Worker):
     def pause(self) -> None:
         """Lift the limit on exchanges, because other workers may be waiting to average with this one."""
         if self._averager is not None and self._step_limit is not None:
-            self._averager.allow(inf)
+            self._averager.set_exchange_budget(inf)
 
     def _quiesce(self) -> tuple[int, ...]:
         """Wait until no exchange is in flight or can start. Return the surviving replica groups."""
@@ -298,7 +302,7 @@ class _ADPSGDWorker(Worker):
             copy_or_charge(self._snapshot, flat)
             if self._replica_group.leaders is not None:
                 average_over_survivors(tensors, self._replica_group.leaders, alive)
-                if not self._ctx.meta:
+                if not self._ctx.uses_meta_tensors:
                     self._ctx.trace.count("consensus_distance", l2_distance([flat], [self._snapshot]))
             self._replica_group.broadcast(tensors)
 

@@ -19,13 +19,13 @@ from torch import Tensor
 
 from geartrain.distributed.averaging import mixing
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.collectives.survivors import CONNECTION_ERRORS
+from geartrain.distributed.collectives.surviving_ranks import CONNECTION_ERRORS
 from geartrain.perf.capture.meta_ops import copy_or_charge
 from geartrain.training.authoring import Context
 from geartrain.training.core.context import BackgroundTask
 
 _REQUEST_TAG, _REPLY_TAG = 1, 2
-_STOP, _PAUSE = "stop", "pause"
+_STOP_COMMAND, _PAUSE_COMMAND = "stop", "pause"
 NO_PARTNERS = "alone"
 """Notification that no partner is left to average with."""
 
@@ -67,12 +67,12 @@ class PairAverager(ABC):
         self.averaged, self.count = ctx.queue(), 0
 
     @abstractmethod
-    def allow(self, exchanges: float) -> None:
+    def set_exchange_budget(self, exchanges: float) -> None:
         """Set the number of exchanges that may still be started."""
 
     @abstractmethod
     def pause(self) -> None:
-        """Wait for the exchange that this averager started, and start no more until `allow` is called."""
+        """Wait for the exchange that this averager started, and start no more until `set_exchange_budget` is called."""
 
     @abstractmethod
     def stop(self) -> None:
@@ -102,9 +102,9 @@ class PassiveAverager(PairAverager):
         super().__init__(ctx, shared, group, notify=liveness_group is not None)
         self._liveness_group, self._requesters = liveness_group, requesters
 
-    def allow(self, exchanges: float) -> None:
+    def set_exchange_budget(self, exchanges: float) -> None:
         if self._background_task is None and self._liveness_group is not None:
-            self._ctx.spawn(self._watch, "watching", daemon=True)
+            self._ctx.spawn(self._watch_for_dead_peers, "watching", daemon=True)
         self._ensure_started(self._loop)
 
     def pause(self) -> None:
@@ -138,7 +138,7 @@ class PassiveAverager(PairAverager):
             wait_all(post_send(send_buffer, source, self._group, _REPLY_TAG))
         self._notify()
 
-    def _watch(self) -> None:
+    def _watch_for_dead_peers(self) -> None:
         """Wait for all requesters to die. No data is sent on this group, so a receive ends only by failing."""
         assert self._liveness_group is not None
         for requester in self._requesters:
@@ -150,7 +150,7 @@ class PassiveAverager(PairAverager):
 class ActiveAverager(PairAverager):
     """Repeatedly averages with a random neighbour, up to the allowed number of exchanges.
 
-    The background task reads commands from a queue: a number of exchanges, `_PAUSE` or `_STOP`.
+    The background task reads commands from a queue: a number of exchanges, `_PAUSE_COMMAND` or `_STOP_COMMAND`.
     """
 
     def __init__(
@@ -167,20 +167,20 @@ class ActiveAverager(PairAverager):
         self._partners, self._index, self._idle = list(partners), index, True
         self._commands, self._paused = ctx.queue(), ctx.queue()
 
-    def allow(self, exchanges: float) -> None:
+    def set_exchange_budget(self, exchanges: float) -> None:
         self._ensure_started(self._loop)
         self._commands.put(exchanges)
         self._idle = False
 
     def pause(self) -> None:
         if not self._idle:
-            self._commands.put(_PAUSE)
+            self._commands.put(_PAUSE_COMMAND)
             self._paused.get()
             self._idle = True
 
     def stop(self) -> None:
         """Stop the background task. Join it only if idle, since its exchange partner may have exited."""
-        self._commands.put(_STOP)
+        self._commands.put(_STOP_COMMAND)
         if self._background_task is not None and self._idle:
             self._background_task.join()
 
@@ -189,10 +189,10 @@ class ActiveAverager(PairAverager):
         while True:
             while not (remaining and self._partners) or self._commands.ready():
                 command = self._commands.get()
-                if command == _STOP:
+                if command == _STOP_COMMAND:
                     return
-                remaining = 0 if command == _PAUSE else command
-                if command == _PAUSE:
+                remaining = 0 if command == _PAUSE_COMMAND else command
+                if command == _PAUSE_COMMAND:
                     self._paused.put(None)
             self._exchange()
             remaining -= 1

@@ -110,15 +110,15 @@ class _GossipFLHooks(StepHooks):
 
     def before_step(self) -> None:
         if self._combines_first:
-            self._combine()
+            self._average_with_peer()
 
     def after_step(self) -> None:
         if not self._combines_first:
-            self._combine()
+            self._average_with_peer()
         self._step += 1
 
     @torch.no_grad()
-    def _combine(self) -> None:
+    def _average_with_peer(self) -> None:
         partner = self._peers.partner_of(self._ctx.rank, self._step)
         if partner is None:  # with an odd number of workers, one has no partner
             return

@@ -24,19 +24,19 @@ from torch import Tensor
 
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.perf.cluster.round_robin import Pairs as Pairs
+from geartrain.perf.cluster.round_robin import RankPairs as RankPairs
 from geartrain.perf.cluster.round_robin import round_robin_pairs
 from geartrain.training.core.context import Context
 
-PairTimes = np.ndarray[Any, np.dtype[np.float64]]
-PairMask = np.ndarray[Any, np.dtype[np.bool_]]
+ExchangeTimeMatrix = np.ndarray[Any, np.dtype[np.float64]]
+WorkerPairMask = np.ndarray[Any, np.dtype[np.bool_]]
 
-_RNG_STREAM, _REPEATS = 4, 3
+_RNG_STREAM, _NUM_TIMING_REPEATS = 4, 3
 _TIME_TOLERANCE = 1.1
 """Exchange times within 10 % of each other count as equal (our choice)."""
 
 
-def fast_pairs(times: PairTimes, fast_fraction: float) -> PairMask:
+def fast_pairs(times: ExchangeTimeMatrix, fast_fraction: float) -> WorkerPairMask:
     """Return a `(W, W)` boolean mask of the fastest pairs, including those up to 10 % slower.
 
     Args:
@@ -44,7 +44,7 @@ def fast_pairs(times: PairTimes, fast_fraction: float) -> PairMask:
         fast_fraction: Fraction of the pairs to select.
     """
     others = times[~np.eye(len(times), dtype=bool)]
-    fast: PairMask = times <= _TIME_TOLERANCE * np.quantile(others, fast_fraction)
+    fast: WorkerPairMask = times <= _TIME_TOLERANCE * np.quantile(others, fast_fraction)
     return fast
 
 
@@ -64,7 +64,7 @@ class PeerSelector:
         [2, 2]
     """
 
-    def __init__(self, fast: PairMask, *, window: int, seed: int) -> None:
+    def __init__(self, fast: WorkerPairMask, *, window: int, seed: int) -> None:
         self._fast, self._window, self._seed = fast, window, seed
         self.last_paired = np.zeros(fast.shape, dtype=np.int64)
 
@@ -82,8 +82,8 @@ class PeerSelector:
         fast = fast_pairs(measure_exchange_times(ctx, probe), fast_fraction) if fast_fraction < 1 else all_pairs
         return cls(fast, window=window, seed=ctx.seed)
 
-    def pairs(self, step: int) -> Pairs:
-        """Return the pairs of `step` and record them in the history. Call it once per step."""
+    def pairs(self, step: int) -> RankPairs:
+        """Return the worker pairs that average their models in `step`, and record them. Call once per step."""
         recent = self.last_paired >= step - self._window
         matching = _random_matching(self._fast.tobytes(), recent.tobytes(), len(self.last_paired), self._seed, step)
         for i, j in matching:
@@ -104,7 +104,7 @@ class PeerSelector:
 
 
 @lru_cache(maxsize=64)  # simulated workers share a process, and all ask for the same pairs
-def _random_matching(fast: bytes, recent: bytes, size: int, seed: int, step: int) -> Pairs:
+def _random_matching(fast: bytes, recent: bytes, size: int, seed: int, step: int) -> RankPairs:
     import networkx  # takes half a second
 
     met = np.frombuffer(recent, dtype=bool).reshape(size, size)
@@ -120,7 +120,7 @@ def _random_matching(fast: bytes, recent: bytes, size: int, seed: int, step: int
     )
 
 
-def _is_connected(pairs: PairMask) -> bool:
+def _is_connected(pairs: WorkerPairMask) -> bool:
     """Return whether every worker is reachable from the first one."""
     reached = pairs[0]
     while (more := reached | pairs[reached].any(0)).sum() > reached.sum():
@@ -128,24 +128,26 @@ def _is_connected(pairs: PairMask) -> bool:
     return bool(more.all())
 
 
-def _to_worker_pairs(index_pairs: Iterator[tuple[int, int]] | set[tuple[int, int]], workers: Sequence[int]) -> Pairs:
+def _to_worker_pairs(
+    index_pairs: Iterator[tuple[int, int]] | set[tuple[int, int]], workers: Sequence[int]
+) -> RankPairs:
     """Convert pairs of indices into `workers` to sorted pairs of ranks."""
     return tuple(sorted((min(workers[i], workers[j]), max(workers[i], workers[j])) for i, j in index_pairs))
 
 
-def measure_exchange_times(ctx: Context, probe: Tensor) -> PairTimes:
+def measure_exchange_times(ctx: Context, probe: Tensor) -> ExchangeTimeMatrix:
     """Return the `(W, W)` seconds that pairs take to swap `probe`. All workers get the same matrix."""
-    local = torch.zeros(ctx.num_workers, dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
+    local = torch.zeros(ctx.num_workers, dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
     for pairs in round_robin_pairs(ctx.num_workers):
         for pair in pairs:
             if ctx.rank in pair:
                 peer = sum(pair) - ctx.rank
                 # Take the minimum, because the first exchange includes waiting for the peer.
-                local[peer] = min([_exchange_time(ctx, probe, peer) for _ in range(_REPEATS)])
+                local[peer] = min([_exchange_time(ctx, probe, peer) for _ in range(_NUM_TIMING_REPEATS)])
     gathered = local.new_empty(ctx.num_workers * len(local))
     all_gather_single(gathered, local, group=ctx.workers)
     times = gathered.cpu().numpy().reshape(len(local), -1)
-    slower: PairTimes = np.maximum(times, times.T)
+    slower: ExchangeTimeMatrix = np.maximum(times, times.T)
     return slower
 
 

@@ -118,7 +118,7 @@ class _PCASGDHooks(StepHooks):
     def before_forward(self) -> None:
         if not self._start_model:
             self._start_model = self._flat.values()
-            self._models.begin(self._start_model)
+            self._models.start_model_exchange(self._start_model)
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         self.before_forward()
@@ -135,24 +135,32 @@ class _PCASGDHooks(StepHooks):
     def before_step(self) -> None:
         """Replace the model with the mixed model, to which the optimizer then applies its step."""
         self.before_forward()  # with a closure the backward comes later
-        neighbours = self._models.take()
-        mixed = _mean(self._start_model, [neighbour.model for neighbour in neighbours if not neighbour.age])
+        neighbours = self._models.receive_neighbor_models()
+        mixed = _average_models(self._start_model, [neighbour.model for neighbour in neighbours if not neighbour.age])
         if self._theta != 0 and any(neighbour.age for neighbour in neighbours):
-            predicted = _mean(self._start_model, [self._predict_neighbour(neighbour) for neighbour in neighbours])
-            mixed = self._blend(predicted, mixed)
+            predicted = _average_models(
+                self._start_model, [self._predict_neighbour(neighbour) for neighbour in neighbours]
+            )
+            mixed = self._blend_candidate_models(predicted, mixed)
         self._flat.set_parameters(mixed)
         self._mixed = mixed
 
     def _predict_neighbour(self, neighbour: NeighbourModel) -> list[Tensor]:
         if not neighbour.age or self._compensation is None:
             return neighbour.model
-        parts = zip(neighbour.model, neighbour.change, neighbour.drift, self._flat.learning_rates(), strict=True)
+        parts = zip(
+            neighbour.model,
+            neighbour.parameter_update,
+            neighbour.local_model_drift,
+            self._flat.learning_rates(),
+            strict=True,
+        )
         return [
             predict_model(x, u, moved, neighbour.age, self._compensation / lr if lr else 0.0)
             for x, u, moved, lr in parts
         ]
 
-    def _blend(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
+    def _blend_candidate_models(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
         pairs = zip(predicted, clipped, strict=True)
         if self._theta is not None:
             return [torch.lerp(c, p, self._theta) for p, c in pairs]
@@ -172,7 +180,9 @@ class _PCASGDHooks(StepHooks):
 
     @torch.no_grad()
     def after_step(self) -> None:
-        self._models.end([x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)])
+        self._models.start_update_exchange(
+            [x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)]
+        )
         self._start_model, self._mixed = [], []
 
     def finish(self) -> None:
@@ -199,7 +209,7 @@ def predict_model(model: Tensor, change: Tensor, moved: Tensor, age: int, compen
     return model + age * change - compensation * change.square() * moved
 
 
-def _mean(local: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:
+def _average_models(local: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:
     """Return the unweighted mean of the models, summed in the same order as in D-PSGD."""
     weight, means = 1 / (len(others) + 1), []
     for flat, *rest in zip(local, *others, strict=True):

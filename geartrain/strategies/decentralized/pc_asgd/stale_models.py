@@ -28,17 +28,20 @@ from geartrain.training.core.context import Context
 MAX_DELAY = 16
 """Upper limit of an adaptive delay, in steps (our choice). Beyond it, the worker waits."""
 
-_STALL_FRACTION, _RETRY_INTERVAL = 0.1, 50  # fraction of a step; steps until a shorter delay is tried (both chosen)
+_STALL_FRACTION, _SHORTER_DELAY_RETRY_STEPS = (
+    0.1,
+    50,
+)  # fraction of a step; steps until a shorter delay is tried (both chosen)
 
-Flats = list[Tensor]
+FlatTensorList = list[Tensor]
 
 
 @dataclass(eq=False)
 class _StepMessages:
     """A neighbour's messages for one step: its model at the start, and the step's update."""
 
-    model: Flats
-    change: Flats = field(default_factory=list)
+    model: FlatTensorList
+    change: FlatTensorList = field(default_factory=list)
     taken: bool = False
     works: list[dist.Work] = field(default_factory=list)
 
@@ -54,14 +57,14 @@ class NeighbourModel:
     Attributes:
         age: Steps since it was sent; 0 for the current step.
         model: The parameters as flat tensors.
-        change: The update of the step in which it was sent; empty if updates are not sent.
-        drift: Sum, over the steps since then, of the local model's displacement from its value at that time.
+        parameter_update: The update of the step in which it was sent; empty if updates are not sent.
+        local_model_drift: Sum, over the steps since then, of the local model's displacement from its value then.
     """
 
     age: int
-    model: Flats
-    change: Flats
-    drift: Flats
+    model: FlatTensorList
+    parameter_update: FlatTensorList
+    local_model_drift: FlatTensorList
 
 
 class _PeerChannel:
@@ -78,22 +81,22 @@ class _PeerChannel:
         self._sends, self.receives, self._changes = sends, receives, send_changes
         self.steps: deque[_StepMessages] = deque()
 
-    def begin(self, model: Flats) -> None:
+    def start_model_exchange(self, model: FlatTensorList) -> None:
         step = _StepMessages([])
         step.model = self._exchange(model, step)
         self.steps.append(step)
 
-    def end(self, change: Flats) -> None:
+    def start_update_exchange(self, change: FlatTensorList) -> None:
         if self._changes:
             self.steps[-1].change = self._exchange(change, self.steps[-1])
 
-    def _exchange(self, local: Flats, step: _StepMessages) -> Flats:
+    def _exchange(self, local: FlatTensorList, step: _StepMessages) -> FlatTensorList:
         received = [torch.empty_like(flat) for flat in local] if self.receives else []
         sent = local if self._sends else []
         step.works += post_exchange([(t, self._peer) for t in received], [(t, self._peer) for t in sent], self._group)
         return received
 
-    def take(self) -> _StepMessages | None:
+    def receive_delayed_step(self) -> _StepMessages | None:
         """Wait for the messages of the step that is `age` steps back; None while there was no such step."""
         while len(self.steps) > self.age + 1:
             self.steps.popleft().wait()
@@ -139,29 +142,31 @@ class StaleModelExchange:
             )
             for peer in dict.fromkeys([*sources, *targets])
         ]
-        self._local_history: deque[Flats] = deque()
+        self._local_history: deque[FlatTensorList] = deque()
         self._count, self._last_take_time = 0, self._now()
 
     def _now(self) -> float:
         """Return the current time, or 0 with fixed delays, which must not depend on the clock."""
         return self._ctx.clock.now() if self._adaptive else 0.0
 
-    def begin(self, model: Flats) -> None:
+    def start_model_exchange(self, model: FlatTensorList) -> None:
         """Start exchanging this step's model. Its tensors must not be modified afterwards."""
         self._local_history.append(model)
         for link in self._links:
-            link.begin(model)
+            link.start_model_exchange(model)
 
-    def take(self) -> list[NeighbourModel]:
+    def receive_neighbor_models(self) -> list[NeighbourModel]:
         """Return the neighbours' models in the order of `sources`, skipping those with no model yet."""
         neighbours = []
         compute_time = self._now() - self._last_take_time
         for link in self._links:
             wait_start = self._now()
-            step = link.take()
+            step = link.receive_delayed_step()
             if step is not None and link.receives:
                 age = len(link.steps) - 1
-                neighbours.append(NeighbourModel(age, step.model, step.change, self._drift(age) if step.change else []))
+                neighbours.append(
+                    NeighbourModel(age, step.model, step.change, self._local_model_drift(age) if step.change else [])
+                )
             if self._adaptive:
                 self._adapt_delay(link, self._now() - wait_start, compute_time)
         while len(self._local_history) > max(len(link.steps) for link in self._links):
@@ -170,7 +175,7 @@ class StaleModelExchange:
         self._last_take_time = self._now()
         return neighbours
 
-    def _drift(self, age: int) -> Flats:
+    def _local_model_drift(self, age: int) -> FlatTensorList:
         start, *later = islice(self._local_history, len(self._local_history) - 1 - age, len(self._local_history) - 1)
         drift = [torch.zeros_like(flat) for flat in start]
         for flats in later:
@@ -182,13 +187,13 @@ class StaleModelExchange:
         """Increase a peer's delay after a stall, and periodically try a shorter one."""
         if waited > _STALL_FRACTION * compute_time:
             link.age = min(link.age + math.ceil(min(waited / max(compute_time, 1e-9), MAX_DELAY)), MAX_DELAY)
-        elif self._count % _RETRY_INTERVAL == _RETRY_INTERVAL - 1:
+        elif self._count % _SHORTER_DELAY_RETRY_STEPS == _SHORTER_DELAY_RETRY_STEPS - 1:
             link.age = max(link.age - 1, 0)
 
-    def end(self, change: Flats) -> None:
+    def start_update_exchange(self, change: FlatTensorList) -> None:
         """Start exchanging this step's update of the model."""
         for link in self._links:
-            link.end(change)
+            link.start_update_exchange(change)
 
     def drain(self) -> None:
         """Wait for all messages in flight."""
@@ -227,5 +232,5 @@ class StaleModelExchange:
             )
 
 
-def _to_device(device: torch.device, flats: Sequence[Tensor]) -> Flats:
+def _to_device(device: torch.device, flats: Sequence[Tensor]) -> FlatTensorList:
     return [flat.to(device) for flat in flats]

@@ -16,7 +16,7 @@ from geartrain.distributed.averaging.model_average import FlatTensors
 from geartrain.distributed.collectives.p2p import wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload, sum_traffic
 from geartrain.distributed.exchange.all_reduce import start_all_reduce
-from geartrain.perf.capture.accounting import outside_repeated_region, uncharged
+from geartrain.perf.capture.compute_accounting import outside_repeated_region, uncharged
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.dreamddp.layer_schedule import LayerSchedule, even_schedule, schedule_messages
 from geartrain.strategies.local.local_sgd import LocalSGD
@@ -97,14 +97,14 @@ class DreamDDP(Strategy):
 
     @property
     def profiling_steps(self) -> int:
-        return self.period if self.uses_search else 0
+        return self.period if self.uses_schedule_search else 0
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         return NoOpHooks() if ctx.num_workers == 1 else _DreamDDPHooks(self, ctx, loop)
 
     @property
-    def uses_search(self) -> bool:
-        """Whether times decide which layers are averaged in which step."""
+    def uses_schedule_search(self) -> bool:
+        """Whether timings, rather than an even split, decide which layers are averaged in which step."""
         return self.period > 1 and self.schedule in ("filled", "searched")
 
     def cost(
@@ -114,21 +114,21 @@ class DreamDDP(Strategy):
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
         step, backward_end = compute.forward_backward + compute.update, compute.forward_backward
         if placement.num_workers == 1:
-            memory = cost_terms.worker_memory(workload, compute.samples, gradients="fresh")
+            memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="fresh")
             return Cost(compute=step, sent=(Traffic(),), memory=memory)
         layers = _workload_layers(workload)
         ready = cost_terms.grad_ready_times(compute, workload, layers)
-        order = sorted(range(len(layers)), key=ready.__getitem__) if self.uses_search else range(len(layers))
+        order = sorted(range(len(layers)), key=ready.__getitem__) if self.uses_schedule_search else range(len(layers))
         ready, numels = [ready[k] for k in order], [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
 
         def all_reduce_cost(numel: int) -> tuple[float, tuple[Traffic, ...]]:
             return cost_terms.backend_all_reduce_cost(placement, numel, workload)
 
-        if self.uses_search:
+        if self.uses_schedule_search:
             comm_times, latency = [all_reduce_cost(numel)[0] for numel in numels], all_reduce_cost(1)[0]
             schedule = schedule_messages(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
         else:
-            schedule = _even_messages(len(layers), self.period)
+            schedule = _even_layer_schedule(len(layers), self.period)
         exposed, seconds, sent = 0.0, 0.0, list[Sequence[Traffic]]()
         for step_messages in schedule:
             start_times = [
@@ -152,9 +152,9 @@ class DreamDDP(Strategy):
             hidden_communication=(seconds - exposed) / self.period,
             sent=tuple(traffic.amortized(self.period) for traffic in sum_traffic(sent, placement.num_workers)),
             memory=cost_terms.worker_memory(
-                workload, compute.samples, gradients="fresh", averaging=max(sizes) * workload.element_size
+                workload, compute.max_local_batch_size, gradients="fresh", averaging=max(sizes) * workload.element_size
             ),
-            notes=(f"after step {self.period}",) if self.uses_search else (),
+            notes=(f"after step {self.period}",) if self.uses_schedule_search else (),
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -193,7 +193,7 @@ def _workload_layers(workload: Workload) -> list[list[int]]:
     return list(reversed(modules.values()))
 
 
-def _even_messages(count: int, period: int) -> list[LayerSchedule]:
+def _even_layer_schedule(count: int, period: int) -> list[LayerSchedule]:
     """Spread the layers evenly over the steps of a period, one message per layer."""
     return [[[layer] for layer in turn] for turn in even_schedule(count, period)]
 
@@ -208,7 +208,9 @@ class _DreamDDPHooks(StepHooks):
         self._blocking, self._fills = strategy.schedule == "waited", strategy.schedule == "filled"
         self._layers = parameters_by_layer(loop.model)
         self._layer_of = {parameter: number for number, layer in enumerate(self._layers) for parameter in layer}
-        self._turns = None if strategy.uses_search else _even_messages(len(self._layers), strategy.period)
+        self._turns = (
+            None if strategy.uses_schedule_search else _even_layer_schedule(len(self._layers), strategy.period)
+        )
         self._rounds = 0  # steps started so far
         self._open = self._apart = False  # whether this step's backward has begun; whether models may differ
         self._share = 1 / ctx.num_workers
@@ -225,7 +227,7 @@ class _DreamDDPHooks(StepHooks):
 
     @property
     def _is_profiling_step(self) -> bool:
-        """Whether this is the step whose times the schedule is made from."""
+        """Whether this step is timed to decide which layers are averaged in which step."""
         return self._turns is None and self._rounds == self._period
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
@@ -242,11 +244,11 @@ class _DreamDDPHooks(StepHooks):
                 self._ready[layer] = self._time_when_ready(parameter.grad)
             # In the same order on all workers, whatever each of them uses.
             while self._due and not any(self._missing[index] for index in self._due[0]):
-                self._send(self._due.pop(0))
+                self._start_layer_all_reduce(self._due.pop(0))
 
     def _time_when_ready(self, tensor: Tensor) -> float:
         """Wait until the device has computed `tensor`, and return the time."""
-        if not self._ctx.meta:
+        if not self._ctx.uses_meta_tensors:
             with uncharged():
                 tensor.flatten()[:1].tolist()
         return self._ctx.clock.now()
@@ -258,24 +260,24 @@ class _DreamDDPHooks(StepHooks):
         if self._is_profiling_step:
             self._turns = self._search_schedule()
         elif not self._blocking:
-            self._average()
+            self._average_layers()
 
     def after_step(self) -> None:
         if self._blocking:
             self._apart = sum(map(len, self._due)) < len(self._layers)
-            self._average()
+            self._average_layers()
 
-    def _send(self, message: Sequence[int]) -> None:
+    def _start_layer_all_reduce(self, message: Sequence[int]) -> None:
         """Start all-reducing the parameters of the layers in `message`."""
         flat = FlatTensors([parameter for layer in message for parameter in self._layers[layer]])
         flat.pack_parameters()
         works = [start_all_reduce(t.mul_(self._share), self._ctx.workers, dist.ReduceOp.SUM) for t in flat.flats]
         self._in_flight.append((flat, works))
 
-    def _average(self, *more: Sequence[int]) -> None:
+    def _average_layers(self, *more: Sequence[int]) -> None:
         """Send the due messages and `more`, wait for all that are in flight, and apply the averages."""
         for message in (*self._due, *more):
-            self._send(message)
+            self._start_layer_all_reduce(message)
         for flat, works in self._in_flight:
             wait_all(works)
             flat.unpack_parameters()
@@ -283,14 +285,14 @@ class _DreamDDPHooks(StepHooks):
 
     def _search_schedule(self) -> list[LayerSchedule]:
         """Time the all-reduce of each layer, and compute the schedule from this step's timings."""
-        device = "cpu" if self._ctx.meta else self._ctx.device  # meta tensors cannot hold the timings
+        device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
         probe = torch.zeros(1, device=device)
         timestamps: list[float] = []
         for _ in range(2):  # the first all-reduce acts as a barrier
             dist.all_reduce(probe, group=self._ctx.workers)
             timestamps.append(self._time_when_ready(probe))
         for number, layer in enumerate(self._layers):
-            self._average([number])
+            self._average_layers([number])
             timestamps.append(self._time_when_ready(layer[0]))
         begun, ended = min(self._ready.values(), default=0.0), max(self._ready.values(), default=0.0)
         ready = [self._ready.get(number, ended) - begun for number in range(len(self._layers))]
@@ -306,5 +308,5 @@ class _DreamDDPHooks(StepHooks):
     def finish(self) -> None:
         """Replace every worker's model with the global average."""
         if self._apart:
-            self._average(range(len(self._layers)))
+            self._average_layers(range(len(self._layers)))
             self._apart = False

@@ -19,8 +19,8 @@ LayerSchedule = list[list[int]]
 """For each step of a period, the layers that are averaged in it, in sending order."""
 
 
-def exposed_time(step_layers: Sequence[int], ready: Sequence[float], comm_times: Sequence[float]) -> float:
-    """Return the seconds that a step waits for its layers after backward."""
+def exposed_all_reduce_time(step_layers: Sequence[int], ready: Sequence[float], comm_times: Sequence[float]) -> float:
+    """Return the seconds that a step waits after backward for the all-reduces of its layers."""
     end = ready[-1]
     if step_layers:
         end = 0.0
@@ -52,7 +52,7 @@ def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period:
         [[0, 1], [2], [3, 4, 5]]
     """
     count, first_exposed = len(ready), [_first_exposed_layer(first, ready, comm_times) for first in range(len(ready))]
-    rest = [exposed_time(range(first, count), ready, comm_times) for first in range(count)] + [0.0]
+    rest = [exposed_all_reduce_time(range(first, count), ready, comm_times) for first in range(count)] + [0.0]
     after = [[count] * (count + 1)]  # [steps left - 1][first layer] -> the first one of the next step
     for _ in range(period - 1):
         min_seconds, ends = [0.0] * (count + 1), [count] * (count + 1)
@@ -140,7 +140,7 @@ def schedule_messages(
         ends = [ready[group[-1]] for group in groups]
         sizes = [latency + sum(max(0.0, comm_times[layer] - latency) for layer in group) for group in groups]
         schedule = search_schedule(ends, sizes, period)
-        wait = sum(exposed_time(step_layers, ends, sizes) for step_layers in schedule)
+        wait = sum(exposed_all_reduce_time(step_layers, ends, sizes) for step_layers in schedule)
         if best is None or wait < best[0]:
             schedule = fill_idle_time(schedule, ends, sizes) if fill else schedule
             best = wait, [[groups[number] for number in step_layers] for step_layers in schedule]

@@ -10,10 +10,10 @@ import torch.distributed as dist
 
 from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.membership import ElasticGroup
-from geartrain.distributed.averaging.periodic import AveragingHooks, MergeCost, ModelAveraging
+from geartrain.distributed.averaging.elastic_group import ElasticGroup
+from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.exchange.schedule import PeriodicSchedule
+from geartrain.distributed.exchange.sync_schedule import PeriodicSchedule
 from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import ModelPreconditioner, NaturalGradientOptions
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.authoring import (
@@ -92,7 +92,7 @@ class KaldiNGSGD(ModelAveraging):
     max_change: Positive | None = 0.075
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        if self.period_seconds is not None and ctx.meta:
+        if self.period_seconds is not None and ctx.uses_meta_tensors:
             raise StrategyError(
                 f"{self} measures how fast workers are and tells them in numbers; shapes alone have none.\n"
                 "  use period, or a task with data (--task) in place of a workload"
@@ -110,9 +110,9 @@ class KaldiNGSGD(ModelAveraging):
             Equivalence(plain, "close", LocalSGD(), needs_linear_optimizer=True, tolerance=1e-5),
         )
 
-    def merge_cost(self, num_tensors: int, num_workers: int) -> MergeCost:
+    def merge_cost(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack, scale, and unpack tensor by tensor.
-        return MergeCost(memory_passes=6, kernels=2 + num_tensors, copies=int(num_workers > 1))
+        return ModelAveragingCost(memory_passes=6, num_kernels=2 + num_tensors, extra_model_copies=int(num_workers > 1))
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE

@@ -30,12 +30,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.capture.accounting import outside_repeated_region
+from geartrain.perf.capture.compute_accounting import outside_repeated_region
 from geartrain.training.attach.optimizer_wrapper import OptimizerWrapper
 
-_ABSOLUTE_FLOOR, _RELATIVE_FLOOR = 1e-10, 5e-4  # for d and rho; the second is relative to the largest s
-_HISTORY = 2000  # rows
-_WARMUP_CALLS, _UPDATE_PERIOD = 10, 4  # update the estimate in every warm-up call, then periodically
+_EIGENVALUE_ABSOLUTE_FLOOR, _EIGENVALUE_RELATIVE_FLOOR = (
+    1e-10,
+    5e-4,
+)  # for d and rho; the second is relative to the largest s
+_FISHER_HISTORY_ROWS = 2000  # rows
+_WARMUP_CALLS, _FISHER_UPDATE_PERIOD = 10, 4  # update the estimate in every warm-up call, then periodically
 
 _preconditioned_layers: WeakSet[nn.Module] = WeakSet()
 """Layers that already have a natural-gradient preconditioner."""
@@ -78,7 +81,7 @@ class OnlineFisher:
         self._rank, self._alpha, self._calls = rank, alpha, 0
 
     def precondition(self, rows: Tensor) -> tuple[Tensor, InverseFisher]:
-        """Return the preconditioned `(n, dim)` rows and the inverse that was applied. Then update F."""
+        """Precondition `(n, dim)` rows, return them with the inverse Fisher factor used, and update the estimate."""
         if self._calls == 0:
             self._initialize(rows)
         dim = rows.shape[1]
@@ -87,7 +90,7 @@ class OnlineFisher:
         natural = inverse(rows)
         before, after = rows.norm(), natural.norm()
         scale = torch.where(after > 0, before / after, 1.0)
-        if self._calls < _WARMUP_CALLS or self._calls % _UPDATE_PERIOD == 0:
+        if self._calls < _WARMUP_CALLS or self._calls % _FISHER_UPDATE_PERIOD == 0:
             self._update(rows)
         self._calls += 1
         return natural.mul_(scale), InverseFisher(inverse.basis, inverse.damping, scale)
@@ -99,7 +102,10 @@ class OnlineFisher:
         columns = torch.arange(dim, device=rows.device)
         stripes = (columns % max(rank, 1) == columns[:rank, None]).to(rows) * (1 + 0.1 * (columns < rank))
         self.basis = nn.functional.normalize(stripes)
-        self.scales, self.rest = rows.new_full((rank,), _ABSOLUTE_FLOOR), rows.new_full((), _ABSOLUTE_FLOOR)
+        self.scales, self.rest = (
+            rows.new_full((rank,), _EIGENVALUE_ABSOLUTE_FLOOR),
+            rows.new_full((), _EIGENVALUE_ABSOLUTE_FLOOR),
+        )
         for _ in range(3 if len(rows) > rank else 1):
             self._update(rows)
 
@@ -107,7 +113,7 @@ class OnlineFisher:
         (rank, dim), num_rows = self.basis.shape, len(rows)
         if rank == 0:
             return
-        eta = min(1 - math.exp(-num_rows / _HISTORY), 0.9)
+        eta = min(1 - math.exp(-num_rows / _FISHER_HISTORY_ROWS), 0.9)
         trace = self.scales.sum() + dim * self.rest
         projected = (self.scales + self.rest)[:, None] * self.basis  # R F
         new = eta / num_rows * (rows @ self.basis.T).T @ rows + (1 - eta) * projected
@@ -118,7 +124,7 @@ class OnlineFisher:
         _, singular_values, basis = torch.linalg.svd(new, full_matrices=False)
         self.basis = basis.contiguous()  # same layout as after a resume, so that matmuls round the same
         rest = (new_trace - singular_values.sum()) / (dim - rank)
-        floor = (_RELATIVE_FLOOR * singular_values.max()).clamp(min=_ABSOLUTE_FLOOR)
+        floor = (_EIGENVALUE_RELATIVE_FLOOR * singular_values.max()).clamp(min=_EIGENVALUE_ABSOLUTE_FLOOR)
         self.scales, self.rest = torch.maximum(singular_values - rest, floor), torch.maximum(rest, floor)
 
     def state_dict(self) -> dict[str, Any]:
@@ -168,9 +174,9 @@ class _LinearPreconditioner:
     def _on_forward(self, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
         self._held.clear()
         if output.requires_grad:
-            output.register_hook(partial(self._gather, inputs[0].detach()))
+            output.register_hook(partial(self._collect_inputs_and_grads, inputs[0].detach()))
 
-    def _gather(self, x: Tensor, v: Tensor) -> None:
+    def _collect_inputs_and_grads(self, x: Tensor, v: Tensor) -> None:
         with outside_repeated_region():
             x, v = (rows.reshape(-1, rows.shape[-1]).to(self._compute_dtype) for rows in (x, v))
             self._rows.append((nn.functional.pad(x, (0, 1), value=1.0) if self._has_bias else x, v))
@@ -204,7 +210,10 @@ class _LinearPreconditioner:
 
     @torch.no_grad()
     def _weight_gradient(self, gradient: Tensor) -> Tensor:
-        """Multiply [W b].grad by both inverses. This equals sum v~' x~ and also covers tied weights."""
+        """Precondition the weight gradient with the inverse input and output Fisher factors.
+
+        This equals the sum of outer products of the preconditioned rows, and also covers tied weights.
+        """
         with outside_repeated_region():
             self._precondition()
             pending, self._weight_terms = self._weight_terms, None

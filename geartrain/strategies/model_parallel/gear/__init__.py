@@ -27,14 +27,18 @@ from typing import Annotated, Literal
 import torch
 
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.uneven.task_check import check_sequential_task
-from geartrain.models.tracing.sequential import sequential_blocks
+from geartrain.distributed.parallel.uneven_pipeline.sequential_task_check import check_sequential_task
+from geartrain.models.tracing.sequential_blocks import sequential_blocks
 from geartrain.models.tracing.tracer import copy_to_meta
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.workload.pipeline_chunks import as_block_chain, merge_tied_blocks
 from geartrain.perf.workload.spec import Block
-from geartrain.perf.workload.stages import as_block_chain, merge_tied_blocks
 from geartrain.strategies.model_parallel.gear import planning
-from geartrain.strategies.model_parallel.gear.async_workers import AsyncBottomWorker, AsyncGearLimits, AsyncTopWorker
+from geartrain.strategies.model_parallel.gear.async_workers import (
+    AsyncFirstStageWorker,
+    AsyncGearLimits,
+    AsyncLastStageWorker,
+)
 from geartrain.strategies.model_parallel.gear.cost import GearCost
 from geartrain.strategies.model_parallel.gear.stage_runner import GearLayout, SyncGearWorker
 from geartrain.training.authoring import (
@@ -49,7 +53,7 @@ from geartrain.training.authoring import (
     Task,
     Worker,
 )
-from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.strategy import Paper
 
 
@@ -177,17 +181,19 @@ class Gear(Strategy):
         plan = planning.make_plan(
             self._plan_options, blocks, ctx.num_workers, lambda: planning.measure_times(ctx, task, blocks, dtype)
         )
-        layout = GearLayout(plan=plan, blocks=blocks, dtype=dtype, stash=self.stash, max_scale=self.max_scale)
+        layout = GearLayout(
+            plan=plan, blocks=blocks, dtype=dtype, stash_weights=self.stash, max_lr_scale=self.max_scale
+        )
         if self.mode == "meshed" or ctx.num_workers == 1:
             return SyncGearWorker(ctx, task, layout)
-        if ctx.meta:
+        if ctx.uses_meta_tensors:
             raise StrategyError("mode=free depends on when messages arrive, so it cannot be simulated for timing only")
         limits = AsyncGearLimits(
             max_staleness=self.max_staleness,
             max_in_flight=self.max_in_flight or 2 * plan.num_microbatches,
             replay=plan.replay,
         )
-        return (AsyncBottomWorker if ctx.rank == 0 else AsyncTopWorker)(ctx, task, layout, limits)
+        return (AsyncFirstStageWorker if ctx.rank == 0 else AsyncLastStageWorker)(ctx, task, layout, limits)
 
     def _check_blocks(self, blocks: Sequence[Block], name: str) -> None:
         if not blocks:
@@ -209,7 +215,9 @@ class Gear(Strategy):
         self._check_blocks(workload.blocks if len(workload.blocks) > 1 else (), workload.name)
         self.roles(placement.num_workers)
         cost_model = GearCost(workload, placement, batch, compute_model)
-        plan = planning.make_plan(self._plan_options, workload.blocks, placement.num_workers, cost_model.times)
+        plan = planning.make_plan(
+            self._plan_options, workload.blocks, placement.num_workers, cost_model.estimate_block_times
+        )
         notes = []
         if self._plan_options.needs_measurement:
             notes.append(f"chosen by these times: {describe_plan(plan, workload.blocks)}; a run measures its own")

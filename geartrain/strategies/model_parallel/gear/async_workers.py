@@ -32,7 +32,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed.collectives.p2p import post_send, wait_all
-from geartrain.strategies.model_parallel.gear.components import ForwardRecord, GearTrainer
+from geartrain.strategies.model_parallel.gear.section_trainer import ForwardRecord, ModelSectionTrainer
 from geartrain.strategies.model_parallel.gear.stage_runner import (
     GearLayout,
     GearMicrobatch,
@@ -43,7 +43,7 @@ from geartrain.training.authoring import Batches, Context, StepResult, Task, Wor
 from geartrain.training.core.context import Receiver
 
 _HEADER_BYTES = 24  # three int64 values
-_DROPPED, _TRAINED = 0, 1
+_STATUS_DROPPED, _STATUS_TRAINED = 0, 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,15 +119,15 @@ class _UpdateCounter:
 
     def set_microbatches(self, microbatches: Sequence[GearMicrobatch]) -> None:
         """Set the number and the largest size of the micro-batches in a step."""
-        self._num_microbatches, self._largest = len(microbatches), microbatches[0].count
+        self._num_microbatches, self._largest = len(microbatches), microbatches[0].num_samples
 
-    def weight(self, samples: int) -> float:
+    def microbatch_weight(self, samples: int) -> float:
         """Return a micro-batch's weight in the gradient mean, which is 1 for the largest size."""
         return samples / self._largest
 
-    def tick(self, samples: int) -> bool:
+    def count_microbatch(self, samples: int) -> bool:
         """Count a micro-batch and return whether an update is due."""
-        self.count, self.accumulated_weight = self.count + 1, self.accumulated_weight + self.weight(samples)
+        self.count, self.accumulated_weight = self.count + 1, self.accumulated_weight + self.microbatch_weight(samples)
         speed = min(self._speed, self._num_microbatches)
         due = speed > 0 and (self.num_updates + 1) * self._num_microbatches // speed <= self.count
         self.num_updates += due
@@ -140,11 +140,11 @@ class _UpdateCounter:
         self.count, self.num_updates, self.accumulated_weight = state
 
 
-class AsyncBottomWorker(Worker):
-    """Trains the bottom gear: sends activations and applies the gradients as they come back."""
+class AsyncFirstStageWorker(Worker):
+    """Trains the first model section: sends activations and applies the gradients as they come back."""
 
     def __init__(self, ctx: Context, task: Task, layout: GearLayout, limits: AsyncGearLimits) -> None:
-        self._stage, self._limits, self._groups = StageRunner(ctx, task, layout), limits, _make_groups(ctx)
+        self._stage, self._limits, self._groups = StageRunner(ctx, task, layout), limits, _make_process_groups(ctx)
         self.model, (self._trainer,) = self._stage.model, self._stage.trainers
         self._counter = _UpdateCounter(layout.plan.speeds[0])
         self._channel: _GearChannel | None = None
@@ -157,7 +157,7 @@ class AsyncBottomWorker(Worker):
         batch = batches.take().to(stage.ctx.device)
         microbatches, before = make_microbatches(batch.num_samples, stage), self._trainer.version
         self._counter.set_microbatches(microbatches)
-        channel = self._channel = self._channel or _GearChannel(stage, *self._groups, microbatches[0].count)
+        channel = self._channel = self._channel or _GearChannel(stage, *self._groups, microbatches[0].num_samples)
         self._ages, self._lost, self._microbatches_per_step = [], 0, len(microbatches)
         for microbatch in microbatches:
             while not self._saw_nonfinite and (len(self._in_flight) >= self._limits.max_in_flight or channel.ready()):
@@ -170,12 +170,12 @@ class AsyncBottomWorker(Worker):
         return StepResult(None, 0, self._trainer.version - before, staleness, {"lost": float(self._lost)})
 
     def _send(self, channel: _GearChannel, inputs: Tensor) -> None:
-        record = self._trainer.forward(inputs, needs_input_grad=False, stash=self._stage.layout.stash)
-        if not self._stage.layout.stash:  # forward will be recomputed, so keep only the inputs
+        record = self._trainer.forward(inputs, needs_input_grad=False, stash=self._stage.layout.stash_weights)
+        if not self._stage.layout.stash_weights:  # forward will be recomputed, so keep only the inputs
             record, output = ForwardRecord(inputs, inputs, ()), record.output.detach()
         else:
             output = record.output.detach()
-        channel.send(self._number, self._trainer.version, _TRAINED, output)
+        channel.send(self._number, self._trainer.version, _STATUS_TRAINED, output)
         self._in_flight[self._number] = (record, self._trainer.version, len(inputs))
         self._number += 1
 
@@ -190,15 +190,15 @@ class AsyncBottomWorker(Worker):
         first_element = gradient.view(-1)[0]
         self._trainer.flag_nonfinite(first_element - first_element)
         self._saw_nonfinite = self._saw_nonfinite or not bool(first_element.isfinite())
-        if status == _DROPPED:
+        if status == _STATUS_DROPPED:
             self._lost += 1
             return
-        if not self._stage.layout.stash:
+        if not self._stage.layout.stash_weights:
             record = self._trainer.forward(record.input, needs_input_grad=False)
         self._ages.append(self._trainer.version - version)
-        self._trainer.backward(record, gradient[:count] * self._counter.weight(count))
-        if self._counter.tick(count) or self._saw_nonfinite:
-            _update(self._trainer, self._counter)
+        self._trainer.backward(record, gradient[:count] * self._counter.microbatch_weight(count))
+        if self._counter.count_microbatch(count) or self._saw_nonfinite:
+            _step_with_mean_gradient(self._trainer, self._counter)
 
     def pause(self) -> None:
         while self._channel and self._in_flight and not self._saw_nonfinite:
@@ -210,7 +210,7 @@ class AsyncBottomWorker(Worker):
     def finish(self) -> None:
         self.pause()
         if self._counter.accumulated_weight:
-            _update(self._trainer, self._counter)
+            _step_with_mean_gradient(self._trainer, self._counter)
         if self._channel:
             self._channel.flush()
         self._stage.gather_full_model()
@@ -235,11 +235,11 @@ class _ActivationMessage:
     rows: Tensor
 
 
-class AsyncTopWorker(Worker):
-    """Trains the top gear on the newest activations, and replays buffered ones while idle."""
+class AsyncLastStageWorker(Worker):
+    """Trains the last model section on the newest activations, and replays buffered ones while idle."""
 
     def __init__(self, ctx: Context, task: Task, layout: GearLayout, limits: AsyncGearLimits) -> None:
-        self._stage, self._limits, self._groups = StageRunner(ctx, task, layout), limits, _make_groups(ctx)
+        self._stage, self._limits, self._groups = StageRunner(ctx, task, layout), limits, _make_process_groups(ctx)
         self.model, (self._trainer,) = self._stage.model, self._stage.trainers
         self._counter = _UpdateCounter(layout.plan.speeds[1])
         self._rng = ctx.rng("replay")
@@ -253,17 +253,17 @@ class AsyncTopWorker(Worker):
     def step(self, batches: Batches) -> StepResult:
         before, losses, ages, total_replays = self._trainer.version, list[Tensor](), list[int](), 0
         if self._channel is None:
-            self._fetch(batches)
-            self._channel = _GearChannel(self._stage, *self._groups, self._microbatches[0].count)
+            self._load_next_targets(batches)
+            self._channel = _GearChannel(self._stage, *self._groups, self._microbatches[0].num_samples)
         samples = 0
         for _ in self._microbatches:
             message, replays = self._next_message(self._channel)
             total_replays += replays
             while message.number // len(self._microbatches) >= self._batches_taken:
-                self._fetch(batches)
+                self._load_next_targets(batches)
             age, targets = self._newest - message.version, self._targets.pop(message.number)
             if age > self._limits.max_staleness:
-                self._channel.send(message.number, self._trainer.version, _DROPPED, None)
+                self._channel.send(message.number, self._trainer.version, _STATUS_DROPPED, None)
                 continue
             losses.append(self._train(message, targets, self._channel))
             ages.append(age)
@@ -274,7 +274,7 @@ class AsyncTopWorker(Worker):
         self._trainer.advance_schedule()
         return StepResult(mean, samples, self._trainer.version - before, staleness, values)
 
-    def _fetch(self, batches: Batches) -> None:
+    def _load_next_targets(self, batches: Batches) -> None:
         """Load the next global batch and store its targets by micro-batch sequence number."""
         batch = batches.take().to(self._stage.ctx.device)
         self._microbatches = make_microbatches(batch.num_samples, self._stage)
@@ -290,22 +290,22 @@ class AsyncTopWorker(Worker):
         replays = 0
         while True:
             while channel.ready():
-                self._collect(channel)
+                self._receive_activations(channel)
             if self._mailbox:
                 return self._mailbox.pop(), replays
-            if replays < self._limits.replay and self._buffer and self._may_replay():
-                self._replay()
+            if replays < self._limits.replay and self._buffer and self._may_replay_activations():
+                self._replay_activations()
                 replays += 1
             else:
-                self._collect(channel)
+                self._receive_activations(channel)
 
-    def _collect(self, channel: _GearChannel) -> None:
+    def _receive_activations(self, channel: _GearChannel) -> None:
         number, version, _, rows = channel.get()
         self._mailbox.append(_ActivationMessage(number, version, rows))
         self._newest = max(self._newest, version)
 
-    def _may_replay(self) -> bool:
-        """Return whether another update keeps the update ratio in bounds: u_B + 1 <= 2 R max(1, u_A)."""
+    def _may_replay_activations(self) -> bool:
+        """Return whether one more update keeps the last-to-first stage update ratio within twice its target."""
         slow, fast = self._stage.plan.speeds
         return not slow or (self._trainer.version + 1) * slow <= 2 * fast * max(1, self._newest)
 
@@ -314,12 +314,12 @@ class AsyncTopWorker(Worker):
         loss, gradient = self._forward_backward(rows, targets, self._stage.needs_input_grad[1])
         if gradient is not None:
             gradient.view(-1)[0] += loss - loss
-        channel.send(message.number, self._trainer.version, _TRAINED, gradient)
+        channel.send(message.number, self._trainer.version, _STATUS_TRAINED, gradient)
         self._update(len(targets))
         self._buffer.append((rows, targets))
         return loss
 
-    def _replay(self) -> None:
+    def _replay_activations(self) -> None:
         chosen = int(torch.randint(len(self._buffer), (), generator=self._rng, device=self._rng.device))
         rows, targets = self._buffer[chosen]
         self._forward_backward(rows, targets, False)
@@ -327,7 +327,7 @@ class AsyncTopWorker(Worker):
 
     def _forward_backward(self, rows: Tensor, targets: Tensor, needs_input_grad: bool) -> tuple[Tensor, Tensor | None]:
         """Run forward and backward. Return the loss and, if requested, the input gradient."""
-        weight, compute = self._counter.weight(len(targets)), partial(self._stage.loss, targets=targets)
+        weight, compute = self._counter.microbatch_weight(len(targets)), partial(self._stage.loss, targets=targets)
         record = self._trainer.forward(rows, needs_input_grad=needs_input_grad, compute=compute)
         loss = record.output.detach()
         gradient = self._trainer.backward(record, torch.full_like(loss, weight))
@@ -335,15 +335,15 @@ class AsyncTopWorker(Worker):
         return loss, gradient if gradient is None or weight == 1 else gradient / weight
 
     def _update(self, samples: int) -> None:
-        if self._counter.tick(samples):
-            _update(self._trainer, self._counter)
+        if self._counter.count_microbatch(samples):
+            _step_with_mean_gradient(self._trainer, self._counter)
 
     def apply_pending_updates(self) -> None:
         self._stage.gather_full_model()
 
     def finish(self) -> None:
         if self._counter.accumulated_weight:
-            _update(self._trainer, self._counter)
+            _step_with_mean_gradient(self._trainer, self._counter)
         if self._channel:
             self._channel.flush()
         self._stage.gather_full_model()
@@ -369,16 +369,16 @@ class AsyncTopWorker(Worker):
         self._trainer.close()
 
 
-def _make_groups(ctx: Context) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
+def _make_process_groups(ctx: Context) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
     """Create one process group per direction, since each is received by its own background task."""
     up, down = ctx.group(range(ctx.num_workers)), ctx.group(range(ctx.num_workers))
     assert up is not None and down is not None, "both workers are in them"
     return up, down
 
 
-def _update(trainer: GearTrainer, counter: _UpdateCounter) -> None:
-    """Update a gear with the mean gradient over all samples since its last update."""
+def _step_with_mean_gradient(trainer: ModelSectionTrainer, counter: _UpdateCounter) -> None:
+    """Update a model section with the mean gradient over all samples since its last update."""
     if counter.accumulated_weight != 1:
-        trainer.rescale(1 / counter.accumulated_weight)
+        trainer.rescale_gradients(1 / counter.accumulated_weight)
     counter.accumulated_weight = 0.0
     trainer.update()

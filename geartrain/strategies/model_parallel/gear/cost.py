@@ -25,9 +25,9 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
 from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
 from geartrain.perf.compute.compute import step_times
-from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec
-from geartrain.strategies.model_parallel.gear.components import overlapping_peers, sample_range
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec
 from geartrain.strategies.model_parallel.gear.planning import GearPlan, GearTimes
+from geartrain.strategies.model_parallel.gear.section_trainer import overlapping_peers, sample_range
 
 _HEADER_BYTES = 24
 _SIMULATED_STEPS = 6  # enough to reach the steady state
@@ -54,15 +54,15 @@ class GearCost:
         layers_by_block: list[list[Layer]] = [[] for _ in blocks]
         current = 0
         for layer in self._workload.layers:
-            if layer.name != UNUSED:
+            if layer.name != UNUSED_PARAMS_LAYER:
                 current = next((k for k, block in enumerate(blocks) if block.contains(layer.name)), current)
                 layers_by_block[current if layer.name != "(loss)" else -1].append(layer)
         return layers_by_block
 
-    def times(self) -> GearTimes:
+    def estimate_block_times(self) -> GearTimes:
         """Estimate the planning times that `planning.measure_times` measures in a run, for eight samples."""
         samples = 8
-        per_block = [sum(self._seconds(layers, 0, samples)) for layers in self._layers]
+        per_block = [sum(self._forward_backward_seconds(layers, 0, samples)) for layers in self._layers]
         boundary = [0.0] * len(per_block)
         if self._placement.num_workers > 1:
             sizes = [samples * block.numel * block.element_size for block in self._workload.blocks]
@@ -70,14 +70,14 @@ class GearCost:
                 transfer_time(self._placement, [(0, 1, size)]) + transfer_time(self._placement, [(1, 0, size)])
                 for size in sizes
             ]
-        return GearTimes(blocks=per_block, round_trips=boundary)
+        return GearTimes(block_compute_seconds=per_block, round_trip_seconds=boundary)
 
     @cached_property
     def _layer_indices(self) -> dict[int, int]:
         """Map from `id(layer)` to its index in the workload, because comparing layers is slow."""
         return {id(layer): at for at, layer in enumerate(self._workload.layers)}
 
-    def _seconds(self, layers: Sequence[Layer], rank: int, samples: int) -> tuple[float, float]:
+    def _forward_backward_seconds(self, layers: Sequence[Layer], rank: int, samples: int) -> tuple[float, float]:
         """Return the forward and backward seconds of `layers` on a rank's device."""
         times = step_times(self._workload, self._placement.device(rank), samples, self._compute_model)
         at = [self._layer_indices[id(layer)] for layer in layers]
@@ -108,8 +108,8 @@ class GearCost:
             ]
         else:
             period, period_without_network = (
-                timeline.period(include_network=True),
-                timeline.period(include_network=False),
+                timeline.steady_state_step_time(include_network=True),
+                timeline.steady_state_step_time(include_network=False),
             )
         exposed = max(0.0, period - period_without_network)
         comm_seconds = sum(
@@ -121,24 +121,24 @@ class GearCost:
             wait=max(0.0, period_without_network - compute),
             hidden_communication=max(0.0, comm_seconds - exposed),
             sent=self._traffic(plan, timeline, free=bool(max_in_flight)),
-            memory=self._memory(plan, timeline),
+            memory=self._peak_memory(plan, timeline),
             notes=tuple(notes),
         )
 
     def parameters(self, gears: Sequence[int], plan: GearPlan) -> list[ParameterSpec]:
-        """Return the trainable parameters of the given gears."""
+        """Return the trainable parameters of the given model sections (gears)."""
         modules = [self._workload.blocks[index] for gear in gears for index in plan.blocks[gear]]
         return [p for p in self._workload.parameters if any(block.contains(p.name) for block in modules)]
 
     def updated_parameters(self, gear: int, plan: GearPlan) -> list[ParameterSpec]:
-        """Return the parameters that a gear updates, which is none at speed 0."""
+        """Return the parameters that a model section (gear) updates; none if it is frozen."""
         return self.parameters([gear], plan) if plan.speeds[gear] else []
 
     def _traffic(self, plan: GearPlan, timeline: _StepTimeline, *, free: bool) -> tuple[Traffic, ...]:
         sent = [Traffic()] * self._placement.num_ranks
         for index in range(len(plan.stages) - 1):
-            lower, upper = timeline.workers(index), timeline.workers(index + 1)
-            size = timeline.row_bytes(index)
+            lower, upper = timeline.stage_ranks(index), timeline.stage_ranks(index + 1)
+            size = timeline.activation_bytes_per_sample(index)
             for count in timeline.sizes:
                 pieces = [(rank, *piece) for rank in lower for piece in overlapping_peers(count, lower, upper, rank)]
                 for rank, other, rows in pieces:
@@ -148,14 +148,14 @@ class GearCost:
                     if free or timeline.receives_gradients(index):
                         sent[other] += message
         for gear, workers in enumerate(plan.workers):
-            for _ in range(timeline.updates(gear) if len(workers) > 1 else 0):
-                _, each = self.all_reduce(gear, plan)
+            for _ in range(timeline.updates_per_step(gear) if len(workers) > 1 else 0):
+                _, each = self.all_reduce_cost(gear, plan)
                 for rank, traffic in zip(workers, each, strict=True):
                     sent[rank] += traffic
         return tuple(sent)
 
-    def all_reduce(self, gear: int, plan: GearPlan) -> tuple[float, tuple[Traffic, ...]]:
-        """Return the seconds and per-rank traffic of all-reducing a gear's gradients."""
+    def all_reduce_cost(self, gear: int, plan: GearPlan) -> tuple[float, tuple[Traffic, ...]]:
+        """Return the seconds and per-rank traffic of all-reducing a model section's gradients."""
         size, workers = self._workload.element_size, plan.workers[gear]
         nbytes = sum(p.numel for p in self.updated_parameters(gear, plan)) * size
         if not nbytes or len(workers) == 1:
@@ -163,14 +163,14 @@ class GearCost:
         return native_collective_cost(self._placement, "all_reduce", nbytes, size, workers)
 
     def update_time(self, gear: int, plan: GearPlan) -> float:
-        """Return the seconds of one update of a gear, including its all-reduce."""
+        """Return the seconds of one optimizer step of a model section, including its all-reduce."""
         own, rank = self.updated_parameters(gear, plan), plan.workers[gear][0]
         numel = sum(p.numel for p in own)
         if not numel:
             return 0.0
         seconds = cost_terms.update_time(self._placement, rank, numel, len(own), self._workload, self._compute_model)
         if len(plan.workers[gear]) > 1:
-            seconds += self.memory_time(rank, 2 * numel, 1) + self.all_reduce(gear, plan)[0]
+            seconds += self.memory_time(rank, 2 * numel, 1) + self.all_reduce_cost(gear, plan)[0]
         return seconds
 
     def memory_time(self, rank: int, numel: float, kernels: int) -> float:
@@ -192,9 +192,9 @@ class GearCost:
         runs_backward = needs_input_grad or bool(self.updated_parameters(gear, plan))
         for rank in workers:
             rows = len(sample_range(count, workers, rank))
-            forward, backward = self._seconds(layers, rank, rows) if rows else (0.0, 0.0)
+            forward, backward = self._forward_backward_seconds(layers, rank, rows) if rows else (0.0, 0.0)
             if gear and not needs_input_grad and rows:
-                backward -= self._seconds(first, rank, rows)[1] / 2
+                backward -= self._forward_backward_seconds(first, rank, rows)[1] / 2
             times.append((forward, backward * runs_backward))
         return _MicrobatchTimes(max(f for f, _ in times), max(b for _, b in times))
 
@@ -210,14 +210,14 @@ class GearCost:
         latency = max((self._placement.route(source, target).latency for source, target, _ in flows), default=0.0)
         return max(0.0, transfer_time(self._placement, flows) - latency), latency
 
-    def _memory(self, plan: GearPlan, timeline: _StepTimeline) -> dict[str, int]:
-        """Return the largest per-worker memory: the full model, plus training state for its own gears."""
+    def _peak_memory(self, plan: GearPlan, timeline: _StepTimeline) -> dict[str, int]:
+        """Return the largest per-worker memory: the full model, plus training state for its own sections."""
         workload, peak = self._workload, dict[str, int]()
         for index, gears in enumerate(plan.stages):
             trained_bytes = (
                 sum(p.numel for gear in gears for p in self.updated_parameters(gear, plan)) * workload.element_size
             )
-            rows = len(sample_range(timeline.sizes[0], timeline.workers(index), timeline.workers(index)[0]))
+            rows = len(sample_range(timeline.sizes[0], timeline.stage_ranks(index), timeline.stage_ranks(index)[0]))
             held = 1 if index == len(plan.stages) - 1 else len(timeline.sizes)
             layers = [layer for gear in gears for block in plan.blocks[gear] for layer in self._layers[block]]
             stage_memory = {
@@ -225,7 +225,9 @@ class GearCost:
                 "gradients": trained_bytes,
                 "optimizer": round(trained_bytes * workload.optimizer_state),
                 "activations": round(held * rows * sum(layer.activation for layer in layers)),
-                "mesh": len(timeline.sizes) * rows * timeline.row_bytes(min(index, len(plan.stages) - 2))
+                "mesh": len(timeline.sizes)
+                * rows
+                * timeline.activation_bytes_per_sample(min(index, len(plan.stages) - 2))
                 if index or held > 1
                 else 0,
             }
@@ -249,23 +251,26 @@ class _StepTimeline:
         gears, cost_model, plan = self._plan.stages[index], self._cost_model, self._plan
         each = [
             cost_model.microbatch_times(
-                gear, plan, self.sizes[microbatch], needs_input_grad=bool(gear) and self._trained_below(gear)
+                gear,
+                plan,
+                self.sizes[microbatch],
+                needs_input_grad=bool(gear) and self._has_trainable_earlier_section(gear),
             )
             for gear in gears
         ]
-        forward = sum(t.forward for t in each) + (self._stash_time(index) if microbatch == 0 else 0.0)
+        forward = sum(t.forward for t in each) + (self._weight_stash_time(index) if microbatch == 0 else 0.0)
         adding = sum(self._accumulate_time(gear, microbatch) for gear in gears)
         # One kernel for each non-finite flag (parameter and input gradients), and one for the initial gradient.
-        marks = 1 + len(gears) + (1 if index and self._trained_below(gears[0]) else 0)
+        marks = 1 + len(gears) + (1 if index and self._has_trainable_earlier_section(gears[0]) else 0)
         marking = cost_model.memory_time(plan.workers[gears[0]][0], 0.0, marks + (index == len(plan.stages) - 1))
-        runs_backward = self._trained_below(gears[-1] + 1)
+        runs_backward = self._has_trainable_earlier_section(gears[-1] + 1)
         return _MicrobatchTimes(forward, sum(t.backward for t in each) + (adding + marking if runs_backward else 0.0))
 
-    def _trained_below(self, gear: int) -> bool:
+    def _has_trainable_earlier_section(self, gear: int) -> bool:
         return any(self._cost_model.updated_parameters(lower_gear, self._plan) for lower_gear in range(gear))
 
-    def _stash_time(self, index: int) -> float:
-        """Return the seconds that a non-final stage spends stashing weights of gears with speed above 1."""
+    def _weight_stash_time(self, index: int) -> float:
+        """Return the seconds that a non-final stage spends stashing weights that are updated several times per step."""
         if not self._stash or index == len(self._plan.stages) - 1:
             return 0.0
         seconds = 0.0
@@ -284,10 +289,10 @@ class _StepTimeline:
         own = self._cost_model.updated_parameters(gear, self._plan)
         return self._cost_model.memory_time(self._plan.workers[gear][0], 3 * sum(p.numel for p in own), len(own))
 
-    def workers(self, index: int) -> range:
+    def stage_ranks(self, index: int) -> range:
         return self._plan.workers[self._plan.stages[index][0]]
 
-    def row_bytes(self, index: int) -> int:
+    def activation_bytes_per_sample(self, index: int) -> int:
         """Return the activation bytes per sample that a stage sends on; 0 for the last stage."""
         if not 0 <= index < len(self._plan.stages) - 1:
             return 0
@@ -296,10 +301,10 @@ class _StepTimeline:
 
     def receives_gradients(self, index: int) -> bool:
         """Return whether a stage receives gradients from the next one."""
-        return self._trained_below(self._plan.stages[index][-1] + 1)
+        return self._has_trainable_earlier_section(self._plan.stages[index][-1] + 1)
 
-    def updates(self, gear: int) -> int:
-        """Return the number of updates of a gear per step, including replay."""
+    def updates_per_step(self, gear: int) -> int:
+        """Return a model section's optimizer updates per step, including those on replayed activations."""
         last = gear == len(self._plan.blocks) - 1
         trained = bool(self._cost_model.updated_parameters(gear, self._plan))
         return trained * len(self._plan.update_points(gear, len(self.sizes))) * (1 + self._plan.replay * last)
@@ -311,11 +316,15 @@ class _StepTimeline:
     def boundary_time(self, index: int) -> tuple[float, float]:
         """Return the transmission time and latency of the first micro-batch from a stage to the next."""
         return self._cost_model.boundary_transfer_time(
-            self._plan, self.workers(index), self.workers(index + 1), self.sizes[0], self.row_bytes(index)
+            self._plan,
+            self.stage_ranks(index),
+            self.stage_ranks(index + 1),
+            self.sizes[0],
+            self.activation_bytes_per_sample(index),
         )
 
     def _replay_time(self) -> float:
-        """Return the seconds per step that the top gear spends replaying stored activations."""
+        """Return the seconds per step that the last model section spends retraining on stored activations."""
         gear, times = len(self._plan.blocks) - 1, 0.0
         for microbatch, count in enumerate(self.sizes):
             once = self._cost_model.microbatch_times(gear, self._plan, count, needs_input_grad=False)
@@ -348,7 +357,7 @@ class _StepTimeline:
             program += [("down", microbatch) for microbatch in range(begin, end)]
         return program
 
-    def period(self, *, include_network: bool) -> float:
+    def steady_state_step_time(self, *, include_network: bool) -> float:
         """Return the steady-state step time in seconds."""
         num_stages = len(self._plan.stages)
         clock, ends = [0.0] * num_stages, [0.0]
@@ -389,14 +398,14 @@ class _StepTimeline:
                         link_free_times,
                         include_network=include_network,
                     )
-                    clock[index] += self._updates_after(index, direction, microbatch)
+                    clock[index] += self._update_time_after_microbatch(index, direction, microbatch)
         clock[last] += self._replay_time()
 
     def _compute_time(self, index: int, direction: str, microbatch: int) -> float:
         times = self._times[index][microbatch]
         return times.forward if direction == "up" else times.backward
 
-    def _updates_after(self, index: int, direction: str, microbatch: int) -> float:
+    def _update_time_after_microbatch(self, index: int, direction: str, microbatch: int) -> float:
         if direction == "up":
             return 0.0
         count = len(self.sizes)

@@ -22,15 +22,15 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.models.tracing.sequential import as_sequential
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.models.tracing.sequential_blocks import as_sequential
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.workload.spec import Block
 from geartrain.training.authoring import Batch, Context, StrategyError, Task
 
-MEASURED, EVEN = "measured", "even"
+MEASURED_OPTION, EVEN_SPLIT_OPTION = "measured", "even"
 
-_SAMPLES = 8  # size of the timed micro-batch; only ratios matter, and every task has this many
-_REPEATS = 3
+_TIMING_BATCH_SIZE = 8  # size of the timed micro-batch; only ratios matter, and every task has this many
+_NUM_TIMING_REPEATS = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,8 +45,8 @@ class GearOptions:
 
     @property
     def needs_measurement(self) -> bool:
-        """Whether anything is chosen by measurement."""
-        return MEASURED in (self.split_points, self.speeds, self.workers)
+        """Whether any option is to be chosen from measured compute and transfer times."""
+        return MEASURED_OPTION in (self.split_points, self.speeds, self.workers)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +71,10 @@ class GearPlan:
         return max(self.speeds)
 
     def update_points(self, gear: int, count: int) -> tuple[int, ...]:
-        """Return after which of `count` micro-batches a gear updates: floor(u * count / speed), u >= 1."""
+        """Return the micro-batch counts after which a model section updates, spread evenly over `count`.
+
+        Update u >= 1 follows micro-batch `floor(u * count / speed)`, where `speed` is the updates per step.
+        """
         speed = self.speeds[gear]
         if speed >= count:
             return tuple(range(1, count + 1))
@@ -79,7 +82,7 @@ class GearPlan:
 
     @property
     def stages(self) -> tuple[range, ...]:
-        """Ranges of consecutive gears that run on the same workers, bottom first; usually single gears."""
+        """Ranges of consecutive model sections (gears) that run on the same workers, in forward order."""
         groups = itertools.groupby(range(len(self.blocks)), key=lambda gear: self.workers[gear])
         return tuple(range(members[0], members[-1] + 1) for _, group in groups for members in [list(group)])
 
@@ -89,12 +92,12 @@ class GearTimes:
     """Per-block timings from which a gear plan is chosen.
 
     Attributes:
-        blocks: Forward plus backward seconds of each block for one micro-batch.
-        round_trips: Seconds to send each block's output to another worker and its gradient back.
+        block_compute_seconds: Forward plus backward seconds of each block for one micro-batch.
+        round_trip_seconds: Seconds to send each block's output to another worker and its gradient back.
     """
 
-    blocks: Sequence[float]
-    round_trips: Sequence[float]
+    block_compute_seconds: Sequence[float]
+    round_trip_seconds: Sequence[float]
 
 
 def check_options(options: GearOptions) -> None:
@@ -107,21 +110,23 @@ def check_options(options: GearOptions) -> None:
             f"name the first part of each "
             "gear but the bottom one, like split_points=hidden or split_points=body+head, or give even or measured"
         )
-    if options.speeds == MEASURED and options.replay:
+    if options.speeds == MEASURED_OPTION and options.replay:
         raise StrategyError("gear: speeds=measured chooses the replay, too; leave replay out, or give the speeds")
-    if options.speeds != MEASURED and not any(_parse_speeds(options)):
+    if options.speeds != MEASURED_OPTION and not any(_parse_speeds(options)):
         raise StrategyError(f"gear: with speeds={options.speeds} nothing is ever updated; give one gear a speed")
-    if options.speeds != MEASURED and options.replay and not _parse_speeds(options)[-1]:
+    if options.speeds != MEASURED_OPTION and options.replay and not _parse_speeds(options)[-1]:
         raise StrategyError(
             "gear: a top gear of speed 0 learns nothing from replay; leave replay out, or give it a speed"
         )
-    if options.workers not in (EVEN, MEASURED) and not all(_parse_integers("workers", options.workers, gears)):
+    if options.workers not in (EVEN_SPLIT_OPTION, MEASURED_OPTION) and not all(
+        _parse_integers("workers", options.workers, gears)
+    ):
         raise StrategyError(f"gear: workers={options.workers} leaves a gear without any; give each one or more")
 
 
 def check_workers(options: GearOptions, num_workers: int) -> None:
-    """Raise `StrategyError` if the per-gear worker counts do not add up to `num_workers`."""
-    if options.workers in (EVEN, MEASURED):
+    """Raise `StrategyError` if the worker counts of the model sections do not add up to `num_workers`."""
+    if options.workers in (EVEN_SPLIT_OPTION, MEASURED_OPTION):
         return
     requested = sum(_parse_integers("workers", options.workers, options.gears))
     if requested != num_workers:
@@ -156,20 +161,20 @@ def make_plan(
     candidates = [
         _plan_with_speeds(options, split, assignment, measured_times) for split in splits for assignment in workers
     ]
-    return min(candidates, key=lambda plan: _score(plan, measured_times))
+    return min(candidates, key=lambda plan: _score_plan(plan, measured_times))
 
 
 def stage_times(plan: GearPlan, times: GearTimes) -> list[float]:
     """Return each stage's seconds for one micro-batch, excluding replay."""
     timings = []
     for stage in plan.stages:
-        own = sum(times.blocks[block] for gear in stage for block in plan.blocks[gear])
+        own = sum(times.block_compute_seconds[block] for gear in stage for block in plan.blocks[gear])
         timings.append(own / len(plan.workers[stage[0]]))
     return timings
 
 
-def _score(plan: GearPlan, times: GearTimes) -> float:
-    crossings = sum(times.round_trips[plan.blocks[stage[-1]][-1]] for stage in plan.stages[:-1])
+def _score_plan(plan: GearPlan, times: GearTimes) -> float:
+    crossings = sum(times.round_trip_seconds[plan.blocks[stage[-1]][-1]] for stage in plan.stages[:-1])
     return max(stage_times(plan, times)) + crossings / plan.num_microbatches
 
 
@@ -178,7 +183,7 @@ def _plan_with_speeds(
 ) -> GearPlan:
     """Build the plan for a given split and worker assignment, choosing speeds if they are "measured"."""
     base_plan = GearPlan(blocks=blocks, workers=workers, speeds=(1,) * len(blocks), replay=0)
-    if options.speeds != MEASURED:
+    if options.speeds != MEASURED_OPTION:
         return GearPlan(blocks=blocks, workers=workers, speeds=tuple(_parse_speeds(options)), replay=options.replay)
     seconds = stage_times(base_plan, times)
     top_speed = max(1, round(max(seconds[:-1]) / seconds[-1])) if len(seconds) > 1 and seconds[-1] else 1
@@ -189,7 +194,7 @@ def _plan_with_speeds(
 
 
 def _split_point_names(options: GearOptions) -> list[str] | None:
-    return None if options.split_points in (EVEN, MEASURED) else options.split_points.split("+")
+    return None if options.split_points in (EVEN_SPLIT_OPTION, MEASURED_OPTION) else options.split_points.split("+")
 
 
 def _parse_speeds(options: GearOptions) -> list[int]:
@@ -197,10 +202,10 @@ def _parse_speeds(options: GearOptions) -> list[int]:
 
 
 def _parse_integers(key: str, text: str, count: int) -> list[int]:
-    """Parse a string like `1-4` into one integer per gear, bottom first."""
+    """Parse a string like `1-4` into one integer per model section, in forward order."""
     pieces = text.split("-")
     if len(pieces) != count or not all(piece.isdecimal() for piece in pieces):
-        also = MEASURED if key == "speeds" else f"{EVEN} or {MEASURED}"
+        also = MEASURED_OPTION if key == "speeds" else f"{EVEN_SPLIT_OPTION} or {MEASURED_OPTION}"
         raise StrategyError(
             f"gear: {key}={text!r} does not fit; give an integer for each of the {count} gears, bottom first, "
             f"like {'-'.join(['1'] * (count - 1) + ['4'])}, or {also}"
@@ -211,11 +216,11 @@ def _parse_integers(key: str, text: str, count: int) -> list[int]:
 def _candidate_splits(options: GearOptions, blocks: Sequence[Block]) -> Iterator[tuple[range, ...]]:
     """Yield every partition of the blocks that the options allow."""
     count, names = len(blocks), _split_point_names(options)
-    if options.split_points == MEASURED:
+    if options.split_points == MEASURED_OPTION:
         for boundaries in itertools.combinations(range(1, count), options.gears - 1):
-            yield _ranges((0, *boundaries, count))
+            yield _ranges_from_boundaries((0, *boundaries, count))
     elif names is None:
-        yield _ranges(_even_bounds(count, options.gears))
+        yield _ranges_from_boundaries(_even_split_boundaries(count, options.gears))
     else:
         first = {block.modules[0]: index for index, block in enumerate(blocks)}
         boundaries = tuple(first.get(name, 0) for name in names)
@@ -225,32 +230,32 @@ def _candidate_splits(options: GearOptions, blocks: Sequence[Block]) -> Iterator
                 "in order, parts at which the model can be cut: "
                 f"{', '.join(list(first)[1:])}"
             )
-        yield _ranges((0, *boundaries, count))
+        yield _ranges_from_boundaries((0, *boundaries, count))
 
 
 def _candidate_assignments(options: GearOptions, num_workers: int) -> Iterator[tuple[range, ...]]:
-    """Yield every allowed assignment of workers to gears. With too few workers, adjacent gears share."""
+    """Yield every allowed assignment of workers to model sections. With too few workers, adjacent ones share."""
     gears, requested = options.gears, options.workers
-    if requested not in (EVEN, MEASURED):
+    if requested not in (EVEN_SPLIT_OPTION, MEASURED_OPTION):
         check_workers(options, num_workers)
-        yield _ranges((0, *itertools.accumulate(_parse_integers("workers", requested, gears))))
+        yield _ranges_from_boundaries((0, *itertools.accumulate(_parse_integers("workers", requested, gears))))
     elif num_workers < gears:
-        shared = _ranges(_even_bounds(gears, num_workers))
+        shared = _ranges_from_boundaries(_even_split_boundaries(gears, num_workers))
         yield tuple(range(worker, worker + 1) for worker, members in enumerate(shared) for _ in members)
-    elif requested == MEASURED:
+    elif requested == MEASURED_OPTION:
         for boundaries in itertools.combinations(range(1, num_workers), gears - 1):
-            yield _ranges((0, *boundaries, num_workers))
+            yield _ranges_from_boundaries((0, *boundaries, num_workers))
     else:
-        yield _ranges(_even_bounds(num_workers, gears))
+        yield _ranges_from_boundaries(_even_split_boundaries(num_workers, gears))
 
 
-def _even_bounds(total: int, count: int) -> tuple[int, ...]:
+def _even_split_boundaries(total: int, count: int) -> tuple[int, ...]:
     """Return the `count + 1` bounds of an even split of `total`. The first ranges take the remainder."""
     size, extra = divmod(total, count)
     return tuple(index * size + min(index, extra) for index in range(count + 1))
 
 
-def _ranges(ends: Sequence[int]) -> tuple[range, ...]:
+def _ranges_from_boundaries(ends: Sequence[int]) -> tuple[range, ...]:
     return tuple(range(begin, end) for begin, end in itertools.pairwise(ends))
 
 
@@ -262,18 +267,18 @@ def measure_times(ctx: Context, task: Task, blocks: Sequence[Block], dtype: torc
 
     This runs before the first step and also advances a virtual clock. Devices and links are assumed to be homogeneous.
     """
-    timings = torch.zeros(2 * len(blocks), dtype=torch.float64, device="cpu" if ctx.meta else ctx.device)
+    timings = torch.zeros(2 * len(blocks), dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
     if ctx.rank == 0:
         timings[: len(blocks)] = torch.tensor(_measure_blocks(ctx, task, blocks), dtype=torch.float64)
     if ctx.num_workers > 1 and ctx.rank < 2:
         for index, block in enumerate(blocks):
-            probe = torch.zeros((_SAMPLES, *block.shape), dtype=dtype, device=ctx.device)
-            seconds = median(_time_round_trip(ctx, probe) for _ in range(_REPEATS))
+            probe = torch.zeros((_TIMING_BATCH_SIZE, *block.shape), dtype=dtype, device=ctx.device)
+            seconds = median(_time_round_trip(ctx, probe) for _ in range(_NUM_TIMING_REPEATS))
             if ctx.rank == 0:
                 timings[len(blocks) + index] = seconds
     dist.broadcast(timings, group=ctx.workers, group_src=0)
     values = timings.tolist()
-    return GearTimes(blocks=values[: len(blocks)], round_trips=values[len(blocks) :])
+    return GearTimes(block_compute_seconds=values[: len(blocks)], round_trip_seconds=values[len(blocks) :])
 
 
 def _time_round_trip(ctx: Context, tensor: Tensor) -> float:
@@ -291,14 +296,14 @@ def _measure_blocks(ctx: Context, task: Task, blocks: Sequence[Block]) -> list[f
     """Return each block's median forward plus backward seconds, after one warm-up run."""
     with uncharged():
         model = task.build_model(ctx.seed).to(ctx.device)
-        batch = task.example_batch(_SAMPLES).to(ctx.device)
+        batch = task.example_batch(_TIMING_BATCH_SIZE).to(ctx.device)
     activations, seconds = batch.inputs, []
     for index, block in enumerate(blocks):
         module = as_sequential(model, block.modules)
         inputs = activations.detach().requires_grad_(index > 0)
         leaves = [p for p in module.parameters() if p.requires_grad] + ([inputs] if index else [])
         timings = []
-        for _ in range(_REPEATS + 1):
+        for _ in range(_NUM_TIMING_REPEATS + 1):
             begin = ctx.clock.now()
             if index == len(blocks) - 1:
                 activations = task.compute_loss(module, Batch.pair(inputs, batch.targets, 1.0)).mean

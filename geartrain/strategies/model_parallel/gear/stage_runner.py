@@ -23,10 +23,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.models.tracing.sequential import as_sequential
+from geartrain.models.tracing.sequential_blocks import as_sequential
 from geartrain.perf.workload.spec import Block
-from geartrain.strategies.model_parallel.gear.components import ForwardRecord, GearTrainer, StageBoundary, sample_range
 from geartrain.strategies.model_parallel.gear.planning import GearPlan
+from geartrain.strategies.model_parallel.gear.section_trainer import (
+    ForwardRecord,
+    ModelSectionTrainer,
+    StageBoundary,
+    sample_range,
+)
 from geartrain.training.authoring import Batch, Batches, Context, StepResult, Task, Worker
 from geartrain.training.core.backward import find_nonfinite_flag_param, first_element
 
@@ -38,28 +43,28 @@ class GearLayout:
     Attributes:
         blocks: The model's blocks.
         dtype: Dtype of the activations between blocks.
-        stash: Whether backward uses the parameters of its forward pass, despite updates in between.
-        max_scale: Cap on a gear's learning rate multiplier, which is its number of micro-batches per update.
+        stash_weights: Whether backward uses the parameters of its forward pass, despite updates in between.
+        max_lr_scale: Cap on a gear's learning rate multiplier, which is its number of micro-batches per update.
     """
 
     plan: GearPlan
     blocks: Sequence[Block]
     dtype: torch.dtype
-    stash: bool
-    max_scale: int
+    stash_weights: bool
+    max_lr_scale: int
 
     def modules(self, gear: int) -> list[str]:
-        """Return the names of a gear's submodules."""
+        """Return the submodule names of a model section (gear)."""
         return [name for index in self.plan.blocks[gear] for name in self.blocks[index].modules]
 
     def output_shape(self, gear: int) -> tuple[int, ...]:
-        """Return the shape of a gear's output for one sample."""
+        """Return the output shape of a model section (gear) for one sample."""
         return self.blocks[self.plan.blocks[gear][-1]].shape
 
     def lr_scale(self, gear: int) -> float:
-        """Return the multiplier of a gear's learning rate."""
+        """Return the learning rate multiplier of a model section (gear)."""
         speed = self.plan.speeds[gear]
-        return min(self.plan.num_microbatches / speed, self.max_scale) if speed else 1.0
+        return min(self.plan.num_microbatches / speed, self.max_lr_scale) if speed else 1.0
 
 
 class StageRunner:
@@ -85,7 +90,7 @@ class StageRunner:
         group = next((candidate for candidate in groups if candidate is not None), None)
         modules = [as_sequential(self.model, layout.modules(gear)) for gear in range(len(plan.blocks))]
         self.trainers = [
-            GearTrainer(
+            ModelSectionTrainer(
                 task, self.model, modules[gear], speed=plan.speeds[gear], group=group, scale=layout.lr_scale(gear)
             )
             for gear in self.gears
@@ -106,12 +111,12 @@ class StageRunner:
         return StageBoundary(self.ctx, self.workers, other, shape, self.layout.dtype, below=below)
 
     def loss(self, module: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the task's loss for the top gear."""
+        """Return the task's loss, computed by the last model section."""
         return self.task.compute_loss(module, Batch.pair(inputs, targets, 1.0)).mean
 
     @torch.no_grad()
     def gather_full_model(self) -> None:
-        """Broadcast each gear's parameters and buffers from its first worker to all workers."""
+        """Broadcast each model section's parameters and buffers from its first worker to all workers."""
         if self.ctx.num_workers == 1:
             return
         for gear, owned in enumerate(self._owned):
@@ -146,21 +151,23 @@ class GearMicrobatch:
     """Position of one micro-batch in the global batch.
 
     Attributes:
-        begin, count: Index of its first sample, and its number of samples.
-        rows: This worker's samples, relative to `begin`.
+        first_sample, num_samples: Index of its first sample, and its number of samples.
+        local_sample_range: This worker's samples, relative to `first_sample`.
     """
 
-    begin: int
-    count: int
-    rows: range
+    first_sample: int
+    num_samples: int
+    local_sample_range: range
 
     def local_rows(self, tensor: Tensor) -> Tensor:
         """Return this worker's rows of the micro-batch from a tensor of the global batch."""
-        return tensor[self.begin + self.rows.start : self.begin + self.rows.stop]
+        return tensor[
+            self.first_sample + self.local_sample_range.start : self.first_sample + self.local_sample_range.stop
+        ]
 
 
 def make_microbatches(samples: int, stage: StageRunner) -> list[GearMicrobatch]:
-    """Split a batch into one micro-batch per update of the fastest gear, or one per sample if fewer."""
+    """Split a batch into one micro-batch per update of the most often updated section, at most one per sample."""
     count = min(stage.plan.num_microbatches, samples)
     sizes = [len(sample_range(samples, range(count), microbatch)) for microbatch in range(count)]
     begins = [0, *accumulate(sizes)]
@@ -171,7 +178,7 @@ def make_microbatches(samples: int, stage: StageRunner) -> list[GearMicrobatch]:
 
 
 class SyncGearWorker(Worker):
-    """Runs a stage's gears synchronously with the adjacent stages (`mode=meshed`)."""
+    """Trains a pipeline stage's model sections in lockstep with the adjacent stages (`mode=meshed`)."""
 
     def __init__(self, ctx: Context, task: Task, layout: GearLayout) -> None:
         self._stage = stage = StageRunner(ctx, task, layout)
@@ -186,7 +193,7 @@ class SyncGearWorker(Worker):
         before = [trainer.version for trainer in stage.trainers]
         if self._down:
             for number, microbatch in enumerate(microbatches):
-                self._down.post_receives(number, microbatch.count)
+                self._down.post_receives(number, microbatch.num_samples)
         losses = []
         for begin, end in self._microbatch_windows(len(microbatches)):
             for number in range(begin, end):
@@ -194,7 +201,7 @@ class SyncGearWorker(Worker):
             for number in range(begin, end):
                 losses.append(self._backward(number, microbatches))
         for _ in range(stage.plan.replay if stage.is_top else 0):
-            self._replay(microbatches, batch)
+            self._replay_activations(microbatches, batch)
         self._records.clear()
         for trainer in stage.trainers:
             trainer.advance_schedule()
@@ -203,19 +210,19 @@ class SyncGearWorker(Worker):
                 boundary.end_step()
         stage.propagate_nonfinite()
         updates = max(trainer.version - old for trainer, old in zip(stage.trainers, before, strict=True))
-        return self._result(microbatches, losses, updates)
+        return self._step_result(microbatches, losses, updates)
 
-    def _result(
+    def _step_result(
         self, microbatches: Sequence[GearMicrobatch], losses: Sequence[Tensor | None], updates: int
     ) -> StepResult:
         stage = self._stage
         if not stage.is_top:
             return StepResult(None, 0, updates)
-        samples = sum(len(microbatch.rows) for microbatch in microbatches)
-        if stage.ctx.meta or not samples:
+        samples = sum(len(microbatch.local_sample_range) for microbatch in microbatches)
+        if stage.ctx.uses_meta_tensors or not samples:
             return StepResult(None, samples, updates)
         mean = sum(
-            loss.item() * (len(microbatch.rows) / samples)
+            loss.item() * (len(microbatch.local_sample_range) / samples)
             for microbatch, loss in zip(microbatches, losses, strict=True)
             if loss is not None
         )
@@ -229,7 +236,7 @@ class SyncGearWorker(Worker):
         stage, plan = self._stage, self._stage.plan
         if stage.is_top:
             ends = set(range(1, count))
-        elif stage.layout.stash:
+        elif stage.layout.stash_weights:
             ends = set()
         else:
             ends = {end for gear in range(stage.gears[-1] + 1) for end in plan.update_points(gear, count)}
@@ -239,10 +246,10 @@ class SyncGearWorker(Worker):
         stage = self._stage
         inputs = self._stage_input(number, microbatch, batch)
         records = []
-        for gear, trainer in zip(stage.gears, stage.trainers, strict=True) if microbatch.rows else ():
+        for gear, trainer in zip(stage.gears, stage.trainers, strict=True) if microbatch.local_sample_range else ():
             last = stage.is_top and gear == stage.gears[-1]
             # Only gears that update several times per window need stashing; top windows hold one micro-batch.
-            stash = stage.layout.stash and not stage.is_top and stage.plan.speeds[gear] > 1
+            stash = stage.layout.stash_weights and not stage.is_top and stage.plan.speeds[gear] > 1
             record = trainer.forward(
                 inputs,
                 needs_input_grad=stage.needs_input_grad[gear],
@@ -254,9 +261,9 @@ class SyncGearWorker(Worker):
         self._records[number] = records
         if self._up:
             if records:
-                self._up.send(number, inputs, microbatch.count)
+                self._up.send(number, inputs, microbatch.num_samples)
             if stage.needs_input_grad[stage.gears[-1] + 1]:
-                self._up.post_receives(number, microbatch.count)
+                self._up.post_receives(number, microbatch.num_samples)
 
     def _stage_input(self, number: int, microbatch: GearMicrobatch, batch: Batch) -> Tensor:
         """Return the stage's input: activations from the stage below, or the batch's inputs."""
@@ -265,13 +272,13 @@ class SyncGearWorker(Worker):
         return microbatch.local_rows(batch.inputs)
 
     def _backward(self, number: int, microbatches: Sequence[GearMicrobatch]) -> Tensor | None:
-        """Run backward through the stage's gears. The top stage returns the mean loss of its local rows."""
-        stage, records, count = self._stage, self._records[number], microbatches[number].count
+        """Run backward through this pipeline stage. The last stage returns the mean loss of its local samples."""
+        stage, records, count = self._stage, self._records[number], microbatches[number].num_samples
         loss, gradient, flags = None, None, list[Tensor]()
         if stage.is_top and records:
             loss = records[-1].output.detach()
             flags = [loss - loss]
-            gradient = torch.full_like(loss, len(microbatches[number].rows) / count)
+            gradient = torch.full_like(loss, len(microbatches[number].local_sample_range) / count)
         elif self._up and stage.needs_input_grad[stage.gears[-1] + 1]:
             gradient, flag_elements = self._up.receive(number)
             flags = [element - element for element in flag_elements]
@@ -294,9 +301,9 @@ class SyncGearWorker(Worker):
         return loss
 
     def _backward_gear(
-        self, gear: int, trainer: GearTrainer, record: ForwardRecord, gradient: Tensor, weight: float
+        self, gear: int, trainer: ModelSectionTrainer, record: ForwardRecord, gradient: Tensor, weight: float
     ) -> Tensor | None:
-        """Run a gear's backward scaled by `weight`, and return the unscaled input gradient."""
+        """Run a model section's backward scaled by `weight`, and return the unscaled input gradient."""
         input_grad = trainer.backward(record, gradient if weight == 1 else gradient * weight)
         return input_grad if input_grad is None or weight == 1 else input_grad / weight
 
@@ -304,21 +311,21 @@ class SyncGearWorker(Worker):
         """Return the number of samples in the update that includes micro-batch `number`."""
         due = self._stage.plan.update_points(gear, len(microbatches))
         if not due:
-            return microbatches[number].count
+            return microbatches[number].num_samples
         ends = sorted({0, *due, len(microbatches)})
         begin, end = next((a, b) for a, b in pairwise(ends) if a <= number < b)
-        return sum(microbatch.count for microbatch in microbatches[begin:end])
+        return sum(microbatch.num_samples for microbatch in microbatches[begin:end])
 
-    def _replay(self, microbatches: Sequence[GearMicrobatch], batch: Batch) -> None:
-        """Train the top gear once more on this step's stored activations."""
+    def _replay_activations(self, microbatches: Sequence[GearMicrobatch], batch: Batch) -> None:
+        """Train the last model section once more on this step's stored activations."""
         stage = self._stage
         gear, trainer = stage.gears[-1], stage.trainers[-1]
         for number, microbatch in enumerate(microbatches):
-            if microbatch.rows:
+            if microbatch.local_sample_range:
                 compute = partial(stage.loss, targets=microbatch.local_rows(batch.targets))
                 record = trainer.forward(self._records[number][-1].input, needs_input_grad=False, compute=compute)
                 loss = record.output.detach()
-                weight = len(microbatch.rows) / self._samples_in_update(gear, number, microbatches)
+                weight = len(microbatch.local_sample_range) / self._samples_in_update(gear, number, microbatches)
                 trainer.backward(record, torch.full_like(loss, weight))
                 trainer.flag_nonfinite(loss - loss)
             if number + 1 in stage.plan.update_points(gear, len(microbatches)):

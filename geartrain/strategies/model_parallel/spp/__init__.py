@@ -12,8 +12,8 @@
         when its last B is done:  g_n <- sum of g_n over the stage's replicas
         w_n <- w_n - lr * g_n                                   the task's optimizer
 
-The modules are in `geartrain.distributed.parallel.uneven`. The gradient is that of the mean loss over the full batch,
-as in a single process, up to summation order.
+The modules are in `geartrain.distributed.parallel.uneven_pipeline`. The gradient is that of the mean loss over the full
+batch, as in a single process, up to summation order.
 
 Differs from the paper: only its abstract was read; the algorithms are recalled and completed by our own choices. Blocks
 are those of `Task.split_points()`. A replica's time is estimated for its own samples (the largest share counts), links
@@ -29,19 +29,19 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.uneven.device_order import min_cut_order
-from geartrain.distributed.parallel.uneven.list_scheduling import (
+from geartrain.distributed.parallel.uneven_pipeline.device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
     PipelineTimeline,
     list_schedule,
     time_schedule,
 )
-from geartrain.distributed.parallel.uneven.partitioner import partition_stages
-from geartrain.distributed.parallel.uneven.stage_plan import StageAssignment, StagePlan, parse_plan
-from geartrain.distributed.parallel.uneven.task_check import check_sequential_task
-from geartrain.perf.graph.partition import balance_chunks
-from geartrain.perf.graph.schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
-from geartrain.perf.workload.stages import as_block_chain
+from geartrain.distributed.parallel.uneven_pipeline.partitioner import partition_stages
+from geartrain.distributed.parallel.uneven_pipeline.sequential_task_check import check_sequential_task
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StageAssignment, StagePlan, parse_plan
+from geartrain.perf.graph.pipeline_partition import balance_chunks
+from geartrain.perf.graph.pipeline_schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
+from geartrain.perf.workload.pipeline_chunks import as_block_chain
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.spp import cost
@@ -58,7 +58,7 @@ from geartrain.training.authoring import (
     Task,
     Worker,
 )
-from geartrain.training.core.optimizer_scope import OptimizerScope
+from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.strategy import Paper
 
 SPPSchedule = Literal["list", "gpipe", "1f1b", "interleaved"]
@@ -141,11 +141,11 @@ class SPP(Strategy):
         if self.order is not None and self.schedule != "list":
             raise StrategyError(f"spp: schedule={self.schedule} is an order of its own; leave out order={self.order}")
         if self.order is not None:
-            self._check_order(len(parse_schedule(self.order, self.num_microbatches).rows))
+            self._check_schedule_order(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
         if self.plan is not None:
-            self._check_plan(parse_plan(self.plan))
+            self._check_stage_plan(parse_plan(self.plan))
 
-    def _check_plan(self, plan: StagePlan) -> None:
+    def _check_stage_plan(self, plan: StagePlan) -> None:
         stages, chunks = len(plan.stages), len(plan.stages[0].blocks_per_chunk)
         if self.pp not in (None, stages) or chunks != self.virtual_stages:
             raise StrategyError(
@@ -154,7 +154,7 @@ class SPP(Strategy):
         if not self.replicate and any(len(stage.ranks) > 1 for stage in plan.stages):
             raise StrategyError(f"spp: plan={plan} has replicas, and replicate=false excludes them")
 
-    def _check_order(self, ordered: int) -> None:
+    def _check_schedule_order(self, ordered: int) -> None:
         planned = self.pp if self.plan is None else len(parse_plan(self.plan).stages)
         if planned not in (None, ordered):
             raise StrategyError(
@@ -178,12 +178,17 @@ class SPP(Strategy):
         self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> SPP:
         costs = self._cost_model(workload, placement, batch, compute_model)
-        resolved = self if self.plan is not None else replace(self, plan=str(self._search(costs)))
-        plan = resolved._plan_for(costs.num_blocks, placement.num_workers)
+        resolved = self if self.plan is not None else replace(self, plan=str(self._search_stage_plan(costs)))
+        plan = resolved._resolve_stage_plan(costs.num_blocks, placement.num_workers)
         self._check_microbatch_size(plan, batch)
         if resolved.schedule != "list" or resolved.order is not None:
             return resolved
-        return replace(resolved, order=resolved._timeline(len(plan.stages), costs.times(plan)).table.compact_string)
+        return replace(
+            resolved,
+            order=resolved._pipeline_timeline(
+                len(plan.stages), costs.microbatch_times(plan)
+            ).schedule_table.compact_string,
+        )
 
     def _cost_model(self, workload: Workload | None, place: Placement, batch: int, model: ComputeModel) -> SPPCostModel:
         if workload is None or len(as_block_chain(workload).blocks) < 2:
@@ -208,7 +213,7 @@ class SPP(Strategy):
                 f"give fewer num_microbatches or workers"
             )
 
-    def _search(self, costs: SPPCostModel) -> StagePlan:
+    def _search_stage_plan(self, costs: SPPCostModel) -> StagePlan:
         """Partition the model for each number of stages, and return the plan with the shortest step."""
         devices, num_blocks = costs.num_devices, costs.num_blocks
         order: Sequence[int] = range(devices)
@@ -226,8 +231,8 @@ class SPP(Strategy):
                 plan, _ = partition_stages(
                     costs, order, count, self.num_microbatches, replicate=self.replicate, allow_idle=self.allow_idle
                 )
-                plan = self._interleaved(plan, costs) if self.virtual_stages > 1 else plan
-                timeline = self._timeline(count, costs.times(plan))
+                plan = self._interleave_stage_plan(plan, costs) if self.virtual_stages > 1 else plan
+                timeline = self._pipeline_timeline(count, costs.microbatch_times(plan))
                 plans.append((cost.step_time(costs, plan, timeline), plan))
             except StrategyError as reason:  # another number of stages may still work
                 reasons.append(str(reason))
@@ -235,7 +240,7 @@ class SPP(Strategy):
             raise StrategyError(f"spp finds no plan. {reasons[-1] if reasons else 'The model has too few parts.'}")
         return min(plans, key=lambda candidate: candidate[0])[1]
 
-    def _interleaved(self, plan: StagePlan, costs: SPPCostModel) -> StagePlan:
+    def _interleave_stage_plan(self, plan: StagePlan, costs: SPPCostModel) -> StagePlan:
         """Return a plan with the same workers and several balanced model chunks per stage."""
         stages = len(plan.stages)
         work = [
@@ -249,11 +254,11 @@ class SPP(Strategy):
             )
         )
 
-    def _timeline(self, stages: int, times: MicrobatchTimes) -> PipelineTimeline:
-        table = self._table(stages)
+    def _pipeline_timeline(self, stages: int, times: MicrobatchTimes) -> PipelineTimeline:
+        table = self._schedule_table(stages)
         return list_schedule(times, self.num_microbatches) if table is None else time_schedule(table, times)
 
-    def _table(self, stages: int) -> ScheduleTable | None:
+    def _schedule_table(self, stages: int) -> ScheduleTable | None:
         """Return the schedule table, or None if list scheduling still has to find it."""
         match self.schedule:
             case "gpipe":
@@ -264,7 +269,7 @@ class SPP(Strategy):
                 return interleaved(stages, self.virtual_stages, self.num_microbatches)
         return None if self.order is None else parse_schedule(self.order, self.num_microbatches)
 
-    def _plan_for(self, num_blocks: int, num_workers: int) -> StagePlan:
+    def _resolve_stage_plan(self, num_blocks: int, num_workers: int) -> StagePlan:
         assert self.plan is not None, "it was planned"
         plan = parse_plan(self.plan)
         if plan.num_blocks != num_blocks or max(max(stage.ranks) for stage in plan.stages) >= num_workers:
@@ -285,13 +290,13 @@ class SPP(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         self.roles(ctx.num_workers)
-        table = None if self.plan is None else self._table(len(parse_plan(self.plan).stages))
+        table = None if self.plan is None else self._schedule_table(len(parse_plan(self.plan).stages))
         if table is None:
             raise StrategyError(
                 "spp is bound without a plan, which needs the cluster and the batch.\n"
                 "  bind strategy.planned(task_workload(task), placement, batch), the same on all ranks"
             )
-        return SPPWorker(ctx, task, lambda num_blocks: self._plan_for(num_blocks, ctx.num_workers), table)
+        return SPPWorker(ctx, task, lambda num_blocks: self._resolve_stage_plan(num_blocks, ctx.num_workers), table)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         single_stage = SPP(pp=1, num_microbatches=1, allow_idle=False)
@@ -307,8 +312,8 @@ class SPP(Strategy):
     ) -> Cost:
         resolved = self.resolve_options(workload, placement, batch, compute_model)
         costs = self._cost_model(workload, placement, batch, compute_model)
-        plan = resolved._plan_for(costs.num_blocks, placement.num_workers)
-        times, table = costs.times(plan), resolved._table(len(plan.stages))
+        plan = resolved._resolve_stage_plan(costs.num_blocks, placement.num_workers)
+        times, table = costs.microbatch_times(plan), resolved._schedule_table(len(plan.stages))
         assert table is not None, "it was planned"
         timeline, compute_only = time_schedule(table, times), time_schedule(table, cost.without_network(times))
         return cost.step_cost(costs, plan, timeline, compute_only, times)

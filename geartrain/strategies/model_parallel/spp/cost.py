@@ -18,13 +18,17 @@ from functools import cached_property
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placement, Traffic, Workload
-from geartrain.distributed.parallel.uneven.list_scheduling import ChannelTimes, MicrobatchTimes, PipelineTimeline
-from geartrain.distributed.parallel.uneven.stage_plan import StagePlan, plan_transfers, split_sample_ranges
+from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
+    MicrobatchTimes,
+    PipelineTimeline,
+    StageTransferTimes,
+)
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StagePlan, plan_transfers, split_sample_ranges
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
 from geartrain.perf.compute.compute import backward_op_cost, forward_op_cost
-from geartrain.perf.graph.schedules import ScheduleOp
-from geartrain.perf.workload.spec import UNUSED, Layer, ParameterSpec
+from geartrain.perf.graph.pipeline_schedules import ScheduleOp
+from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec
 
 
 @dataclass(frozen=True, eq=False)
@@ -65,7 +69,7 @@ class SPPCostModel:
         layers_by_block: list[list[Layer]] = [[] for _ in self.workload.blocks]
         current = 0
         for layer in self.workload.layers:
-            if layer.name == UNUSED:
+            if layer.name == UNUSED_PARAMS_LAYER:
                 continue
             owners = [index for index, part in enumerate(self.workload.blocks) if part.contains(layer.name)]
             current = owners[0] if owners else current
@@ -80,14 +84,14 @@ class SPPCostModel:
 
     def numel(self, parts: Sequence[int]) -> int:
         """Return the number of trainable elements in the given blocks."""
-        return sum(self._numels[part] for part in parts)
+        return sum(self._numel_per_block[part] for part in parts)
 
     @cached_property
-    def _numels(self) -> tuple[int, ...]:
+    def _numel_per_block(self) -> tuple[int, ...]:
         return tuple(sum(p.numel for p in parameters) for parameters in self.parameters)
 
     @cached_property
-    def _activations(self) -> tuple[float, ...]:
+    def _activation_bytes_per_block(self) -> tuple[float, ...]:
         return tuple(sum(layer.activation for layer in layers) for layers in self.layers)
 
     @cached_property
@@ -119,9 +123,9 @@ class SPPCostModel:
         backward = sum(
             self.compute_model.seconds(backward_op_cost(workload, layer, samples), device) for layer in layers
         )
-        return forward / speed, backward / speed + self._accumulate_time(parts, rank)
+        return forward / speed, backward / speed + self._grad_accumulation_time(parts, rank)
 
-    def _accumulate_time(self, parts: range, rank: int) -> float:
+    def _grad_accumulation_time(self, parts: range, rank: int) -> float:
         """Return the mean seconds per micro-batch spent accumulating gradients."""
         count, numel = sum(len(self.parameters[part]) for part in parts), self.numel(parts)
         nbytes = 3 * numel * self.workload.element_size
@@ -129,16 +133,18 @@ class SPPCostModel:
         fraction = (self.num_microbatches - 1) / self.num_microbatches
         return fraction * cost_terms.op_time(work, self.placement, rank, self.compute_model) if count else 0.0
 
-    def channel(self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]) -> ChannelTimes:
-        forward_flows, backward_flows = self._messages(cut, senders, receivers, self.microbatch_size)
+    def stage_transfer_times(
+        self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]
+    ) -> StageTransferTimes:
+        forward_flows, backward_flows = self._stage_boundary_transfers(cut, senders, receivers, self.microbatch_size)
         latency = max(self.placement.route(source, target).latency for source, target, _ in forward_flows)
-        return ChannelTimes(
+        return StageTransferTimes(
             transfer_time(self.placement, forward_flows) - latency,
             transfer_time(self.placement, backward_flows) - latency,
             latency,
         )
 
-    def _messages(
+    def _stage_boundary_transfers(
         self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...], samples: int
     ) -> tuple[list[cost_terms.TransferSpec], list[cost_terms.TransferSpec]]:
         """Return one micro-batch's activation and gradient flows between blocks `cut - 1` and `cut`."""
@@ -158,7 +164,7 @@ class SPPCostModel:
         size = self.workload.element_size
         return native_collective_cost(self.placement, "all_reduce", (self.numel(parts) + 1) * size, size, ranks)
 
-    def fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
+    def stage_fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
         if len(ranks) > self.batch // self.num_microbatches:
             return False  # some replica would have no sample of some micro-batch
         needed = sum(self.memory(blocks, len(ranks)).values())
@@ -168,7 +174,7 @@ class SPPCostModel:
         """Return a worker's bytes by category, with the full model and all micro-batches in flight."""
         size = self.numel(parts) * self.workload.element_size
         samples = self.num_microbatches * -(-self.microbatch_size // replicas)
-        activation = sum(self._activations[part] for part in parts)
+        activation = sum(self._activation_bytes_per_block[part] for part in parts)
         return {
             "parameters": self.workload.gradient_bytes,
             "gradients": size,
@@ -189,11 +195,11 @@ class SPPCostModel:
 
     # --- a whole plan -----------------------------------------------------------------------------------------------
 
-    def times(self, plan: StagePlan) -> MicrobatchTimes:
+    def microbatch_times(self, plan: StagePlan) -> MicrobatchTimes:
         """Return the compute, transfer and all-reduce times of a plan."""
         work = [self.compute_times(parts, plan.ranks_of(chunk)) for chunk, parts in enumerate(plan.chunks)]
         channels = tuple(
-            self.channel(parts.stop, plan.ranks_of(chunk), plan.ranks_of(chunk + 1))
+            self.stage_transfer_times(parts.stop, plan.ranks_of(chunk), plan.ranks_of(chunk + 1))
             for chunk, parts in enumerate(plan.chunks[:-1])
         )
         sums = tuple(
@@ -225,7 +231,7 @@ class SPPCostModel:
         for span in split_sample_ranges(self.batch, self.num_microbatches):
             for chunk, parts in enumerate(plan.chunks[:-1]):
                 pair = plan.ranks_of(chunk), plan.ranks_of(chunk + 1)
-                for flows in self._messages(parts.stop, *pair, len(span)):
+                for flows in self._stage_boundary_transfers(parts.stop, *pair, len(span)):
                     for source, _, nbytes in flows:
                         sent[source] += Traffic(nbytes=nbytes, messages=1)
         for stage, stage_spec in enumerate(plan.stages):
@@ -239,13 +245,15 @@ class SPPCostModel:
 
 def step_time(costs: SPPCostModel, plan: StagePlan, timeline: PipelineTimeline) -> float:
     """Return the seconds until every stage has updated its parameters."""
-    return max(end + costs.update_time(plan, stage) for stage, end in enumerate(timeline.ends))
+    return max(end + costs.update_time(plan, stage) for stage, end in enumerate(timeline.stage_end_times))
 
 
 def without_network(times: MicrobatchTimes) -> MicrobatchTimes:
     """Return `times` with all communication times set to zero."""
     return replace(
-        times, channels=(ChannelTimes(),) * len(times.channels), all_reduce_times=(0.0,) * len(times.all_reduce_times)
+        times,
+        channels=(StageTransferTimes(),) * len(times.channels),
+        all_reduce_times=(0.0,) * len(times.all_reduce_times),
     )
 
 
@@ -271,7 +279,9 @@ def step_cost(
     in_flight = count * sum(c.forward + c.backward + 2 * c.latency for c in times.channels) + max(
         times.all_reduce_times
     )
-    memory = [costs.scheduled_memory(plan, stage, row) for stage, row in enumerate(timeline.table.rows)]
+    memory = [
+        costs.scheduled_memory(plan, stage, row) for stage, row in enumerate(timeline.schedule_table.ops_by_stage)
+    ]
     return Cost(
         compute=compute,
         bubble=bubble,

@@ -10,17 +10,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.parallel.uneven.executor import ScheduleExecutor
-from geartrain.distributed.parallel.uneven.stage_plan import StagePlan
-from geartrain.distributed.parallel.uneven.task_check import example_loss
-from geartrain.models.tracing.sequential import as_sequential
+from geartrain.distributed.parallel.uneven_pipeline.executor import ScheduleExecutor
+from geartrain.distributed.parallel.uneven_pipeline.sequential_task_check import example_loss
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StagePlan
+from geartrain.models.tracing.sequential_blocks import as_sequential
 from geartrain.models.tracing.tracer import task_blocks
-from geartrain.perf.capture.accounting import uncharged
-from geartrain.perf.graph.schedules import ScheduleTable
-from geartrain.perf.workload.stages import merge_tied_blocks
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.graph.pipeline_schedules import ScheduleTable
+from geartrain.perf.workload.pipeline_chunks import merge_tied_blocks
 from geartrain.training.authoring import Batch, Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.training.core.backward import find_nonfinite_flag_param, first_element
-from geartrain.training.core.buckets import is_unused, trainable_parameters
+from geartrain.training.core.buckets import is_gradient_unused, trainable_parameters
 from geartrain.training.core.optimizer_step import OptimizerStep
 
 
@@ -58,8 +58,8 @@ class SPPWorker(Worker):
             [] if self._stage is None else [p for chunk in self._local_chunks() for p in trainable_parameters(chunk)]
         )
         self._optimizer = self._build_optimizer()
-        self._counts_items, self._loss_weight = _counts_items(task), 0.0
-        self._check_types()
+        self._counts_items, self._loss_weight = _loss_returns_item_count(task), 0.0
+        self._check_dtypes()
         self._interpreter: ScheduleExecutor | None = None
         if self._stage is not None:
             local_chunks = {chunk: chunks[chunk] for chunk in range(self._stage, len(chunks), len(plan.stages))}
@@ -93,9 +93,9 @@ class SPPWorker(Worker):
         if self._counts_items:
             total = torch.tensor([self._loss_weight], device=self._ctx.device)
             dist.all_reduce(total, group=self._ctx.workers)
-            items_per_sample = 1.0 if self._ctx.meta else total.item() or 1.0
+            items_per_sample = 1.0 if self._ctx.uses_meta_tensors else total.item() or 1.0
         self._loss_weight = 0.0
-        self._optimizer.normalize(items_per_sample)
+        self._optimizer.normalize_gradients(items_per_sample)
         self._optimizer.step()
         return items_per_sample
 
@@ -103,7 +103,7 @@ class SPPWorker(Worker):
         assert self._stage is not None, "only a worker with a stage has pieces"
         return self._chunks[self._stage :: len(self._plan.stages)]
 
-    def _check_types(self) -> None:
+    def _check_dtypes(self) -> None:
         if self._replicas is not None and len({p.dtype for p in self._stage_parameters}) > 1:
             raise StrategyError("replicas of a stage sum gradients of one type; here are several.\n  replicate=false")
 
@@ -120,9 +120,11 @@ class SPPWorker(Worker):
             nonfinite_flag = self._all_reduce_gradients(nonfinite_flag, self._replicas)
         items_per_sample = self._update()
         self._notify_idle_workers(nonfinite_flag)
-        self._interpreter.drain()
+        self._interpreter.wait_for_sends()
         self._set_nonfinite_flag(nonfinite_flag)
-        return StepResult(None if self._ctx.meta else outcome.loss.item() / items_per_sample, outcome.samples)
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else outcome.loss.item() / items_per_sample, outcome.samples
+        )
 
     def _all_reduce_gradients(self, nonfinite_flag: Tensor, group: dist.ProcessGroup) -> Tensor:
         """All-reduce the gradients and the non-finite flag over the stage's replicas. Return the flag."""
@@ -135,7 +137,7 @@ class SPPWorker(Worker):
             reduced = flat[begin : begin + p.numel()].view_as(p)
             if p.grad is not None:
                 p.grad.copy_(reduced)
-            elif not reduced.is_meta and not is_unused(reduced):  # another replica used it
+            elif not reduced.is_meta and not is_gradient_unused(reduced):  # another replica used it
                 p.grad = reduced
             begin += p.numel()
         return flat[-1]
@@ -197,7 +199,7 @@ def _trained_tensors(module: nn.Module) -> Iterator[Tensor]:
     yield from module.buffers()
 
 
-def _counts_items(task: Task) -> bool:
+def _loss_returns_item_count(task: Task) -> bool:
     """Return whether the task's loss gives an item count. In a step, only the last stage would find out."""
     with uncharged():
         model = task.build_model(0).eval()

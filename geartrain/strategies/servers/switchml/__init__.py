@@ -35,13 +35,13 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import ROOFLINE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.exchange.grad_reduce import FunctionGradReducer
-from geartrain.perf.capture.accounting import uncharged
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.spec import Matrix
 from geartrain.perf.memory import GradientStorage
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
-from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE
-from geartrain.strategies.servers.switchml.protocol.stream import extra_packets
+from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
+from geartrain.strategies.servers.switchml.protocol.sliding_window import num_header_only_packets
 from geartrain.strategies.servers.switchml.protocol.transport import (
     ProtocolConfig,
     SwitchAllReduce,
@@ -73,12 +73,12 @@ from geartrain.training.authoring import (
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
 
-PAPER_PAYLOAD = 1024
+DEFAULT_PAYLOAD_BYTES = 1024
 """Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""
 _DEFAULT_MTU = 9000  # for links without an MTU in the cluster file, as in the emulated engine
 _IP_UDP_HEADER_BYTES = 28
-_MAX_PAYLOAD = 65_488  # bytes of integers in one UDP packet
-_END_TAG = 1
+_MAX_PAYLOAD_BYTES = 65_488  # bytes of integers in one UDP packet
+_SHUTDOWN_TAG = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,7 @@ class SwitchML(Strategy):
     )
     on_resize = "equal"
 
-    payload: Annotated[Size, Range(4, _MAX_PAYLOAD)] | None = None
+    payload: Annotated[Size, Range(4, _MAX_PAYLOAD_BYTES)] | None = None
     slots: Count = 128
     scale: Positive | None = None
     timeout: Positive = 0.01
@@ -161,7 +161,9 @@ class SwitchML(Strategy):
         mtu = _mtu(placement)
         if self.payload is not None or mtu is None:
             return self
-        return replace(self, payload=min(_MAX_PAYLOAD, max(4, (mtu - _IP_UDP_HEADER_BYTES - HEADER_SIZE) // 4 * 4)))
+        return replace(
+            self, payload=min(_MAX_PAYLOAD_BYTES, max(4, (mtu - _IP_UDP_HEADER_BYTES - HEADER_BYTES) // 4 * 4))
+        )
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         return TaskWorker(ctx, task, self.attach) if ctx.role == "worker" else _SwitchService(self, ctx)
@@ -183,7 +185,7 @@ class SwitchML(Strategy):
         """The protocol parameters shared by the workers and the switch."""
         return ProtocolConfig(
             slots=self.slots,
-            width=(self.payload or PAPER_PAYLOAD) // 4,
+            values_per_packet=(self.payload or DEFAULT_PAYLOAD_BYTES) // 4,
             scale=self.scale,
             timeout=self.timeout,
             packet_loss=self.packet_loss,
@@ -197,7 +199,7 @@ class SwitchML(Strategy):
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
         traffic = [self._traffic(numel, placement.num_workers) for numel in numels]
-        path = self._path(placement)
+        path = self._path_to_switch(placement)
         network_times = [self._network_time(numel, path) for numel in numels]
         codecs = [self._codec_time(numel, workload, placement, compute_model) for numel in numels]
         seconds = [network_time + codec for network_time, codec in zip(network_times, codecs, strict=True)]
@@ -211,18 +213,18 @@ class SwitchML(Strategy):
             exposed_communication=exposed,
             hidden_communication=sum(seconds) - exposed,
             sent=(*[sent] * placement.num_workers, *[switch_traffic] * len(placement.services)),
-            memory=self._memory(workload, compute.samples, max(numels, default=0)),
-            notes=self._notes(placement),
+            memory=self._worker_memory(workload, compute.max_local_batch_size, max(numels, default=0)),
+            notes=self._cost_notes(placement),
         )
 
-    def _memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
+    def _worker_memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
         """Return a worker's bytes by category, with a padded copy of a bucket that ends mid-packet."""
-        copied = numel * workload.element_size if numel % self.protocol_config.width else 0
+        copied = numel * workload.element_size if numel % self.protocol_config.values_per_packet else 0
         gradients: GradientStorage = "kept" if self.overlap else "moved"
         return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=copied)
 
-    def _notes(self, place: Placement) -> tuple[str, ...]:
-        payload, mtu = self.protocol_config.width * 4, _mtu(place)
+    def _cost_notes(self, place: Placement) -> tuple[str, ...]:
+        payload, mtu = self.protocol_config.values_per_packet * 4, _mtu(place)
         pools = 2 * self.slots * (payload + place.num_workers / 8)
         notes = [f"the switch keeps {pools:.0f} bytes of pools and bits; integers are made before and after the link"]
         if mtu is not None:
@@ -231,20 +233,20 @@ class SwitchML(Strategy):
             notes.append("without packets that are lost and sent again")
         return tuple(notes)
 
-    def _packets(self, numel: int) -> tuple[int, int]:
+    def _packet_counts(self, numel: int) -> tuple[int, int]:
         """Return a bucket's numbers of data packets and of header-only packets."""
-        chunks = -(-numel // self.protocol_config.width)
-        return chunks, extra_packets(chunks, self.slots, exponents_ahead=self.scale is None)
+        chunks = -(-numel // self.protocol_config.values_per_packet)
+        return chunks, num_header_only_packets(chunks, self.slots, exponents_ahead=self.scale is None)
 
     def _traffic(self, numel: int, num_workers: int) -> Traffic:
         if num_workers == 1:
             return Traffic()
-        full, header_only = self._packets(numel)
+        full, header_only = self._packet_counts(numel)
         return Traffic(
-            nbytes=full * self.protocol_config.packet_size + header_only * HEADER_SIZE, messages=full + header_only
+            nbytes=full * self.protocol_config.packet_size + header_only * HEADER_BYTES, messages=full + header_only
         )
 
-    def _path(self, place: Placement) -> SwitchPath | None:
+    def _path_to_switch(self, place: Placement) -> SwitchPath | None:
         """Return the path to the switch when all workers send at once, or None for a single worker."""
         workers = range(place.num_workers)
         if place.num_workers == 1:
@@ -263,7 +265,7 @@ class SwitchML(Strategy):
         config = self.protocol_config
         return aggregation_time(
             path,
-            num_packets=self._packets(numel)[0],
+            num_packets=self._packet_counts(numel)[0],
             packet_bytes=config.packet_size,
             slots=self.slots,
             burst=self.burst,
@@ -313,7 +315,7 @@ class SwitchExchange(FunctionGradReducer):
         """Tell the switch that this worker has finished."""
         super().close()
         end = torch.zeros(1, device=self._ctx.device)
-        wait_all(post_send(end, self._ctx.num_workers, self._control, _END_TAG))
+        wait_all(post_send(end, self._ctx.num_workers, self._control, _SHUTDOWN_TAG))
         self._sum.close()
 
 
@@ -327,7 +329,9 @@ class _SwitchService(Service):
         ctx = self._ctx
         ctx.spawn(lambda: serve(ctx, self._config), "serve", daemon=True)
         ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
-        wait_all([work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _END_TAG)])
+        wait_all(
+            [work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _SHUTDOWN_TAG)]
+        )
 
 
 def _control_group(ctx: Context) -> dist.ProcessGroup:

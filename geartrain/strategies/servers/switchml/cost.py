@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE
-from geartrain.strategies.servers.switchml.protocol.stream import burst_size
+from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
+from geartrain.strategies.servers.switchml.protocol.sliding_window import burst_size
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,5 +44,5 @@ def aggregation_time(
     link_time = (num_packets - burst_packets) * packet_bytes / path.bandwidth
     rounds, rest = divmod(num_packets - 1, slots)
     window_time = rounds * burst_time + rest // burst_packets * burst_packets * packet_bytes / path.bandwidth
-    exponent_time = path.round_trip + 2 * burst_packets * HEADER_SIZE / path.bandwidth if exponents_ahead else 0.0
+    exponent_time = path.round_trip + 2 * burst_packets * HEADER_BYTES / path.bandwidth if exponents_ahead else 0.0
     return exponent_time + burst_time + max(link_time, window_time)

@@ -22,7 +22,7 @@ def test_descheduled_thread_is_not_idle(monkeypatch):
     """On a busy host, a thread may get no CPU time between two checks."""
     activity, moment = LivenessProbe(), time.monotonic()
     monkeypatch.setattr(LivenessProbe, "_made_progress", lambda self: False)
-    monkeypatch.setattr(procfs, "scheduler_times", lambda thread: (1.0, 0.0))
+    monkeypatch.setattr(procfs, "running_and_queued_seconds", lambda thread: (1.0, 0.0))
     for wants, renewed in ((True, True), (False, False)):
         monkeypatch.setattr(procfs, "is_runnable", lambda thread, wants=wants: wants)
         activity.check()  # the first look knows of none before
@@ -44,15 +44,15 @@ def test_sleep_is_recognized_if_its_start_was_missed(monkeypatch, sleeps, works)
     """On a busy machine a thread may be on its way into a sleep when it is first looked at."""
     activity, sleeps = LivenessProbe(), iter(sleeps)
     for name, value in {
-        "scheduler_times": (1.0, 0.0),
+        "running_and_queued_seconds": (1.0, 0.0),
         "is_runnable": False,
         "io_bytes": 0,
         "descendant_activity": 0,
     }.items():
         monkeypatch.setattr(procfs, name, lambda *_, value=value: value)
-    monkeypatch.setattr(procfs, "sleep_id", lambda thread: next(sleeps))
-    monkeypatch.setattr(LivenessProbe, "_sample", lambda self: ([1, 1, 1], False))
-    monkeypatch.setattr(LivenessProbe, "_is_busy", lambda self: False)
+    monkeypatch.setattr(procfs, "current_sleep_id", lambda thread: next(sleeps))
+    monkeypatch.setattr(LivenessProbe, "_sample_stack_hashes", lambda self: ([1, 1, 1], False))
+    monkeypatch.setattr(LivenessProbe, "_is_using_cpu", lambda self: False)
     activity._external_activity = (0, 0)
     assert [activity._made_progress() for _ in range(4)] == [True, True, works, works]
 

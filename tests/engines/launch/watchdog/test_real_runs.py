@@ -13,7 +13,7 @@ from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.perf.trace.log import RunRecord
+from geartrain.perf.trace.rank_log import RunRecord
 from tests.engines import programs
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile, mark_lost, read_heartbeats
+from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile, mark_rank_lost, read_heartbeats
 from geartrain.engines.launch.watchdog.watchdog import Watchdog
 
 TIMEOUT = 1.0
@@ -47,7 +47,7 @@ def waiting(**told):
 
 def test_mutual_wait_is_deadlock(tmp_path):
     verdict = run_watchdog(tmp_path, lambda n: [waiting(), waiting()]).verdict
-    assert verdict.rank is None and "no rank has made progress for 1 s" in verdict.text
+    assert verdict.rank is None and "no rank has made progress for 1 s" in verdict.message
 
 
 def test_bytes_between_ranks_are_progress(tmp_path):
@@ -78,7 +78,7 @@ def test_a_rank_that_hangs_is_blamed(tmp_path, loops):
         tmp_path, lambda n: [waiting(), {"state": "running", "idle": 0.1 * n, "spinning": loops}]
     ).verdict
     assert verdict.rank == 1
-    assert ("in a loop without progress" if loops else "has made no progress for") in verdict.text
+    assert ("in a loop without progress" if loops else "has made no progress for") in verdict.message
 
 
 def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, capfd):
@@ -90,13 +90,13 @@ def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, capfd
 
 def test_ranks_that_all_spin_are_ended(tmp_path):
     verdict = run_watchdog(tmp_path, lambda n: [{"state": "running", "idle": 0.1 * n, "spinning": True}] * 2).verdict
-    assert "in a loop without progress" in verdict.text
+    assert "in a loop without progress" in verdict.message
 
 
 def test_finished_rank_is_blamed_only_if_awaited(tmp_path):
     ended = {"state": "finished"}
     verdict = run_watchdog(tmp_path, lambda n: [waiting(peers=(0, 1)), ended]).verdict
-    assert verdict.rank == 1 and "ended while others wait for it" in verdict.text
+    assert verdict.rank == 1 and "ended while others wait for it" in verdict.message
     assert run_watchdog(tmp_path, lambda n: [waiting(peers=(0, 2)), ended, waiting(peers=(0, 2))]).verdict.rank is None
 
 
@@ -112,7 +112,7 @@ def test_rank_finishing_gives_waiting_ranks_more_time(tmp_path):
 
 
 def test_waiting_on_lost_rank_aborts_run(tmp_path):
-    mark_lost(str(tmp_path), 1)
+    mark_rank_lost(str(tmp_path), 1)
     assert read_heartbeats(str(tmp_path), 2)[1].state == "lost"
     assert run_watchdog(tmp_path, lambda n: [waiting(), {"state": "lost"}]).verdict is not None
 

@@ -30,7 +30,9 @@ def unit_weights(*links: int) -> dict[int, float]:
 def solver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Force the pure Python solver, force the vectorized solver, or choose by problem size."""
     if request.param != "either":
-        monkeypatch.setattr(network_module, "_MAX_PYTHON_PAIRS", math.inf if request.param == "plain" else 0)
+        monkeypatch.setattr(
+            network_module, "_MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY", math.inf if request.param == "plain" else 0
+        )
     return str(request.param)
 
 
@@ -203,7 +205,7 @@ loads = st.lists(
 @pytest.mark.parametrize("small", [0, math.inf])
 def test_rates_equal_exact_filling(small: float, capacities: list[float], flows: list[dict[int, float]]) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(network_module, "_MAX_PYTHON_PAIRS", small)
+        patch.setattr(network_module, "_MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY", small)
         network = FluidNetwork(capacities)
         for usage in flows:
             network.start(0.0, 1.0, usage, lambda now: None)
@@ -219,7 +221,7 @@ def test_rates_equal_exact_filling(small: float, capacities: list[float], flows:
 @pytest.mark.parametrize("small", [0, 8, math.inf])
 def test_completions_equal_exact_simulation(small: float, capacities: list[float], arrivals: list[Arrival]) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(network_module, "_MAX_PYTHON_PAIRS", small)
+        patch.setattr(network_module, "_MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY", small)
         network = FluidNetwork(capacities)
         ends = run_arrivals(network, arrivals, lambda event: assert_max_min_fair(network.flows, capacities))
     assert ends == pytest.approx(completion_times(arrivals, capacities), rel=1e-8, abs=1e-8)

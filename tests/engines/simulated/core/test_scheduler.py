@@ -16,7 +16,7 @@ from geartrain.engines.simulated.core.scheduler import Scheduler, SimEvent, Simu
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import ConstantCompute, Roofline
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -60,14 +60,14 @@ def test_thread_clock_runs_ahead_until_sync():
     order: list[str] = []
 
     def far(kernel: Scheduler) -> None:
-        kernel.charge(5.0)
+        kernel.advance_thread_clock(5.0)
         order.append("far computed")  # no switch: no shared state was accessed
-        kernel.sync()
+        kernel.run_earlier_events()
         order.append("far looks")
 
     def near(kernel: Scheduler) -> None:
-        kernel.charge(1.0)
-        kernel.sync()
+        kernel.advance_thread_clock(1.0)
+        kernel.run_earlier_events()
         order.append("near looks")
 
     kernel, _ = run(far, near)
@@ -79,13 +79,13 @@ def test_an_event_does_not_move_a_clock_back():
     event = SimEvent()
 
     def ahead(kernel: Scheduler) -> float:
-        kernel.charge(9.0)
+        kernel.advance_thread_clock(9.0)
         assert kernel.wait(event)
         return kernel.current_thread().now
 
     def fires(kernel: Scheduler) -> float:
         sleep(kernel, 3.0)
-        kernel.fire(event)
+        kernel.fire_event(event)
         return kernel.current_thread().now
 
     assert run(ahead, fires)[1] == [9.0, 3.0]
@@ -97,8 +97,8 @@ def test_scheduler_time_never_decreases():
     def body(nap: float) -> Callable[[Scheduler], None]:
         def steps(kernel: Scheduler) -> None:
             for turn in range(20):
-                kernel.charge(nap * (turn % 3))
-                kernel.sync()
+                kernel.advance_thread_clock(nap * (turn % 3))
+                kernel.run_earlier_events()
                 seen.append(kernel.now)
                 sleep(kernel, nap)
                 seen.append(kernel.now)
@@ -126,7 +126,7 @@ def test_deadline_ends_wait_without_cancelling_event():
 
     def fires(kernel: Scheduler) -> None:
         sleep(kernel, 5.0)
-        kernel.fire(event)
+        kernel.fire_event(event)
 
     assert run(waits, fires)[1][0] == (False, 2.0, True, 5.0, True, 5.0)
 
@@ -135,12 +135,12 @@ def test_past_deadline_polls_without_blocking():
     event = SimEvent()
 
     def waits(kernel: Scheduler) -> Any:
-        kernel.charge(4.0)
+        kernel.advance_thread_clock(4.0)
         return kernel.wait(event, deadline=1.0), kernel.current_thread().now
 
     def fires(kernel: Scheduler) -> None:
         sleep(kernel, 3.0)
-        kernel.fire(event)
+        kernel.fire_event(event)
 
     assert run(waits, fires)[1][0] == (True, 4.0)
 
@@ -175,7 +175,7 @@ def test_polling_yields_and_skips_to_next_event():
 
     def fires(kernel: Scheduler) -> None:
         sleep(kernel, 1000.0)
-        kernel.fire(event)
+        kernel.fire_event(event)
 
     (found, _) = run(polls, fires)[1]
     assert 1000.0 <= found < 1000.001
@@ -210,7 +210,7 @@ def test_error_stops_all_other_threads():
 def test_call_from_unmanaged_thread_raises():
     kernel = Scheduler(FluidNetwork([1.0]), lambda *_: GeartrainError())
     with pytest.raises(GeartrainError, match=r"ctx\.spawn"):
-        kernel.sync()
+        kernel.run_earlier_events()
 
 
 # --- background tasks ---

@@ -12,15 +12,15 @@ from geartrain.engines.simulated.fake_cuda.autocast import (
     NORM_DTYPE_OVERLOADS,
     PROMOTE_OPS,
 )
-from geartrain.engines.simulated.fake_cuda.backend import core
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
 from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 
 
 def test_op_lists_match_pytorch_cuda_autocast():
     cast = {
         name.removeprefix("aten::")
-        for name in core._dispatch_get_all_op_names()
-        if core._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA")
+        for name in torch_c._dispatch_get_all_op_names()
+        if torch_c._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA")
     }
     assert {*LOWER_PRECISION_OPS, *PROMOTE_OPS, *FP32_DTYPE_ARG_OPS, *NORM_DTYPE_OVERLOADS, BANNED_OP} <= cast
     assert "exp" in cast - {

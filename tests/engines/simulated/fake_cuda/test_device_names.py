@@ -138,9 +138,9 @@ def test_cpu_only_script_leaves_tensors_unpatched():
         x = nn.Linear(2, 2)(torch.ones(1, 2))
         x.sum().backward()
         torch.cuda.get_rng_state()  # as the compiler does
-        before = rank.report.used, type(torch.Tensor.device).__name__, torch.cuda.is_available()
+        before = rank.report.gpu_used, type(torch.Tensor.device).__name__, torch.cuda.is_available()
         torch.ones(1, device="cuda")
-        return before, rank.report.used
+        return before, rank.report.gpu_used
 
     assert with_fake_gpus(work) == ((False, "getset_descriptor", True), True)
 

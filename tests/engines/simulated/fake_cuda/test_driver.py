@@ -140,7 +140,7 @@ def test_pinned_memory():
 )
 def test_pinning_memory_activates_fake_cuda(pin):
     def work(rank):
-        return torch.zeros(2).is_pinned(), rank.report.used, pin().is_pinned(), rank.report.used
+        return torch.zeros(2).is_pinned(), rank.report.gpu_used, pin().is_pinned(), rank.report.gpu_used
 
     assert with_fake_gpus(work) == (False, False, True, True)
 

@@ -5,7 +5,7 @@ import pytest
 from geartrain.common.errors import RunError
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import ConstantCompute
-from geartrain.perf.trace.breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import break_down_run
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(120)]
 CLUSTER = load_cluster("dgx-a100")

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from geartrain.common.errors import DeadlockError, RankFailed, ScriptError
-from geartrain.engines.simulated.script.clock import EPOCH
 from geartrain.engines.simulated.script.run import simulate_script
+from geartrain.engines.simulated.script.virtual_clock import START_UNIX_TIME
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute import Roofline
 from tests.engines.simulated.conftest import CLUSTER, ROOT
@@ -69,7 +69,10 @@ def test_clocks_are_virtual_in_from_imports_and_other_modules(simulate, tmp_path
     record = simulate(CLOCK_SCRIPT)
     assert time.perf_counter() - began < 5
     lines = stdout_lines(capsys)
-    assert lines[0] == f"[0] 5.0 5.0 5.0 {int(EPOCH) + 5}" and lines[1] == f"[1] 6.0 6.0 6.0 {int(EPOCH) + 6}"
+    assert (
+        lines[0] == f"[0] 5.0 5.0 5.0 {int(START_UNIX_TIME) + 5}"
+        and lines[1] == f"[1] 6.0 6.0 6.0 {int(START_UNIX_TIME) + 6}"
+    )
     assert lines[2:] == ["[0] 2.0", "[1] 2.0"]
     assert record.logs[1].end == pytest.approx(8, abs=1e-3)
 
@@ -92,7 +95,7 @@ while not work.is_completed():
 until = time.monotonic() + 50
 while time.monotonic() < until:
     pass
-while time.time() < {EPOCH + 500}:
+while time.time() < {START_UNIX_TIME + 500}:
     time.sleep(1)
 print(int(x[0]), int(time.monotonic()))
 """)
@@ -120,7 +123,7 @@ for seconds in (1e-3, 1e-3, 100):
 
 def test_clock_reads_are_free_except_in_busy_wait(simulate, capsys):
     simulate(CLOCK_READS_SCRIPT, ranks=1)
-    assert stdout_lines(capsys) == [str(EPOCH), "0.001", "0.001", "100.0"]
+    assert stdout_lines(capsys) == [str(START_UNIX_TIME), "0.001", "0.001", "100.0"]
 
 
 def test_real_clock_leaves_time_alone(simulate, capsys):
@@ -315,7 +318,7 @@ said = subprocess.run(["sh", "-c", "echo $RANK"], capture_output=True, text=True
 signal.signal(signal.SIGUSR1, lambda *_: print("signal", rank))
 os.kill(os.getpid(), signal.SIGUSR1)
 seen = []
-thread = threading.Thread(target=lambda: seen.append((os.environ["RANK"], time.time() < {EPOCH} + 60)))
+thread = threading.Thread(target=lambda: seen.append((os.environ["RANK"], time.time() < {START_UNIX_TIME} + 60)))
 thread.start()
 thread.join()
 print(loaded, process.exitcode, said, seen)

@@ -25,8 +25,8 @@ PacketRows = NDArray[np.int32]
 Indices = NDArray[np.int64]
 
 HEADER_WORDS = 4
-HEADER_SIZE = 4 * HEADER_WORDS
-WORKER, EXPONENT = 2, 3
+HEADER_BYTES = 4 * HEADER_WORDS
+WORKER_HEADER_INDEX, EXPONENT_HEADER_INDEX = 2, 3
 
 
 def sequence_numbers(rows: PacketRows) -> Indices:
@@ -36,12 +36,12 @@ def sequence_numbers(rows: PacketRows) -> Indices:
 
 
 def sequence_slots(sequence: Indices, slots: int) -> tuple[Indices, Indices]:
-    """Return the slot and the pool version of each packet."""
+    """Return each packet's aggregation slot in the switch, and which of the two slot pools it uses."""
     phase, slot = np.divmod(sequence, slots)
     return slot, phase & 1
 
 
-def to_rows(packets: Packets) -> PacketRows:
+def bytes_to_packet_rows(packets: Packets) -> PacketRows:
     """View received bytes as int32 packet rows."""
     return packets.view(np.int32)
 

@@ -28,15 +28,15 @@ from numpy.typing import NDArray
 
 from geartrain.common.errors import RunError
 
-Chunks = NDArray[Any]
-"""[number of chunks, k] of float32, float64 or int32."""
+PacketPayloadArray = NDArray[Any]
+"""Tensor values of shape `(num_packets, values_per_packet)`, as float32, float64 or int32."""
 Int32Array = NDArray[np.int32]
 
 NO_EXPONENT = -(1 << 15)
 """Placeholder for a chunk without an exponent."""
-TOO_LARGE, NOT_FINITE = (1 << 15) - 2, (1 << 15) - 1
+OVERFLOW_EXPONENT, NONFINITE_EXPONENT = (1 << 15) - 2, (1 << 15) - 1
 MIN_EXPONENT = -96
-"""Lower clamp for exponents. Below it, 1 / f would leave the range of float32."""
+"""Lower clamp for exponents. Below it, the dequantization scale would leave the range of float32."""
 INT32_MAX = (1 << 31) - 1
 
 
@@ -44,21 +44,21 @@ class ChunkQuantizer(ABC):
     """Base class for converting `(chunks, k)` arrays to int32, and their sums back.
 
     Attributes:
-        exponents_ahead: Whether workers must agree on a chunk's exponent before sending its integers.
+        sends_exponents_first: Whether workers must agree on a chunk's exponent before sending its integers.
     """
 
-    exponents_ahead: bool
+    sends_exponents_first: bool
 
     @abstractmethod
-    def exponents(self, chunks: Chunks) -> Int32Array:
+    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         """Return this worker's exponent for each chunk. The switch takes the maximum over workers."""
 
     @abstractmethod
-    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+    def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
         """Convert chunks to int32, given the global exponents if sent ahead, otherwise the local ones."""
 
     @abstractmethod
-    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
         """Convert integer sums back to the tensor's dtype, given the global exponents."""
 
 
@@ -70,32 +70,32 @@ class BlockFloatingPoint(ChunkQuantizer):
         dtype: float32 or float64.
     """
 
-    exponents_ahead = True
+    sends_exponents_first = True
 
     def __init__(self, num_workers: int, dtype: Any = np.float32) -> None:
         self._shift, self._dtype = (INT32_MAX // num_workers).bit_length() - 1, dtype
 
-    def factors(self, exponents: Int32Array) -> NDArray[Any]:
+    def scale_factors(self, exponents: Int32Array) -> NDArray[Any]:
         """Return the scaling factor f of each chunk."""
         return np.ldexp(np.ones(1, self._dtype), self._shift - exponents)
 
-    def exponents(self, chunks: Chunks) -> Int32Array:
+    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
         finite = np.isfinite(largest)
         exponents = np.frexp(np.where(finite, largest, 0))[1]
         # all-zero chunks must not raise the maximum
         exponents = np.where(largest > 0, np.maximum(exponents, MIN_EXPONENT), MIN_EXPONENT)
-        return np.where(finite, exponents, NOT_FINITE).astype(np.int32)
+        return np.where(finite, exponents, NONFINITE_EXPONENT).astype(np.int32)
 
-    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+    def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
         chunks, exponents = _zero_invalid_chunks(chunks, exponents)
-        integers: Int32Array = np.rint(chunks * self.factors(exponents)[:, None]).astype(np.int32)
+        integers: Int32Array = np.rint(chunks * self.scale_factors(exponents)[:, None]).astype(np.int32)
         return integers
 
-    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
-        bad = exponents == NOT_FINITE
-        factors = self.factors(np.where(bad, 0, exponents).astype(np.int32))
-        restored: Chunks = sums.astype(self._dtype)
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
+        bad = exponents == NONFINITE_EXPONENT
+        factors = self.scale_factors(np.where(bad, 0, exponents).astype(np.int32))
+        restored: PacketPayloadArray = sums.astype(self._dtype)
         restored /= factors[:, None]
         if bad.any():
             restored[bad] = np.nan
@@ -113,31 +113,31 @@ class FixedScaleQuantizer(ChunkQuantizer):
         dtype: float32 or float64.
     """
 
-    exponents_ahead = False
+    sends_exponents_first = False
 
     def __init__(self, num_workers: int, factor: float, dtype: Any = np.float32) -> None:
         self._factor, self._dtype = factor, dtype
         self._max_magnitude = (INT32_MAX + 1 - num_workers) / (num_workers * factor)
 
-    def exponents(self, chunks: Chunks) -> Int32Array:
+    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
-        exponents = np.where(largest <= self._max_magnitude, NO_EXPONENT, TOO_LARGE)
-        return np.where(np.isfinite(largest), exponents, NOT_FINITE).astype(np.int32)
+        exponents = np.where(largest <= self._max_magnitude, NO_EXPONENT, OVERFLOW_EXPONENT)
+        return np.where(np.isfinite(largest), exponents, NONFINITE_EXPONENT).astype(np.int32)
 
-    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+    def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
         chunks, _ = _zero_invalid_chunks(chunks, exponents)
         # In float64: the product with any factor is rounded once, to the integer.
         return np.rint(chunks * np.float64(self._factor)).astype(np.int32)
 
-    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
-        if (exponents == TOO_LARGE).any():
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
+        if (exponents == OVERFLOW_EXPONENT).any():
             raise RunError(
                 f"a worker has a gradient above {self._max_magnitude:.3g}, "
                 f"which the factor {self._factor:g} cannot carry: the "
                 "sum could overflow.\n  take a smaller scale, or scale=none for block floating point"
             )
-        restored: Chunks = (sums / np.float64(self._factor)).astype(self._dtype)
-        bad = exponents == NOT_FINITE
+        restored: PacketPayloadArray = (sums / np.float64(self._factor)).astype(self._dtype)
+        bad = exponents == NONFINITE_EXPONENT
         if bad.any():
             restored[bad] = np.nan
         return restored
@@ -146,21 +146,21 @@ class FixedScaleQuantizer(ChunkQuantizer):
 class IdentityQuantizer(ChunkQuantizer):
     """Passes int32 values through unscaled. Sums wrap around on overflow."""
 
-    exponents_ahead = False
+    sends_exponents_first = False
 
-    def exponents(self, chunks: Chunks) -> Int32Array:
+    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         return np.full(len(chunks), NO_EXPONENT, np.int32)
 
-    def quantize(self, chunks: Chunks, exponents: Int32Array) -> Int32Array:
+    def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
         return chunks
 
-    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> Chunks:
+    def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
         return sums
 
 
-def _zero_invalid_chunks(chunks: Chunks, exponents: Int32Array) -> tuple[Chunks, Int32Array]:
+def _zero_invalid_chunks(chunks: PacketPayloadArray, exponents: Int32Array) -> tuple[PacketPayloadArray, Int32Array]:
     """Replace non-finite or too large chunks, and their exponents, with zeros."""
-    bad = exponents >= TOO_LARGE
+    bad = exponents >= OVERFLOW_EXPONENT
     if not bad.any():
         return chunks, exponents
     return np.where(bad[:, None], 0, chunks).astype(chunks.dtype), np.where(bad, 0, exponents).astype(np.int32)

@@ -31,9 +31,9 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from geartrain.strategies.servers.switchml.protocol.packets import (
-    EXPONENT,
+    EXPONENT_HEADER_INDEX,
     HEADER_WORDS,
-    WORKER,
+    WORKER_HEADER_INDEX,
     Indices,
     PacketRows,
     first_occurrences,
@@ -47,12 +47,12 @@ class SwitchReplies:
     """The packets that the switch sends in response to a batch of input packets.
 
     Attributes:
-        to_all: Newly completed results, for every worker.
-        to_one: Pairs of a worker and completed results that it requested again.
+        broadcast_packets: Newly completed results, for every worker.
+        unicast_packets: Pairs of a worker and completed results that it requested again.
     """
 
-    to_all: list[PacketRows] = field(default_factory=list)
-    to_one: list[tuple[int, PacketRows]] = field(default_factory=list)
+    broadcast_packets: list[PacketRows] = field(default_factory=list)
+    unicast_packets: list[tuple[int, PacketRows]] = field(default_factory=list)
 
 
 class SwitchState:
@@ -75,9 +75,9 @@ class SwitchState:
     def on_packets(self, rows: PacketRows) -> SwitchReplies:
         """Process packets of equal length and return the replies."""
         replies = SwitchReplies()
-        for worker, part in _by_worker(rows, self._slots):
+        for worker, part in _group_packets_by_worker(rows, self._slots):
             if 0 <= worker < self._num_workers:
-                self._process(worker, part, replies)
+                self._process_worker_packets(worker, part, replies)
         return replies
 
     def missing_workers(self) -> list[int]:
@@ -85,11 +85,11 @@ class SwitchState:
         begun = np.nonzero(self._count)
         return np.flatnonzero(~self._seen[begun].all(axis=0)).tolist() if len(begun[0]) else []
 
-    def _process(self, worker: int, rows: PacketRows, replies: SwitchReplies) -> None:
+    def _process_worker_packets(self, worker: int, rows: PacketRows, replies: SwitchReplies) -> None:
         """Process one worker's packets, which must have distinct slots."""
         sequence = sequence_numbers(rows)
-        slot, version = self._place(sequence)
-        in_time = self._in_time(worker, slot, sequence)
+        slot, version = self._locate_slots(sequence)
+        in_time = self._non_stale_packet_mask(worker, slot, sequence)
         if not in_time.all():
             rows, sequence, slot, version = rows[in_time], sequence[in_time], slot[in_time], version[in_time]
         self._newest[worker, slot] = sequence
@@ -97,27 +97,27 @@ class SwitchState:
         if duplicate.any():
             ready = duplicate & (self._count[version, slot] == 0)
             if ready.any():
-                replies.to_one.append((worker, self._result(rows[ready], version[ready], slot[ready])))
+                replies.unicast_packets.append((worker, self._result_packets(rows[ready], version[ready], slot[ready])))
             rows, slot, version = rows[~duplicate], slot[~duplicate], version[~duplicate]
         if len(rows):
-            self._mark(worker, version, slot)
-            self._add(rows, version, slot, replies)
+            self._mark_packets_seen(worker, version, slot)
+            self._accumulate_packets(rows, version, slot, replies)
 
-    def _place(self, sequence: Indices) -> tuple[Indices, Indices]:
+    def _locate_slots(self, sequence: Indices) -> tuple[Indices, Indices]:
         return sequence_slots(sequence, self._slots)
 
-    def _in_time(self, worker: int, slot: Indices, sequence: Indices) -> np.ndarray:
+    def _non_stale_packet_mask(self, worker: int, slot: Indices, sequence: Indices) -> np.ndarray:
         is_current: np.ndarray = sequence >= self._newest[worker, slot]
         return is_current
 
-    def _mark(self, worker: int, version: Indices, slot: Indices) -> None:
+    def _mark_packets_seen(self, worker: int, version: Indices, slot: Indices) -> None:
         self._seen[version, slot, worker] = True
         self._seen[1 - version, slot, worker] = False
 
-    def _add(self, rows: PacketRows, version: Indices, slot: Indices, replies: SwitchReplies) -> None:
+    def _accumulate_packets(self, rows: PacketRows, version: Indices, slot: Indices, replies: SwitchReplies) -> None:
         before = self._count[version, slot]
         self._count[version, slot] = after = (before + 1) % self._num_workers
-        exponents = rows[:, EXPONENT]
+        exponents = rows[:, EXPONENT_HEADER_INDEX]
         self._exponent[version, slot] = np.where(
             before == 0, exponents, np.maximum(exponents, self._exponent[version, slot])
         )
@@ -132,24 +132,24 @@ class SwitchState:
                 self._pool[version[~first], slot[~first]] += rows[~first, HEADER_WORDS:]
         done = after == 0
         if done.any():
-            replies.to_all.append(self._result(rows[done], version[done], slot[done]))
+            replies.broadcast_packets.append(self._result_packets(rows[done], version[done], slot[done]))
 
-    def _result(self, rows: PacketRows, version: Indices, slot: Indices) -> PacketRows:
+    def _result_packets(self, rows: PacketRows, version: Indices, slot: Indices) -> PacketRows:
         result = np.empty_like(rows)
         result[:, :HEADER_WORDS] = rows[:, :HEADER_WORDS]
-        result[:, EXPONENT] = self._exponent[version, slot]
+        result[:, EXPONENT_HEADER_INDEX] = self._exponent[version, slot]
         if rows.shape[1] > HEADER_WORDS:
             result[:, HEADER_WORDS:] = self._pool[version, slot]
         return result
 
 
-def _by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int, PacketRows]]:
+def _group_packets_by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int, PacketRows]]:
     """Yield (worker, packets) in batches in which no slot occurs twice."""
-    workers = rows[:, WORKER]
+    workers = rows[:, WORKER_HEADER_INDEX]
     for worker in np.unique(workers).tolist():
         part = rows[workers == worker]
         while len(part):
-            first = _first_per_slot(part, slots)
+            first = _first_packet_per_slot(part, slots)
             if first is None:
                 yield worker, part
                 break
@@ -159,7 +159,7 @@ def _by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int, PacketRows]]
             part = part[rest]
 
 
-def _first_per_slot(rows: PacketRows, slots: int) -> Indices | None:
+def _first_packet_per_slot(rows: PacketRows, slots: int) -> Indices | None:
     """Return the index of the first packet for each slot, or None if all slots are distinct."""
     sequence = sequence_numbers(rows)
     if first_occurrences(sequence) is None and sequence[-1] - sequence[0] < slots:

@@ -17,18 +17,27 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.accounting import charge, uncharged
+from geartrain.perf.capture.compute_accounting import charge_op_cost, uncharged
 from geartrain.perf.capture.op_cost import dtype_key
 from geartrain.perf.compute.compute import OpCost
-from geartrain.strategies.servers.switchml.protocol.packets import HEADER_SIZE, PacketRows, to_bytes, to_rows
+from geartrain.strategies.servers.switchml.protocol.packets import (
+    HEADER_BYTES,
+    PacketRows,
+    bytes_to_packet_rows,
+    to_bytes,
+)
 from geartrain.strategies.servers.switchml.protocol.quantization import (
     BlockFloatingPoint,
     ChunkQuantizer,
-    Chunks,
     FixedScaleQuantizer,
     IdentityQuantizer,
+    PacketPayloadArray,
 )
-from geartrain.strategies.servers.switchml.protocol.stream import RetransmissionTimer, WorkerStream, burst_size
+from geartrain.strategies.servers.switchml.protocol.sliding_window import (
+    RetransmissionTimer,
+    SlidingWindowSender,
+    burst_size,
+)
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 from geartrain.training.core.context import Context
 
@@ -36,7 +45,7 @@ STRAGGLER_TIMEOUT = 300.0
 """Seconds until the switch reports missing workers (our choice). Workers wait twice as long for it."""
 _MAX_TIMEOUT_RATIO = 100
 """Ratio of the maximum to the minimum retransmission timeout (our choice)."""
-_CHECK_INTERVAL = 1.0  # seconds between checks for missing workers (our choice)
+_STRAGGLER_CHECK_SECONDS = 1.0  # seconds between checks for missing workers (our choice)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +54,7 @@ class ProtocolConfig:
 
     Attributes:
         slots: Maximum number s of packets in flight per worker.
-        width: Number k of integers per packet.
+        values_per_packet: Number k of integers per packet.
         scale: Fixed scaling factor f, or None for block floating point.
         timeout: Minimum retransmission timeout in seconds.
         packet_loss: Probability of dropping a received packet, in each direction.
@@ -53,7 +62,7 @@ class ProtocolConfig:
     """
 
     slots: int
-    width: int
+    values_per_packet: int
     scale: float | None
     timeout: float
     packet_loss: float
@@ -62,7 +71,7 @@ class ProtocolConfig:
     @property
     def packet_size(self) -> int:
         """The packet size in bytes, including the protocol header."""
-        return HEADER_SIZE + 4 * self.width
+        return HEADER_BYTES + 4 * self.values_per_packet
 
     def make_quantizer(self, num_workers: int, dtype: Any) -> ChunkQuantizer:
         """Return the quantizer for tensors of the NumPy type `dtype`."""
@@ -95,7 +104,9 @@ class PacketPort:
             self._datagrams.send(targets, to_bytes(rows[begin : begin + burst]))
 
     def receive(self, deadline: float | None, enough: int) -> list[PacketRows]:
-        return [self._drop_randomly(to_rows(packets)) for packets in self._datagrams.receive(deadline, enough)]
+        return [
+            self._drop_randomly(bytes_to_packet_rows(packets)) for packets in self._datagrams.receive(deadline, enough)
+        ]
 
     def _drop_randomly(self, rows: PacketRows) -> PacketRows:
         if self._random is None:
@@ -129,17 +140,17 @@ class SwitchAllReduce:
             return
         numel, element_size, dtype = flat.numel(), flat.element_size(), dtype_key(flat.dtype)
         with self._port.operation("all_reduce", flat.nbytes, range(group.size())):
-            charge(quantize_cost(numel, element_size, dtype))
+            charge_op_cost(quantize_cost(numel, element_size, dtype))
             with uncharged():
-                chunks = to_chunks(flat, self._config.width)
-                self._stream(chunks, self._config.make_quantizer(group.size(), chunks.dtype))
+                chunks = to_chunks(flat, self._config.values_per_packet)
+                self._stream_through_switch(chunks, self._config.make_quantizer(group.size(), chunks.dtype))
                 if not flat.is_meta:
                     flat.copy_(torch.from_numpy(chunks.reshape(-1)[:numel]))
-            charge(dequantize_cost(numel, element_size, dtype))
+            charge_op_cost(dequantize_cost(numel, element_size, dtype))
 
-    def _stream(self, chunks: Chunks, quantizer: ChunkQuantizer) -> None:
+    def _stream_through_switch(self, chunks: PacketPayloadArray, quantizer: ChunkQuantizer) -> None:
         clock, port = self._ctx.clock, self._port
-        stream = WorkerStream(self._ctx.rank, chunks, quantizer, port.slots, self.packets, self._timer)
+        stream = SlidingWindowSender(self._ctx.rank, chunks, quantizer, port.slots, self.packets, self._timer)
         self.packets += stream.num_packets
         burst = burst_size(len(chunks), self._config.burst)
         last_progress = clock.now()
@@ -170,31 +181,31 @@ class SwitchAllReduce:
 def serve(ctx: Context, config: ProtocolConfig) -> None:
     """Run the switch forever. Raise `RunError` if workers wait too long for one that sends nothing."""
     port = PacketPort(ctx, config)
-    state = SwitchState(ctx.num_workers, port.slots, config.width)
+    state = SwitchState(ctx.num_workers, port.slots, config.values_per_packet)
     workers = range(ctx.num_workers)
     last_check = last_progress = ctx.clock.now()
     while True:
         missing = state.missing_workers()
         received = port.receive(
-            last_check + _CHECK_INTERVAL if port.is_lossy and missing else None, config.burst * len(workers)
+            last_check + _STRAGGLER_CHECK_SECONDS if port.is_lossy and missing else None, config.burst * len(workers)
         )
         now = ctx.clock.now()
         if not missing:  # idle time does not count as waiting
             last_check = last_progress = now
         for rows in received:
             replies = state.on_packets(rows)
-            for results in replies.to_all:
+            for results in replies.broadcast_packets:
                 port.send(workers, results, config.burst)
                 last_progress = now
-            for worker, results in replies.to_one:
+            for worker, results in replies.unicast_packets:
                 port.send([worker], results, config.burst)
         # on a reliable transport, the engine detects the deadlock
-        if port.is_lossy and now >= last_check + _CHECK_INTERVAL:
+        if port.is_lossy and now >= last_check + _STRAGGLER_CHECK_SECONDS:
             last_check = now
-            _check_missing(state.missing_workers(), now - last_progress)
+            _check_missing_workers(state.missing_workers(), now - last_progress)
 
 
-def _check_missing(missing: Sequence[int], waited: float) -> None:
+def _check_missing_workers(missing: Sequence[int], waited: float) -> None:
     if missing and waited > STRAGGLER_TIMEOUT:
         raise RunError(
             f"the others have waited {waited:.0f} s for worker(s) {', '.join(map(str, missing))}, from which the "
@@ -203,7 +214,7 @@ def _check_missing(missing: Sequence[int], waited: float) -> None:
         )
 
 
-def to_chunks(flat: Tensor, width: int) -> Chunks:
+def to_chunks(flat: Tensor, width: int) -> PacketPayloadArray:
     """Return `flat` as a zero-padded NumPy array of shape `(chunks, width)`, without copying if possible.
 
     A meta tensor gives a read-only array of zeros that takes no memory.
@@ -216,7 +227,7 @@ def to_chunks(flat: Tensor, width: int) -> Chunks:
     host = flat.detach().cpu()
     if host.numel() != count * width:
         host = torch.cat([host, host.new_zeros(count * width - host.numel())])
-    chunks: Chunks = host.numpy().reshape(count, width)
+    chunks: PacketPayloadArray = host.numpy().reshape(count, width)
     return chunks
 
 

@@ -1,0 +1,99 @@
+"""Run benchmarks on all ranks, either through an engine or inside an already launched job."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch.distributed as dist
+
+from geartrain.common.torch_compat.object_collectives import signed_object_collectives
+from geartrain.engines.base import Engine
+from geartrain.engines.launch.authentication import derive_key, load_secret
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.training.core.context import Context
+
+
+class BenchmarkProgram(Protocol):
+    """A callable that runs on every rank."""
+
+    def __call__(self, ctx: Context) -> Any: ...
+
+
+@dataclass(frozen=True)
+class SequentialPrograms:
+    """Runs several per-rank programs in one launch, since starting ranks often takes longer than they do."""
+
+    programs: tuple[BenchmarkProgram, ...]
+
+    def __call__(self, ctx: Context) -> tuple[Any, ...]:
+        return tuple(program(ctx) for program in self.programs)
+
+
+class Interrupted(Exception):
+    """Raised when Ctrl-C interrupts a benchmark."""
+
+
+class BenchmarkRunner(ABC):
+    """Base class for running benchmark programs on all ranks.
+
+    Attributes:
+        engine: Engine name.
+        num_ranks: Number of ranks.
+        has_virtual_clock: Whether the clock is virtual, so that times are deterministic.
+        is_main_process: Whether this process prints results and writes files.
+        is_local: Whether all ranks are known to run on this host.
+        has_shaped_links: Whether bandwidths follow a cluster description rather than the physical network.
+    """
+
+    engine: str
+    num_ranks: int
+    has_virtual_clock: bool
+    is_main_process: bool
+    is_local: bool
+    has_shaped_links: bool
+
+    @abstractmethod
+    def run(self, program: BenchmarkProgram) -> list[Any]:
+        """Run `program` on all ranks and return the results in rank order."""
+
+
+class EngineBenchmarkRunner(BenchmarkRunner):
+    """Runs each benchmark on ranks newly started by an engine.
+
+    Attributes:
+        records: Records of the runs so far.
+    """
+
+    def __init__(self, engine: Engine, cluster: Cluster, num_ranks: int) -> None:
+        self._engine, self._cluster = engine, cluster
+        self.engine, self.num_ranks, self.is_main_process, self.is_local = engine.name, num_ranks, True, True
+        # Timings do not depend on tensor values, so use meta tensors if the engine supports them.
+        self._meta = "meta" in engine.capabilities
+        self.has_virtual_clock = "virtual_time" in engine.capabilities
+        self.has_shaped_links = self.has_virtual_clock or "real_network" in engine.capabilities
+        self.records: list[RunRecord] = []
+
+    def run(self, program: BenchmarkProgram) -> list[Any]:
+        record = self._engine.run(program, self._cluster, workers=self.num_ranks, meta=self._meta)
+        if record.interrupted:
+            raise Interrupted(record.interrupted)
+        self.records.append(record)
+        return record.results
+
+
+class LauncherBenchmarkRunner(BenchmarkRunner):
+    """Runs benchmarks inside a job started by a launcher such as torchrun; this process is one rank."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx, self._signing_key = ctx, derive_key(load_secret(), "calibration")
+        self.engine, self.num_ranks, self.has_virtual_clock = "real", ctx.num_workers, False
+        self.is_main_process, self.is_local, self.has_shaped_links = ctx.rank == 0, False, False
+
+    def run(self, program: BenchmarkProgram) -> list[Any]:
+        results: list[Any] = [None] * self.num_ranks
+        with signed_object_collectives(self._signing_key):
+            dist.all_gather_object(results, program(self._ctx), group=self._ctx.workers)
+        return results

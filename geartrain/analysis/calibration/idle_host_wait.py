@@ -1,0 +1,73 @@
+"""Wait until other tenants stop competing for this host's cores.
+
+A virtual core may be half of a physical one. While another tenant uses the other half, everything takes up to twice as
+long, for seconds at a time. Only the host's own speed reveals this:
+
+    slowdown = time of a small matmul on the slowest core / best time on any core so far
+    quiet    = slowdown below 1.25
+
+A host that is always slow counts as quiet, because its best time is slow too.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+
+import torch
+import torch.distributed as dist
+
+from geartrain.training.core.context import Context
+
+_PROBE_MATMUL_ROWS, _PROBE_REPEATS = 384, 3  # for the probe matmul; chosen, as are the following
+_MAX_SLOWDOWN = 1.25
+_POLL_INTERVAL = 0.05  # seconds
+
+
+class IdleHostWaiter:
+    """Delays benchmarks until other load stops slowing this host's cores. All ranks must call it together.
+
+    Args:
+        ctx: This rank's context, if there are several ranks.
+        timeout: Total seconds allowed for all waits.
+    """
+
+    def __init__(self, ctx: Context | None = None, timeout: float = 20.0) -> None:
+        self._ctx, self._time_left = ctx, timeout
+        self._best_time = float("inf")
+        self._matrix = torch.ones(_PROBE_MATMUL_ROWS, _PROBE_MATMUL_ROWS)
+        self.wait()
+
+    def wait(self) -> None:
+        """Block until all cores run at full speed or the timeout is used up."""
+        while True:
+            begin = time.perf_counter()
+            slowest, fastest = self._time_cores()
+            self._best_time = min(self._best_time, fastest)
+            if slowest < _MAX_SLOWDOWN * self._best_time or self._time_left <= 0:
+                return
+            time.sleep(_POLL_INTERVAL)
+            self._time_left -= time.perf_counter() - begin
+
+    def _time_cores(self) -> tuple[float, float]:
+        """Return the seconds of the probe matmul on the slowest and the fastest core."""
+        ctx = self._ctx
+        if ctx is None or ctx.num_workers == 1:
+            seconds = self._time_matmul()
+            return seconds, seconds
+        # More ranks than cores would slow each other down.
+        seconds = self._time_matmul() if ctx.rank < (os.cpu_count() or 1) else 0.0
+        extremes = torch.tensor([seconds, -seconds or -float("inf"), -self._time_left], device=ctx.device)
+        dist.all_reduce(extremes, dist.ReduceOp.MAX, group=ctx.workers)
+        slowest, fastest, timeout = extremes.tolist()
+        self._time_left = -timeout  # all ranks must time out together, or some would hang
+        return slowest, -fastest
+
+    def _time_matmul(self) -> float:
+        durations = []
+        for _ in range(_PROBE_REPEATS):
+            begin = time.perf_counter()
+            torch.mm(self._matrix, self._matrix)
+            durations.append(time.perf_counter() - begin)
+        return statistics.median(durations)

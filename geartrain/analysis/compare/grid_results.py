@@ -1,0 +1,113 @@
+"""The runs of a comparison grid, including single-worker baselines, and their results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+from geartrain.analysis.compare.comparison_grid import ComparisonCell, ComparisonGrid
+from geartrain.analysis.compare.seed_aggregation import Trial, group_trials, select_best_trials
+from geartrain.analysis.compare.single_run import (
+    ComparisonRunResult,
+    read_result,
+    run_comparison_cell,
+    single_worker_compute_time,
+)
+
+
+@dataclass(repr=False)
+class GridResults:
+    """The results of the runs of a grid, possibly partial.
+
+    Attributes:
+        results: One result per started cell, in grid order.
+        baselines: Seconds that one worker takes to compute the global batch, by `baseline_key`.
+        baseline_errors: Why a baseline failed, by `baseline_key`. Resuming runs it again.
+        interrupted: Whether the user stopped the comparison. Cells without a result never ran.
+        write_errors: Errors from writing the grid-level files.
+        notes: Remarks on how the runs were executed and their compute times estimated.
+    """
+
+    grid: ComparisonGrid
+    results: list[ComparisonRunResult] = field(default_factory=list)
+    baselines: dict[str, float | None] = field(default_factory=dict)
+    baseline_errors: dict[str, str] = field(default_factory=dict)
+    interrupted: bool = False
+    write_errors: Sequence[str] = ()
+    notes: Sequence[str] = ()
+
+    @property
+    def failed(self) -> Sequence[ComparisonRunResult]:
+        """The runs that failed, except those with a learning rate that the search discarded."""
+        return [run for trial in self.trials for run in trial.runs if run.error and not run.interrupted]
+
+    @property
+    def baseline_failed(self) -> bool:
+        """Whether a baseline failed. Running out of memory does not count: the job need not fit on one worker."""
+        return any("out of memory" not in error.lower() for error in self.baseline_errors.values())
+
+    @property
+    def trials(self) -> list[Trial]:
+        """For each strategy, cluster and worker count, the runs of all seeds at the best learning rate."""
+        return select_best_trials(self.results, self.grid.task.lower_is_better)
+
+    def seed_statistics(self, result: ComparisonRunResult) -> dict[str, Any]:
+        """Return the statistics over the seeds of `result`, and whether its learning rate was selected."""
+        if not self.grid.varies_seed_or_lr:
+            return {}
+        trial = next(trial for trial in group_trials(self.results) if any(run is result for run in trial.runs))
+        return {**trial.as_json(), "selected": any(best.runs[0] is trial.runs[0] for best in self.trials)}
+
+    def efficiency(self, result: ComparisonRunResult) -> float | None:
+        """Return single-worker compute time / (workers * step time), or None if either is unknown."""
+        baseline = self.baselines.get(baseline_key(self.grid, result.cell))
+        if baseline is None or result.mean is None or result.mean.step_time <= 0:
+            return None
+        return baseline / (result.cell.ranks * result.mean.step_time)
+
+
+@dataclass(frozen=True)
+class GridRun:
+    """A grid cell or its single-worker baseline, numbered in grid order."""
+
+    number: int
+    cell: ComparisonCell
+    is_baseline: bool = False
+
+    def __str__(self) -> str:
+        return f"one worker alone on {self.cell.cluster.name}" if self.is_baseline else str(self.cell)
+
+
+GridRunOutcome: TypeAlias = ComparisonRunResult | float | str
+"""A cell's result, or a single-worker baseline's compute time in seconds or error message."""
+
+
+def baseline_key(grid: ComparisonGrid, cell: ComparisonCell) -> str:
+    """Return the name of the single-worker baseline that `cell` is compared with."""
+    return f"{cell.cluster.name} with {grid.global_batch_size(cell.ranks)} samples"
+
+
+def list_runs(grid: ComparisonGrid) -> list[GridRun]:
+    """Return all runs in order, with each baseline before the first cell that needs it."""
+    runs: list[GridRun] = []
+    seen_baselines: set[str] = set()
+    for cell in grid.cells:
+        if grid.single and baseline_key(grid, cell) not in seen_baselines:
+            seen_baselines.add(baseline_key(grid, cell))
+            runs.append(GridRun(len(runs), cell, is_baseline=True))
+        runs.append(GridRun(len(runs), cell))
+    return runs
+
+
+def num_runs(grid: ComparisonGrid) -> int:
+    """Return the number of runs, including baselines, for progress reporting."""
+    return len(list_runs(grid))
+
+
+def execute_run(grid: ComparisonGrid, run: GridRun) -> GridRunOutcome:
+    """Execute a run, or load its result if it completed before the grid was resumed."""
+    if run.is_baseline:
+        return single_worker_compute_time(grid, run.cell)
+    saved = read_result(grid, run.cell) if grid.resume else None
+    return saved or run_comparison_cell(grid, run.cell)

@@ -1,0 +1,145 @@
+"""Summarize which strategy of a comparison is fastest and why."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import fields, replace
+from statistics import fmean
+
+from geartrain.analysis.compare.seed_aggregation import SeedStatistics, Trial, group_trials
+from geartrain.analysis.compare.single_run import ComparisonRunResult
+from geartrain.common.units import format_size, format_time
+from geartrain.perf.trace.mean_step_times import MeanStep
+from geartrain.perf.trace.table_format import format_table_time
+
+_MAX_RATIO_FOR_TIE = 1.05
+"""Two numbers whose ratio is below this are called equal."""
+
+_NO_WINNER_MESSAGE = (
+    " No winner is declared, because these strategies learn differently: train a task to a --target-loss or "
+    "--target-metric that they reach."
+)
+
+
+def describe_winner(results: Sequence[ComparisonRunResult]) -> str:
+    """Name the best strategy at each cluster's largest world size, or explain why there is none.
+
+    Exact strategies learn the same, so step time ranks them. If any strategy changes learning, only the time to
+    target does. Runs that differ only in their seed are averaged.
+    """
+    trials = [trial for trial in group_trials(results) if trial.statistics("step_time")]
+    if not trials:
+        return "No run finished, so there is nothing to compare."
+    parts = []
+    for cluster in dict.fromkeys(trial.cell.cluster.name for trial in trials):
+        max_ranks = max(trial.cell.ranks for trial in trials if trial.cell.cluster.name == cluster)
+        rivals = [trial for trial in trials if (trial.cell.cluster.name, trial.cell.ranks) == (cluster, max_ranks)]
+        parts.append(f"on {cluster} with {max_ranks} workers {_describe_best_strategy(rivals)}")
+    text = "; ".join(parts)
+    return text[0].upper() + text[1:] + "." + _describe_first_to_target(trials)
+
+
+def _describe_best_strategy(trials: Sequence[Trial]) -> str:
+    if _strategies_converge_differently(trials) and _rank_by_time_to_target(trials):
+        return _describe_time_to_target(trials)
+    ranked = sorted(
+        (run for run in map(_average_over_seeds, trials) if run.covers_communication_period), key=_step_time
+    )
+    if not ranked:
+        return "no strategy was timed over a whole period"
+    return _describe_ranking(ranked, "is fastest" if _strategies_converge_differently(trials) else "wins")
+
+
+def _strategies_converge_differently(trials: Sequence[Trial]) -> bool:
+    strategies = {str(trial.cell.strategy): trial.cell.strategy.effect for trial in trials}
+    return len(strategies) > 1 and set(strategies.values()) != {"exact"}
+
+
+def _average_over_seeds(trial: Trial) -> ComparisonRunResult:
+    """Return the trial's first run, with step times and traffic averaged over all seeds."""
+    means = [run.mean for run in trial.runs if run.mean]
+    averages = {f.name: fmean(getattr(mean, f.name) for mean in means) for f in fields(MeanStep) if f.name != "steps"}
+    return replace(trial.runs[0], mean=MeanStep(steps=min(mean.steps for mean in means), **averages))
+
+
+def _rank_by_time_to_target(trials: Sequence[Trial]) -> list[tuple[Trial, SeedStatistics]]:
+    reached = [(trial, time) for trial in trials if (time := trial.statistics("time_to_target"))]
+    return sorted(reached, key=lambda pair: pair[1].mean)
+
+
+def _describe_time_to_target(trials: Sequence[Trial]) -> str:
+    (best, time), *others = _rank_by_time_to_target(trials)
+    name, reached = best.cell.strategy, f"reaches the target in {time.format(format_time)}"
+    if not others:
+        return f"{name} wins: it {reached}, and no other strategy reaches it in every run"
+    second, second_time = others[0]
+    runner_up = f"{second.cell.strategy} in {second_time.format(format_time)}"
+    margin = max((_MAX_RATIO_FOR_TIE - 1) * time.mean, math.hypot(time.std or 0.0, second_time.std or 0.0))
+    if second_time.mean - time.mean <= margin:
+        return f"the result is too close to call: {name} {reached}, {runner_up}"
+    return f"{name} wins: it {reached}, {runner_up}"
+
+
+def _describe_first_to_target(trials: Sequence[Trial]) -> str:
+    reached = _rank_by_time_to_target(trials)
+    if not reached:
+        return _NO_WINNER_MESSAGE if _strategies_converge_differently(trials) else ""
+    if (
+        _strategies_converge_differently(trials)
+        and len({(trial.cell.cluster.name, trial.cell.ranks) for trial in trials}) == 1
+    ):
+        return ""  # the ranking has said it
+    trial, time = reached[0]
+    return f" First to reach the target: {trial.cell}, in {time.format(format_time)}."
+
+
+def _describe_ranking(ranked: Sequence[ComparisonRunResult], verb: str) -> str:
+    first = ranked[0]
+    name, time = first.cell.strategy, format_time(_step_time(first))
+    if len(ranked) == 1:
+        return f"{name} takes {time} a step"
+    if _step_time(ranked[-1]) < _MAX_RATIO_FOR_TIE * _step_time(first):
+        return f"all strategies take about {time} a step"
+    ties = [r for r in ranked[1:] if _step_time(r) < _MAX_RATIO_FOR_TIE * _step_time(first)]
+    text = f"{name} {verb} with {time} a step"
+    if ties:
+        text += " (about as fast: " + ", ".join(str(r.cell.strategy) for r in ties) + ")"
+        ranked = [first, ranked[-1]]
+    others = ranked[1:2] if len(ranked) == 2 else [ranked[1], ranked[-1]]
+    return f"{text}, " + " and ".join(_describe_speedup(first, other) for other in others)
+
+
+def _describe_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) -> str:
+    ratio = _step_time(loser) / _step_time(winner)
+    return f"{ratio:.3g} times as fast as {loser.cell.strategy} ({_explain_speedup(winner, loser)})"
+
+
+def _explain_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) -> str:
+    """Describe the largest contributor to the difference in step time."""
+    fast, slow = winner.mean, loser.mean
+    assert fast is not None and slow is not None
+    parts = ("compute", "exposed_communication", "wait")
+    largest = max(parts, key=lambda part: float(getattr(slow, part) - getattr(fast, part)))
+    if largest == "compute":
+        return f"it computes {format_time(fast.compute)} a step instead of {format_time(slow.compute)}"
+    if largest == "wait":
+        return f"it waits {format_table_time(fast.wait)} a step instead of {format_table_time(slow.wait)}"
+    exposed = slow.exposed_communication - fast.exposed_communication
+    if loser.max_bytes_sent > _MAX_RATIO_FOR_TIE * winner.max_bytes_sent:
+        return (
+            f"its busiest rank sends {format_size(winner.max_bytes_sent)} "
+            f"a step instead of {format_size(loser.max_bytes_sent)}"
+        )
+    if fast.hidden_communication - slow.hidden_communication > exposed / 2:
+        return f"it hides {format_time(fast.hidden_communication)} of communication behind compute"
+    if slow.messages > _MAX_RATIO_FOR_TIE * fast.messages:
+        return f"a worker sends {fast.messages:.4g} message(s) a step instead of {slow.messages:.4g}"
+    return (
+        f"it waits {format_time(fast.exposed_communication)} a step for communication instead of "
+        f"{format_time(slow.exposed_communication)}"
+    )
+
+
+def _step_time(result: ComparisonRunResult) -> float:
+    return result.mean.step_time if result.mean else float("inf")

@@ -1,0 +1,133 @@
+"""A task wrapper that exposes the trained weights, and can remove randomness so that runs are comparable."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from geartrain.perf.workload.spec import Block
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import LossOutput, Task
+from geartrain.training.task.rng import fork_rng
+from geartrain.training.task.sharded_batches import ShardedBatches
+
+Weights = dict[str, Tensor]
+"""A model's parameters by name."""
+
+_SEEDS_TO_DETECT_RANDOMNESS = 4
+
+
+def copy_weights(model: nn.Module) -> Weights:
+    """Return a copy of the parameters of `model`."""
+    return {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+
+
+def is_batch_norm(module: nn.Module) -> bool:
+    """Return whether `module` normalizes with statistics of the batch in training mode."""
+    return isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d | nn.SyncBatchNorm)
+
+
+class WeightCaptureTask(Task):
+    """Behaves like `task`, but records the model's weights instead of evaluating it. For simulated runs only.
+
+    Attributes:
+        weights: The weights at the last evaluation.
+        changes: The ways in which `without_noise` made it differ from `task`, for the user.
+    """
+
+    def __init__(self, task: Task) -> None:
+        self._task, self.name, self.static_graph = task, task.name, task.static_graph
+        self.max_grad_norm, self.autocast, self.sync_batch_norm = (
+            task.max_grad_norm,
+            task.autocast,
+            task.sync_batch_norm,
+        )
+        self._disable_dropout = self._load_global_batch = False
+        self.weights: Weights = {}
+        self.changes: tuple[str, ...] = ()
+
+    def without_noise(self, batch: int) -> WeightCaptureTask:
+        """Return a variant without the randomness and rounding that legitimately depend on how a batch is split."""
+        probe = copy.copy(self)
+        if self.autocast:
+            probe.autocast = None
+            probe.changes += ("autocast off",)
+        if self.has_random_loss(batch):
+            probe._disable_dropout = True
+            probe.changes += ("dropout off",)
+        if self._has_random_data(batch):
+            probe._load_global_batch = True
+            probe.changes += ("the same random transforms",)
+        return probe
+
+    def has_random_loss(self, batch: int) -> bool:
+        """Return whether the loss of a fixed batch depends on the random state."""
+        model, example, losses = self.build_model(0), self.example_batch(batch), []
+        state = copy.deepcopy(model.state_dict())
+        for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
+            model.load_state_dict(state)
+            with fork_rng(seed):
+                losses.append([self.compute_loss(model, example.map(torch.clone)).mean.detach()])
+        return _draws_differ(losses)
+
+    def _has_random_data(self, batch: int) -> bool:
+        batches, draws = self.batches(0, 1, batch, 0), []
+        if not isinstance(batches, ShardedBatches) or batches.source.split_batch:
+            return False
+        for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
+            with fork_rng(seed):
+                draws.append(next(batches.source.unshuffled_batches(batch)).tensors())
+        return _draws_differ(draws)
+
+    def build_model(self, seed: int) -> nn.Module:
+        model = self._task.build_model(seed)
+        if self._disable_dropout:
+            for module in model.modules():
+                module.training &= is_batch_norm(module)
+        return model
+
+    def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
+        batches = self._task.batches(rank, num_workers, batch, seed)
+        if not (self._load_global_batch and isinstance(batches, ShardedBatches)):
+            return batches
+        source = replace(batches.source, data=batches.source.dataset, split_batch=_slice_samples)
+        return ShardedBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
+
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
+        self.weights = copy_weights(model)
+        return {}
+
+    def build_optimizer(self, model: nn.Module) -> Optimizer:
+        return self._task.build_optimizer(model)
+
+    def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:
+        return self._task.build_scheduler(optimizer)
+
+    def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
+        return self._task.batch_loss(model, batch)
+
+    def split_points(self) -> Sequence[str] | None:
+        return self._task.split_points()
+
+    def sharding_blocks(self, model: nn.Module) -> tuple[Block, ...]:
+        return self._task.sharding_blocks(model)
+
+
+def _slice_samples(data: Any, start: int, stop: int) -> Any:
+    num_samples = next(shape[0] for shape in Batch(data, stop).shapes if shape)
+    return Batch(data, num_samples).slice(start, stop).data
+
+
+def _draws_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
+    return not all(
+        torch.equal(first.to_dense().nan_to_num(), other.to_dense().nan_to_num())
+        for draw in draws[1:]
+        for first, other in zip(draws[0], draw, strict=False)
+    )

@@ -1,0 +1,152 @@
+"""Input and output types of the planner."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from geartrain.analysis.planner.convergence import ConvergenceStats
+from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.compute.compute import ROOFLINE, ComputeModel
+from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import with_activation_checkpointing
+from geartrain.training.core.strategy import Strategy
+
+DEFAULT_CHECKPOINTING = ""
+"""Activation checkpointing choice that leaves the workload unchanged."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanRequest:
+    """The workload, cluster and constraints to plan for.
+
+    Args:
+        workload: Description of one training step.
+        cluster: Cluster to train on.
+        ranks: Maximum number of workers, excluding service ranks.
+        batch: Global batch size; None lets the planner choose.
+        compute_model: Estimates device compute times.
+        min_efficiency: Minimum scaling efficiency. Fewer workers are used if necessary.
+        num_simulated: Number of top candidates to check by simulation.
+        statistics: Measured steps to a target for strategies that change convergence. Without it they are not ranked.
+        allow_recompute: Whether the planner may enable activation checkpointing.
+    """
+
+    workload: Workload
+    cluster: Cluster
+    ranks: int
+    batch: int | None = None
+    compute_model: ComputeModel = ROOFLINE
+    min_efficiency: float = 0.0
+    num_simulated: int = 3
+    statistics: ConvergenceStats | None = None
+    allow_recompute: bool = False
+
+    def checkpointed_workload(self, checkpointing: str) -> Workload:
+        """Return the workload with the given activation checkpointing option.
+
+        Raises `ConfigurationError` if the workload has no blocks to checkpoint.
+        """
+        return _with_checkpointing(self.workload, checkpointing) if checkpointing else self.workload
+
+    def run_spec(
+        self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
+    ) -> RunSpec:
+        """Build the `RunSpec` of one candidate configuration."""
+        return RunSpec(
+            workload=self.checkpointed_workload(checkpointing),
+            cluster=self.cluster,
+            strategy=strategy,
+            ranks=ranks,
+            batch=batch,
+            compute_model=self.compute_model,
+        )
+
+
+@lru_cache(maxsize=64)
+def _with_checkpointing(workload: Workload, checkpointing: str) -> Workload:
+    """Return the checkpointed workload, cached so that results memoized for it are reused."""
+    name = append_workload_option(workload.name, f"activation_checkpoint={checkpointing}")
+    return replace(with_activation_checkpointing(workload, checkpointing), name=name)
+
+
+def append_workload_option(workload: str, option: str) -> str:
+    """Append a `key=value` option to a workload spec string."""
+    has_options = "=" in workload.rpartition(":")[2]
+    return f"{workload}{',' if has_options else ':'}{option}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanCandidate:
+    """A complete training configuration and its predicted cost.
+
+    Attributes:
+        analytical: Prediction of the analytical model.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.checkpointed_workload`.
+        simulated: Simulated prediction, possibly with fewer ranks; None if not simulated.
+        simulated_time_ratio: Ratio of simulated to analytical step time at the same number of ranks.
+        relative_step_count: Steps needed to reach a target, relative to synchronous training.
+    """
+
+    analytical: Prediction
+    checkpointing: str = DEFAULT_CHECKPOINTING
+    simulated: Prediction | None = None
+    simulated_time_ratio: float = 1.0
+    relative_step_count: float = 1.0
+
+    @property
+    def strategy(self) -> Strategy:
+        return self.analytical.spec.strategy
+
+    @property
+    def ranks(self) -> int:
+        return self.analytical.spec.ranks
+
+    @property
+    def batch(self) -> int:
+        return self.analytical.spec.batch
+
+    @property
+    def fully_simulated(self) -> bool:
+        """Whether the simulation included all workers and micro-batches."""
+        return self.simulated is not None and self.simulated.spec == self.analytical.spec
+
+    @property
+    def num_service_ranks(self) -> int:
+        """Number of service ranks in addition to the workers."""
+        return len(self.analytical.spec.services)
+
+    @property
+    def step_time(self) -> float:
+        """Best estimate of the seconds per step, corrected by simulation if available."""
+        return self.analytical.step_time * self.simulated_time_ratio
+
+    @property
+    def score(self) -> float:
+        """Seconds per sample, scaled by `relative_step_count`. Lower is better."""
+        return self.step_time / self.batch * self.relative_step_count
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The best training configuration found, with its alternatives and the reasoning.
+
+    Attributes:
+        runners_up: Best candidate of each other strategy, best first.
+        faster_inexact_candidates: Strategies that are faster per sample but change convergence by an unknown amount.
+        slower_inexact_candidates: Convergence-changing strategies that are no faster per sample, even with all workers.
+        explanations: The reason each runner-up lost.
+        rejected: (candidate, reason) for each excluded candidate.
+        notes: Explanations of the batch size, worker count and server count, and caveats.
+    """
+
+    request: PlanRequest
+    best: PlanCandidate
+    runners_up: tuple[PlanCandidate, ...] = ()
+    faster_inexact_candidates: tuple[PlanCandidate, ...] = ()
+    slower_inexact_candidates: tuple[PlanCandidate, ...] = ()
+    explanations: tuple[str, ...] = ()
+    rejected: tuple[tuple[str, str], ...] = ()
+    notes: tuple[str, ...] = ()

@@ -1,0 +1,84 @@
+"""Metrics derived from the step time: MFU, energy and price."""
+
+from __future__ import annotations
+
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.common.errors import UnknownNameError
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
+
+
+def step_overhead(spec: RunSpec, placement: Placement, hidden: float) -> float:
+    """Return the measured seconds per step beyond compute and exposed communication; 0 if unmeasured.
+
+    overlap slowdown * hidden communication + training loop overhead
+    """
+    return placement.overlap_slowdown * hidden + spec.compute_model.loop_overhead
+
+
+def mfu(spec: RunSpec, placement: Placement, step_time: float) -> float | None:
+    """Return the model FLOPs utilization (MFU), or None if a device has no peak for the dtype.
+
+    model_flop * batch / (sum of the workers' peak FLOP/s for the workload's dtype * step_time)
+    """
+    dtype = spec.executed_workload.dtype
+    try:
+        peak = sum(placement.device(rank).flops_of(dtype) for rank in range(placement.num_workers))
+    except UnknownNameError:
+        return None
+    return spec.workload.model_flop * spec.batch / (peak * step_time) if step_time else None
+
+
+def energy_per_step(
+    placement: Placement, step_time: float, computing: float, exposed: float
+) -> tuple[float | None, tuple[str, ...]]:
+    """Return the joules per step of all used nodes, and caveats. The energy is None if power is unknown.
+
+        step_time * sum over nodes (power of the node + sum over its devices (busy * power + (1 - busy) * idle_power))
+
+    A worker's device is busy while it computes. Without an `idle_power` it is assumed to draw full power throughout: an
+    accelerator busy-waits in collectives, and no lower figure is known for other idle time.
+
+    Args:
+        computing, exposed: Seconds per step that a worker computes, and blocks on communication.
+    """
+    workers = {(placement.node(rank), placement.device_index(rank)) for rank in range(placement.num_workers)}
+    busy = min(1.0, computing / step_time) if step_time else 0.0
+    joules, notes = 0.0, dict[str, None]()
+    for node in _used_nodes(placement):
+        group, _ = placement.cluster.node(node)
+        device = group.device
+        if device.power is None:
+            return None, ()
+        if group.power is None:
+            notes["energy counts the devices only: the cluster file gives no `power` for the rest of a node"] = None
+        idle = device.power if device.idle_power is None else device.idle_power
+        if device.idle_power is None and exposed:
+            notes["a waiting device is counted at full power: the cluster file gives no `idle_power`"] = None
+        watts = group.power or 0.0
+        for index in range(group.devices_per_node):
+            utilization = busy if (node, index) in workers else 0.0
+            watts += utilization * device.power + (1 - utilization) * idle
+        joules += step_time * watts
+    return joules, tuple(notes)
+
+
+def batch_split_notes(spec: RunSpec, placement: Placement) -> tuple[str, ...]:
+    """Return a note if the batch is split unevenly by device speed."""
+    if placement.speeds is None:
+        return ()
+    return (
+        f"workers get {spec.local_batch_text} each, in proportion to the speed of their devices (--batch-split speed)",
+    )
+
+
+def price_per_step(placement: Placement, step_time: float) -> float | None:
+    """Return the USD per step of all used nodes, or None if any has no price."""
+    prices = [placement.cluster.node(node)[0].price for node in _used_nodes(placement)]
+    known = [node_price for node_price in prices if node_price is not None]
+    return step_time * sum(known) if len(known) == len(prices) else None
+
+
+def _used_nodes(placement: Placement) -> list[int]:
+    """The nodes that workers and services are on."""
+    return sorted(set(placement.nodes) - {SWITCH_NODE_INDEX})

@@ -1,0 +1,154 @@
+"""The results of one part of a validation, as a table that is both printed and saved.
+
+`geartrain validate --out DIR` writes `DIR/validation.json`:
+
+    format      1
+    versions    software versions
+    quick       whether it was the short validation
+    missed      number of missed thresholds and figures, over all sections
+    sections    the requested ones of "network", "published", "emulated" and "real"; each has
+        title       one line
+        columns     headers
+        rows        lists of numbers, strings, booleans or null, in column order
+        notes       sentences printed below the table, including the misses
+        missed      number of missed thresholds or figures
+        known       number of additional known misses, explained in the notes
+        details     extra data; for "emulated" and "real", see `geartrain.analysis.validation.case_runner`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from rich import box
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from geartrain.perf.trace.run_files import versions
+from geartrain.perf.trace.table_format import print_full_width
+
+TableValue = str | float | bool | None
+"""A table cell. Numbers are in SI units, and fractions are stored as 0.05 rather than 5 %."""
+
+
+FORMAT_VERSION = 1
+"""Version of `validation.json`."""
+
+_TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
+_MAX_COLUMN_WIDTH = 48  # longer text wraps
+
+
+@dataclass(frozen=True, kw_only=True)
+class ValidationSection:
+    """The result table of one part of a validation.
+
+    Attributes:
+        title: one line.
+        columns: headers, with the unit where a column has one.
+        rows: one value per column.
+        notes: Misses, omissions and their reasons.
+        missed: Number of missed thresholds or figures; 0, with a note, if the section could not run.
+        known_misses: Number of additional misses that their study file explains.
+        details: Extra JSON-compatible data.
+    """
+
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[TableValue]]
+    notes: Sequence[str] = ()
+    missed: int = 0
+    known_misses: int = 0
+    details: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        for row in self.rows:
+            if len(row) != len(self.columns):
+                raise ValueError(f"a row of {len(row)} values in a table of {len(self.columns)} columns: {list(row)}")
+
+    def as_json(self) -> dict[str, Any]:
+        """Return this result table as it appears in `validation.json` and in the `--json` output."""
+        return {
+            "title": self.title,
+            "columns": list(self.columns),
+            "rows": [list(row) for row in self.rows],
+            "notes": list(self.notes),
+            "missed": self.missed,
+            "known": self.known_misses,
+            "details": dict(self.details),
+        }
+
+
+def section_table(section: ValidationSection) -> Table:
+    """Render a section. Columns ending in `[s]` share one time unit; `[%]` columns show percentages."""
+    columns = [[row[index] for row in section.rows] for index in range(len(section.columns))]
+    unit = _time_unit(
+        [values for header, values in zip(section.columns, columns, strict=True) if header.endswith("[s]")]
+    )
+    table = Table(
+        title=escape(section.title), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
+    )
+    texts = []
+    for header, values in zip(section.columns, columns, strict=True):
+        is_numeric = any(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
+        name, scale, format_spec = _column_format(header, unit)
+        table.add_column(
+            escape(name.replace(" [", "\n[")),
+            justify="right" if is_numeric else "left",
+            overflow="fold",
+            max_width=_MAX_COLUMN_WIDTH,
+        )
+        texts.append([_format_value(value, scale, format_spec) for value in values])
+    for row in zip(*texts, strict=True):
+        table.add_row(*map(escape, row))
+    return table
+
+
+def print_section(console: Console, section: ValidationSection) -> None:
+    """Print a section's table followed by its notes."""
+    if section.rows:
+        print_full_width(console, section_table(section))
+    else:
+        console.print(section.title, style="bold", markup=False)
+    for note in section.notes:
+        style = "red" if note.endswith("MISSED") else None
+        console.print(note, style=style, markup=False, soft_wrap=True)
+    console.print(f"missed: {section.missed}\n", markup=False)
+
+
+def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -> dict[str, Any]:
+    """Return the content of `validation.json`: software versions, the number of failed checks and all result tables."""
+    return {
+        "format": FORMAT_VERSION,
+        "versions": versions(),
+        "quick": quick,
+        "missed": sum(section.missed for section in sections.values()),
+        "sections": {name: section.as_json() for name, section in sections.items()},
+    }
+
+
+def _time_unit(columns: Sequence[Sequence[TableValue]]) -> tuple[float, str]:
+    """The unit in which the smallest time of all columns is at least 1."""
+    times = [value for values in columns for value in values if isinstance(value, int | float) and value > 0]
+    return next((unit for unit in _TIME_UNITS if min(times, default=1.0) >= unit[0]), _TIME_UNITS[-1])
+
+
+def _column_format(header: str, unit: tuple[float, str]) -> tuple[str, float, str]:
+    """Return a column's displayed header, value divisor and format spec."""
+    if header.endswith("[s]"):
+        return header.removesuffix("[s]") + f"[{unit[1]}]", unit[0], ".4g"
+    if header.endswith("[%]"):
+        return header, 0.01, "+.1f" if not header.startswith("host") else ".0f"
+    return header, 1.0, ".4g"
+
+
+def _format_value(value: TableValue, scale: float, format_spec: str) -> str:
+    if value is None:
+        return "-"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int) and scale == 1.0:
+        return str(value)
+    return value if isinstance(value, str) else format(value / scale, format_spec)

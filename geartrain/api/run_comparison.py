@@ -1,0 +1,60 @@
+"""Executes grids of runs for `geartrain.compare` and `Run.train`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid
+from geartrain.analysis.compare.grid_results import num_runs
+from geartrain.analysis.compare.runner import Comparison, run_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
+from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
+from geartrain.api.progress import ProgressOption, make_progress
+from geartrain.api.run_config import RunConfig
+from geartrain.common.flag_names import use_argument_names_in_errors
+from geartrain.perf.trace.progress import ProgressReporter
+
+
+def train_single_run(
+    training_run: RunConfig,
+    *,
+    steps: int | None,
+    seed: int,
+    out: str | Path | None,
+    overwrite: bool,
+    progress: ProgressOption,
+) -> Comparison:
+    """Execute one run, without the single-worker baseline that `compare` adds to compute efficiency."""
+    with use_argument_names_in_errors():
+        options = ComparisonGridOptions(
+            steps=steps, seed=seed, out=None if out is None else Path(out), overwrite=overwrite
+        )
+        return run_on_all_processes(replace(build_grid(lambda: [training_run], options), single=None), progress)
+
+
+def run_on_all_processes(grid: ComparisonGrid, progress: ProgressOption) -> Comparison:
+    """Execute all runs of a comparison. With the real engine, all launched processes take part and get the result."""
+
+    def execute() -> Comparison:
+        with make_progress(progress, num_runs(grid)) as bar:
+            return run_grid_and_clean_up(grid, bar)
+
+    if not isinstance(grid.engine, RealEngineFactory):
+        return execute()
+    from geartrain.engines.launch.multinode.run_command import run_multinode_command
+
+    return run_multinode_command(execute)
+
+
+def run_grid_and_clean_up(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
+    """Execute all runs of a comparison, then tear down any emulated networks built for it."""
+    engine_factory = grid.engine
+    try:
+        comparison = run_grid(grid, progress)
+    finally:
+        if isinstance(engine_factory, EmulatedEngineFactory):
+            engine_factory.close()
+    if isinstance(engine_factory, RealEngineFactory | SimulatedEngineFactory | EmulatedEngineFactory):
+        comparison.notes = engine_factory.report()
+    return comparison

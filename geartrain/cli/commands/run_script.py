@@ -1,0 +1,175 @@
+"""Implements `geartrain simulate` and `geartrain run`, which run a torchrun script and print a summary."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from geartrain.analysis.report.result_base import print_display_items
+from geartrain.api.script_result import ScriptRun, check_script
+from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
+from geartrain.common.errors import RunError
+from geartrain.common.resource_limits import check_int_range
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import write_trace
+from geartrain.perf.trace.time_breakdown import RunBreakdown, break_down_run
+
+DEFAULT_NUM_RANKS = 2
+"""Default number of processes for `geartrain run`."""
+
+
+def simulate(
+    script: str,
+    args: Sequence[str],
+    *,
+    cluster: str,
+    ranks: int,
+    compute: str,
+    real_clock: bool,
+    seed: int | None,
+    module: bool,
+    fake_cuda: bool,
+    trace: Path | None,
+    overwrite: bool,
+    as_json: bool,
+) -> int:
+    """Run a script in virtual time, print a summary, and return the exit code."""
+    check_script(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
+    from geartrain.cli.startup import load_torch
+    from geartrain.perf.cluster import load_cluster
+    from geartrain.perf.compute.parsing import parse_compute
+
+    load_torch()
+    from geartrain.engines.simulated.script.run import simulate_script
+
+    resolved_cluster, compute_model = load_cluster(cluster), parse_compute(compute)
+
+    def run() -> RunRecord:
+        return simulate_script(
+            script,
+            list(args),
+            resolved_cluster,
+            ranks,
+            compute=compute_model,
+            real_clock=real_clock,
+            seed=seed,
+            module=module,
+            fake_cuda=fake_cuda,
+        )
+
+    code = run_and_report(run, trace, as_json)
+    print_notes(*compute_model.report())
+    return code
+
+
+def run(
+    script: str,
+    args: Sequence[str],
+    *,
+    ranks: int | None,
+    module: bool,
+    trace: Path | None,
+    overwrite: bool,
+    timeout: str | None,
+    max_restarts: int,
+    as_json: bool,
+) -> int:
+    """Run a script on local or launcher-started processes, print a summary, and return the exit code.
+
+    Args:
+        ranks: Defaults to the launcher's world size, or `DEFAULT_NUM_RANKS` without a launcher.
+    """
+    from geartrain.cli.launch import run_on_rank_zero
+    from geartrain.engines.launch.launcher_env import detect_launcher
+    from geartrain.engines.launch.multinode.run_command import is_multiprocess_launch
+
+    launch = detect_launcher() if is_multiprocess_launch() else None
+    ranks = ranks if ranks is not None else launch.size if launch else DEFAULT_NUM_RANKS
+    return run_on_rank_zero(
+        lambda: _run_on_real_engine(script, args, ranks, module, trace, overwrite, timeout, max_restarts, as_json)
+    )
+
+
+def _run_on_real_engine(
+    script: str,
+    args: Sequence[str],
+    ranks: int,
+    module: bool,
+    trace: Path | None,
+    overwrite: bool,
+    timeout: str | None,
+    max_restarts: int,
+    as_json: bool,
+) -> int:
+    check_script(script, ranks, trace=trace, overwrite=overwrite, module=module)
+    from geartrain.engines.launch.local_launcher import parse_timeout
+    from geartrain.engines.real.engine import launch_script
+
+    seconds = parse_timeout(timeout)
+    check_int_range("--max-restarts", max_restarts, minimum=0)
+
+    def start() -> RunRecord:
+        return launch_script(script, list(args), ranks=ranks, module=module, timeout=seconds, max_restarts=max_restarts)
+
+    return run_and_report(start, trace, as_json)
+
+
+def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json: bool) -> int:
+    """Run a script with `engine`, print a summary, and return the exit code.
+
+    With `as_json`, the script's own output is redirected to stderr.
+    """
+    try:
+        if as_json:
+            with _output_to_stderr():
+                record = engine()
+        else:
+            record = engine()
+    except RunError as error:
+        # Skip the summary table after a failure, but keep the trace, which shows what led to it.
+        partial_record = error.record
+        if trace and isinstance(partial_record, RunRecord):
+            try_write(lambda: _save_trace(partial_record, break_down_run(partial_record), trace))
+        raise
+    write_ok = _report_run(record, trace, as_json)
+    if record.interrupted:
+        return 130
+    return 0 if write_ok else 1
+
+
+def _report_run(record: RunRecord, trace: Path | None, as_json: bool) -> bool:
+    """Write the trace and print the summary. Return False if the trace could not be written."""
+    result = ScriptRun(record)
+    write_ok = trace is None or try_write(lambda: _save_trace(record, result.time_breakdown, trace))
+    if as_json:
+        print_json(result.as_json())
+        return write_ok
+    sys.stdout.flush()
+    print_display_items(stdout_console(), result.display_items())
+    if record.interrupted:
+        print_notes(f"the run ended early: {record.interrupted}")
+    return write_ok
+
+
+def _save_trace(record: RunRecord, breakdown: RunBreakdown, trace: Path) -> None:
+    write_trace(trace, record, breakdown)
+    print_notes(f"trace: {trace} (open it at https://ui.perfetto.dev)")
+
+
+@contextmanager
+def _output_to_stderr() -> Iterator[None]:
+    """Redirect stdout to stderr for this process and its children."""
+    import os
+
+    sys.stdout.flush()
+    saved_fd = os.dup(1)
+    saved_stdout, sys.stdout = sys.stdout, sys.stderr
+    try:
+        os.dup2(2, 1)
+        yield
+    finally:
+        sys.stdout = saved_stdout
+        os.dup2(saved_fd, 1)
+        os.close(saved_fd)

@@ -1,0 +1,99 @@
+"""Decides which code may be executed: code that the user names, but not code that a data file names.
+
+    Python API                     any file that the caller names
+    CLI                            files on the command line; any file with --trust
+    data files                     nothing, unless the user trusts them (see `treat_code_as_untrusted`)
+
+The policy is process-wide, because data that a command reads may be used in any of its threads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from geartrain.common.errors import ConfigurationError
+
+
+@dataclass(frozen=True)
+class _TrustPolicy:
+    """Specifies which Python files may be executed.
+
+    Attributes:
+        allowed_files: Files that may run, or None for any file.
+        trust_all: Also allow all other code, after announcing it through `notify`.
+    """
+
+    allowed_files: frozenset[Path] | None = None
+    trust_all: bool = False
+    notify: Callable[[str], None] = print
+
+
+_active_trust_policy = _TrustPolicy()
+
+
+def check_code_trusted(description: str, file: Path | None = None) -> None:
+    """Raise `ConfigurationError` if a data file names this code and the user has not trusted it.
+
+    Args:
+        description: Names the code in messages.
+        file: The file that contains the code, or None for a function given by module name.
+    """
+    policy = _active_trust_policy
+    if file is not None and (policy.allowed_files is None or file.resolve() in policy.allowed_files):
+        return
+    if not policy.trust_all:
+        raise ConfigurationError(
+            f"{description} would be run because a file that was read names it; read it, and add --trust if it may"
+        )
+    policy.notify(f"runs {description}, which a file names")
+
+
+@contextmanager
+def allow_command_line_files(args: Sequence[str], notify: Callable[[str], None]) -> Iterator[None]:
+    """Allow only the Python files named in the command-line `args` to run inside this block."""
+    with _use_trust_policy(
+        replace(_active_trust_policy, allowed_files=frozenset(_python_files_in_args(args)), notify=notify)
+    ):
+        yield
+
+
+@contextmanager
+def treat_code_as_untrusted() -> Iterator[None]:
+    """Treat code loaded inside this block as named by a data file, and hence untrusted by default."""
+    with _use_trust_policy(
+        replace(_active_trust_policy, allowed_files=_active_trust_policy.allowed_files or frozenset())
+    ):
+        yield
+
+
+@contextmanager
+def trust_data_files(enabled: bool = True) -> Iterator[None]:
+    """If `enabled`, allow code named by data files to run inside this block."""
+    with _use_trust_policy(replace(_active_trust_policy, trust_all=_active_trust_policy.trust_all or enabled)):
+        yield
+
+
+@contextmanager
+def _use_trust_policy(policy: _TrustPolicy) -> Iterator[None]:
+    global _active_trust_policy
+    previous, _active_trust_policy = _active_trust_policy, policy
+    try:
+        yield
+    finally:
+        _active_trust_policy = previous
+
+
+def _python_files_in_args(args: Sequence[str]) -> Iterator[Path]:
+    """Yield the candidate Python file paths in arguments like `--strategies=mine.py:Mine,other.py:Other`."""
+    for arg in args:
+        begins = [0, *(index + 1 for index, char in enumerate(arg) if char in ",=")]
+        end = arg.find(".py:")
+        while end >= 0:
+            for begin in begins:
+                if begin < end:
+                    with suppress(OSError, ValueError, RuntimeError):  # not a valid path
+                        yield Path(arg[begin : end + 3]).resolve()
+            end = arg.find(".py:", end + 1)

@@ -1,0 +1,82 @@
+"""Activation checkpointing that keeps a model's module tree and parameter names."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.perf.layout import ParallelLayout
+
+_SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
+
+
+def apply_activation_checkpointing(
+    model: nn.Module, blocks: Sequence[str], layout: ParallelLayout, changed_buffers: Sequence[str]
+) -> None:
+    """Checkpoint the blocks whose plan asks for it.
+
+    The default plan applies to the layers in a `ModuleList` or `Sequential`, or to all blocks if there are none.
+    """
+    blocks = [name for name in blocks if any(True for _ in model.get_submodule(name).parameters())]
+    containers = nn.ModuleList, nn.ModuleDict, nn.Sequential
+    layers = [name for name in blocks if isinstance(model.get_submodule(name.rpartition(".")[0]), containers)]
+    for name in blocks:
+        plan, block = layout.plan_for(name), model.get_submodule(name)
+        if plan.activation_checkpoint != "none" and (name in (layers or blocks) or plan != layout.default):
+            state = [key.removeprefix(f"{name}.") for key in changed_buffers if key.startswith(f"{name}.")]
+            block.forward = _checkpointed_forward(block, state, selective=plan.activation_checkpoint == "selective")
+
+
+def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: bool) -> Callable[..., Any]:
+    forward = block.forward
+
+    def contexts() -> tuple[Any, Any]:
+        first, again = (
+            create_selective_checkpoint_contexts(_SELECTIVE_CHECKPOINT_SAVED_OPS)
+            if selective
+            else (nullcontext(), nullcontext())
+        )
+        return first, _Recomputation(block, state, again)
+
+    @functools.wraps(forward)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        bound = functools.partial(forward, **{key: _drop_kv_cache(value) for key, value in kwargs.items()})
+        return checkpoint(bound, *map(_drop_kv_cache, args), use_reentrant=False, context_fn=contexts)
+
+    return run
+
+
+class _Recomputation(AbstractContextManager[None]):
+    """Keeps a recomputed pass from updating running statistics again. Zero-bubble schedules enter it repeatedly."""
+
+    def __init__(self, block: nn.Module, state: Sequence[str], inner: AbstractContextManager[Any]) -> None:
+        self._block, self._inner = block, inner
+        # A block that reads and updates a buffer, like a codebook, must see the same values in both passes.
+        self._before = {name: block.get_buffer(name).detach().clone() for name in state}
+
+    @contextmanager
+    def _preserve_buffers(self) -> Iterator[None]:
+        with preserved_buffers(self._block):
+            for name, value in self._before.items():
+                self._block.get_buffer(name).copy_(value)
+            with self._inner:
+                yield
+
+    def __enter__(self) -> None:
+        self._current = self._preserve_buffers()
+        self._current.__enter__()
+
+    def __exit__(self, *error: Any) -> None:
+        self._current.__exit__(*error)
+
+
+def _drop_kv_cache(value: Any) -> Any:
+    """Replace a Transformers key/value cache by None, as its own checkpointing does: it would be filled twice."""
+    return None if hasattr(value, "get_seq_length") else value

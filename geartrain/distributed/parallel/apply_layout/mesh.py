@@ -1,0 +1,64 @@
+"""The process groups and device meshes of a `ParallelLayout`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from geartrain.perf.layout import MeshAxes, ParallelLayout
+from geartrain.training.core.context import Context
+
+
+class LayoutMesh:
+    """Creates this rank's groups along any set of mesh axes. All ranks must first request them in the same order.
+
+    Attributes:
+        stage: This rank's pipeline stage.
+    """
+
+    def __init__(self, ctx: Context, layout: ParallelLayout) -> None:
+        self.ctx, self.layout = ctx, layout
+        self.stage = layout.index(ctx.rank, ("pp",))
+        self._groups: dict[tuple[MeshAxes, str], dist.ProcessGroup] = {}
+        self._meshes: dict[tuple[MeshAxes, ...], DeviceMesh] = {}
+
+    def group(self, axes: MeshAxes, purpose: str = "") -> dist.ProcessGroup:
+        """Return the group along `axes`. Collectives whose relative order may vary need different purposes."""
+        if (axes, purpose) not in self._groups:
+            rows = self.layout.groups(axes)
+            is_everyone = not purpose and rows == (tuple(range(self.ctx.num_workers)),)
+            group = self.ctx.workers if is_everyone else self._create_process_groups(rows)
+            assert group is not None, "the groups cover all ranks"
+            self._groups[axes, purpose] = group
+        return self._groups[axes, purpose]
+
+    def stage_group(self, stages: Sequence[int]) -> dist.ProcessGroup | None:
+        """Create a group of the given stages of this rank's pipeline. Returns None on other stages."""
+        return self._create_process_groups([row[stage] for stage in stages] for row in self.layout.groups(("pp",)))
+
+    def _create_process_groups(self, rows: Iterable[Sequence[int]]) -> dist.ProcessGroup | None:
+        groups = [self.ctx.group(row) for row in rows]
+        return next((group for group in groups if group is not None), None)
+
+    def device_mesh(self, axes: MeshAxes) -> DeviceMesh:
+        """Return the 1-D mesh along `axes`."""
+        if (axes,) not in self._meshes:
+            self._meshes[axes,] = DeviceMesh.from_group(self.group(axes), self.ctx.device.type, mesh_dim_names=("dim",))
+        return self._meshes[axes,]
+
+    def nested_meshes(self, shard: MeshAxes, split: MeshAxes) -> tuple[DeviceMesh, DeviceMesh | None]:
+        """Return the meshes for `fully_shard` and for tensor or expert parallelism, as slices of one parent."""
+        if not split:
+            return self.device_mesh(shard), None
+        if (shard, split) not in self._meshes:
+            grid = [self.layout.group(rank, split) for rank in self.layout.group(self.ctx.rank, shard)]
+            self._meshes[shard, split] = DeviceMesh.from_group(
+                [self.group(shard), self.group(split)],
+                self.ctx.device.type,
+                mesh=torch.tensor(grid),
+                mesh_dim_names=("shard", "split"),
+            )
+        return self._meshes[shard, split]["shard"], self._meshes[shard, split]["split"]

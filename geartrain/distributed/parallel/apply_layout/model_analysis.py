@@ -1,0 +1,201 @@
+"""Works out and verifies how a task's model is split under a layout. Nothing here communicates."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from itertools import accumulate
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.optim import Optimizer
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.apply_layout.dataflow import INTERNAL_TENSOR_INDEX, trace_forward
+from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredModel
+from geartrain.distributed.parallel.apply_layout.fsdp_sharding import TORCH_DTYPES, compute_dtypes
+from geartrain.distributed.parallel.apply_layout.pipeline_stages import StagePartition, verify_partition
+from geartrain.distributed.parallel.apply_layout.tensor_paging import paged_parameters
+from geartrain.distributed.parallel.layer_sharding.activations import ActivationSplit, ContextParallelSplit
+from geartrain.distributed.parallel.layer_sharding.planner import plan_splits
+from geartrain.perf.capture.memory_tracker import map_tensors
+from geartrain.perf.graph.pipeline_partition import balance_chunks
+from geartrain.perf.layout import ParallelLayout
+from geartrain.training.core.optimizer_shardability import require_scope
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.rng import fork_rng
+
+_VERIFICATION_BATCH_SIZE = 2
+_MAX_PREFLIGHT_PARAMETERS = 200_000_000
+
+
+def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredModel:
+    """Build the task's model with meta parameters, and with its buffers on `device`."""
+    deferred = DeferredModel(lambda: task.build_model(seed))
+    for module in deferred.model.modules():
+        for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
+            setattr(module, name, buffer.to(device))
+    return deferred
+
+
+def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
+    """Raise `StrategyError` unless `optimizer` is correct on the part of the model that a rank holds."""
+    if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
+        require_scope(optimizer, "element", "a sharded layout")
+    else:
+        require_scope(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
+
+
+def preflight(task: Task, layout: ParallelLayout, num_chunks: int) -> None:
+    """Validate a parallel layout before the workers start, unless the model is too large for the CPU."""
+    device = torch.device("cpu")
+    deferred = build_meta_model(task, 0, device)
+    if sum(map(Tensor.numel, deferred.model.parameters())) > _MAX_PREFLIGHT_PARAMETERS:
+        return
+    with paged_parameters(deferred.model, deferred.loaders, device):
+        check_optimizer(task.build_optimizer(deferred.model), layout)
+    analysis = ModelAnalysis(task, deferred, layout, num_chunks, device)
+    analysis.verify_stages()
+
+
+class ModelAnalysis:
+    """A task's unsplit meta model, with its data flow and pipeline partition.
+
+    Args:
+        num_chunks: Number of model chunks, if the layout has no split points yet.
+
+    Attributes:
+        layout: The layout, with split points.
+        partition: None without pipeline parallelism.
+        split_plan: The verified tensor, context and expert splits.
+
+    Raises:
+        StrategyError: If the layout does not fit the model.
+    """
+
+    def __init__(
+        self, task: Task, deferred: DeferredModel, layout: ParallelLayout, num_chunks: int, device: torch.device
+    ) -> None:
+        self._task, self._device, self._param_dtype = task, device, TORCH_DTYPES[layout.precision.param_dtype]
+        _check_task_options(task, layout)
+        self.deferred = deferred
+        self.model = model = self.deferred.model
+        self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
+        layout.check_overrides(self.blocks)
+        if layout.world_size > layout.pp:
+            _reject_sparse_gradients(model)
+        self._dtypes, self._batch = (
+            compute_dtypes(model, layout),
+            task.example_batch(_VERIFICATION_BATCH_SIZE).to(device),
+        )
+        cast_inputs = _CastInputs(self._param_dtype)
+        if self._param_dtype:
+            model.register_forward_pre_hook(cast_inputs, with_kwargs=True)
+        drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward)
+        with paged_parameters(model, deferred.loaders, device, self._dtypes), fork_rng(0), drop_activations:
+            self.trace = trace_forward(model, self.blocks, self._verification_loss)
+        if layout.pp > 1 and not layout.split_points:
+            layout = replace(layout, split_points=self._split_by_parameter_count(num_chunks))
+        self.layout = layout
+        self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points) if layout.pp > 1 else None
+        self._check_changed_parameters()
+        cast_inputs.dtype = None  # Splits are verified in full precision.
+        self.split_plan = plan_splits(task, model, layout, device)
+        cast_inputs.dtype = self._param_dtype
+        self._check_reads_from_blocks()
+
+    def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
+        """Return the task's loss in the layout's precision."""
+        is_half = self._param_dtype in (torch.bfloat16, torch.float16)
+        with torch.autocast(self._device.type, self._param_dtype, cache_enabled=False) if is_half else nullcontext():
+            return self._task.compute_loss(model, batch)
+
+    def _verification_loss(self) -> Tensor:
+        return self.compute_loss(self.model, self._batch.map(torch.clone)).mean
+
+    def stages_holding_tensor(self, name: str) -> list[int]:
+        """Return the pipeline stages that hold a parameter or buffer."""
+        return sorted({chunk % self.layout.pp for chunk in self.partition.chunks_of[name]}) if self.partition else [0]
+
+    def verify_stages(self) -> None:
+        """Raise `StrategyError` unless the pipeline stages reproduce the unsplit model."""
+        if self.partition is None:
+            return
+        dtype = self._task.autocast or self._param_dtype or next(self.model.parameters()).dtype
+        # The activations of all stages together may not fit on the device.
+        offload = nullcontext() if self._device.type == "cpu" else torch.autograd.graph.save_on_cpu()
+        with paged_parameters(self.model, self.deferred.loaders, self._device, self._dtypes), offload:
+            verify_partition(
+                self.model,
+                self.partition,
+                self._verification_loss,
+                self._device,
+                dtype,
+                zero_bubble=self.layout.schedule == "zero_bubble",
+            )
+
+    def _check_changed_parameters(self) -> None:
+        for name in sorted(self.trace.changed_parameters):
+            plan = self.layout.plan_for(name)
+            if plan.optim_shard or plan.cpu_offload or self._param_dtype or len(self.stages_holding_tensor(name)) > 1:
+                raise StrategyError(
+                    f"the forward pass modifies {name} in place, as Embedding(max_norm=...) does, but under this "
+                    "layout it sees only a copy.\n  compute a modified tensor instead, or use an unsharded layout"
+                )
+
+    def _check_reads_from_blocks(self) -> None:
+        """Reject reads that bypass a block's redistribution: they give the right loss but wrong gradients."""
+        for name in sorted(self.trace.outside_blocks):
+            if self.layout.plan_for(name).tensor != self.layout.default.tensor:
+                raise StrategyError(f"{name} is also used outside its block.\n  give it the default tensor axes")
+        reads = (read for read in self.trace.loss_dependencies if not isinstance(read, str))
+        leaking = {self.trace.calls[position].name for position, index in reads if index == INTERNAL_TENSOR_INDEX}
+        for split in self.split_plan.splits:
+            if (
+                isinstance(split, ActivationSplit)
+                and not isinstance(split, ContextParallelSplit)
+                and split.module in leaking
+            ):
+                raise StrategyError(
+                    f"the loss uses a tensor that {split.module} does not return, e.g. an auxiliary loss.\n"
+                    "  give that block sequence_parallel=false and the default tensor axes"
+                )
+
+    def _split_by_parameter_count(self, num_chunks: int) -> tuple[str, ...]:
+        """Balance the chunks by parameter count, for models whose compute time is unknown."""
+        blocks = {call.name: self.model.get_submodule(call.name) for call in self.trace.calls}
+        sizes = {name: size for name, block in blocks.items() if (size := sum(map(Tensor.numel, block.parameters())))}
+        return tuple(list(sizes)[start] for start in accumulate(balance_chunks(list(sizes.values()), num_chunks)[:-1]))
+
+
+class _CastInputs:
+    def __init__(self, dtype: torch.dtype | None) -> None:
+        self.dtype = dtype
+
+    def __call__(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
+        return map_tensors((args, kwargs), lambda t: t.to(dtype=self.dtype) if t.is_floating_point() else t)
+
+
+def _reject_backward(_: None) -> NoReturn:
+    raise StrategyError("the loss function computes gradients itself, which a sharded model cannot do.\n  use ddp")
+
+
+def _reject_sparse_gradients(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse and module.weight.requires_grad:
+            raise StrategyError(f"the sparse gradient of {name!r} cannot be reduced.\n  create it with sparse=False")
+
+
+def _check_task_options(task: Task, layout: ParallelLayout) -> None:
+    if layout.precision.param_dtype == "fp16" and task.autocast != torch.float16:
+        raise StrategyError("param_dtype=fp16 needs loss scaling.\n  give Task(autocast=torch.float16), or use bf16")
+    recomputes = layout.pp > 1 and any(plan.activation_checkpoint != "none" for plan in layout.plans)
+    if task.sync_batch_norm and (recomputes or layout.rank_order):
+        raise StrategyError(
+            "sync_batch_norm works neither with rank_order nor with activation checkpointing in a pipeline.\n"
+            "  leave out one of them"
+        )

@@ -1,0 +1,161 @@
+"""Runs a rank's model chunks with the schedules of `torch.distributed.pipelining`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import pipelining
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.apply_layout.fsdp_sharding import LossModule
+from geartrain.distributed.parallel.apply_layout.pipeline_stages import (
+    BlockShapeInference,
+    ChunkRunner,
+    StagePartition,
+    draw_seed,
+)
+from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.perf.layout import ParallelLayout
+from geartrain.training.task.batch import Batch
+
+_SCHEDULES: Mapping[str, Callable[..., Any]] = {
+    "gpipe": pipelining.ScheduleGPipe,
+    "1f1b": pipelining.Schedule1F1B,
+    "interleaved": pipelining.ScheduleInterleaved1F1B,
+    "zero_bubble": pipelining.ScheduleInterleavedZeroBubble,
+}
+_MAX_CACHED_SHAPES = 256
+
+
+class _ChunkModule(nn.Module):
+    def __init__(self, root: nn.Module, run: Callable[[int, Sequence[Tensor]], tuple[Tensor, ...]]) -> None:
+        super().__init__()
+        self.root, self._run = root, run
+
+    def forward(self, *received: Tensor, index: Tensor) -> Any:
+        return self.root(lambda *tensors: self._run(int(index), tensors), *received)
+
+
+class PipelineExecutor:
+    """Runs the forward and backward passes of one pipeline stage.
+
+    The schedule only sees micro-batch indices and flat activations, padded to the largest micro-batch. Batches can
+    therefore be any pytree, and micro-batches may differ in size.
+
+    Args:
+        group: The ranks of this pipeline, in stage order.
+        loss: Returns the scalar to differentiate for a model and a micro-batch.
+    """
+
+    def __init__(
+        self,
+        root: LossModule,
+        partition: StagePartition,
+        infer_shapes: BlockShapeInference,
+        layout: ParallelLayout,
+        group: dist.ProcessGroup,
+        device: torch.device,
+        loss: Callable[[nn.Module, Batch], Tensor],
+    ) -> None:
+        self._root, self._partition, self._infer_shapes, self._layout = root, partition, infer_shapes, layout
+        self._group, self._device, self._loss = group, device, loss
+        self._runner = ChunkRunner(partition, device)
+        self._templates: dict[object, list[Any]] = {}
+        self._microbatches: Sequence[Batch] = ()
+        self._buffer_sizes: list[list[int]] = []
+        self._schedule: Any = None
+        self._seed = 0
+
+    def run(self, microbatches: Sequence[Batch]) -> None:
+        """Accumulate the gradients of all micro-batches."""
+        self._microbatches, self._seed = microbatches, draw_seed()
+        distinct = {batch.shapes: batch for batch in microbatches}.values()
+        sizes = [
+            [
+                max(map(Tensor.numel, metas))
+                for metas in zip(*(self._meta_chunk_inputs(chunk, b) for b in distinct), strict=True)
+            ]
+            for chunk in range(self._partition.num_chunks)
+        ]
+        if sizes != self._buffer_sizes:
+            self._buffer_sizes = sizes
+            self._schedule = self._build_schedule()
+        indices = torch.arange(len(microbatches))
+        args = [indices] if self._group.rank() == 0 else []
+        with self._runner.intercepting_blocks(self._root.model):
+            try:
+                self._schedule.step(*args, index=indices, target=indices, return_outputs=False)
+            except RuntimeError as error:  # PyTorch wraps errors of the forward pass
+                raise (error.__cause__ or error) from None
+
+    def _block_outputs(self, batch: Batch) -> list[Any]:
+        if (shapes := batch.shapes) not in self._templates:
+            if len(self._templates) == _MAX_CACHED_SHAPES:
+                del self._templates[next(iter(self._templates))]
+            self._templates[shapes] = self._infer_shapes(lambda model: self._loss(model, batch.map(torch.clone)))
+        return self._templates[shapes]
+
+    def _meta_chunk_inputs(self, chunk: int, batch: Batch) -> list[Tensor]:
+        """Return the activations that `chunk` receives for a micro-batch, as meta tensors."""
+        outputs = self._block_outputs(batch)
+        return [list(tensors_in(outputs[position]))[index] for position, index in self._partition.inputs[chunk]]
+
+    def _example_inputs(self, chunk: int) -> tuple[Tensor, ...]:
+        if chunk == 0:
+            return (torch.zeros(1, dtype=torch.int64),)
+        if chunk == self._partition.num_chunks:
+            return (torch.zeros((), dtype=torch.float64, requires_grad=True),)
+        metas = zip(self._meta_chunk_inputs(chunk, self._microbatches[0]), self._buffer_sizes[chunk], strict=True)
+        return tuple(meta.new_empty(size, requires_grad=meta.requires_grad) for meta, size in metas)
+
+    def _build_schedule(self) -> Any:
+        layout, num_chunks = self._layout, self._partition.num_chunks
+        stages = [
+            pipelining.PipelineStage(
+                _ChunkModule(self._root, partial(self._forward, chunk)),
+                chunk,
+                num_chunks,
+                self._device,
+                input_args=self._example_inputs(chunk),
+                output_args=self._example_inputs(chunk + 1),
+                group=self._group,
+            )
+            for chunk in range(self._group.rank(), num_chunks, layout.pp)
+        ]
+        # With fewer micro-batches than stages, 1F1B reduces to GPipe, and PyTorch requires that schedule.
+        name = "gpipe" if layout.schedule == "1f1b" and layout.num_microbatches < layout.pp else layout.schedule
+        return _SCHEDULES[name](
+            stages[0] if name in ("gpipe", "1f1b") else stages,
+            layout.num_microbatches,
+            loss_fn=lambda outputs, _: outputs[0].clone(),
+            scale_grads=False,
+        )
+
+    def _forward(self, chunk: int, index: int, buffers: Sequence[Tensor]) -> tuple[Tensor, ...]:
+        batch = self._microbatches[index]
+        if self._partition.num_chunks > self._layout.pp:
+            batch = batch.map(torch.clone)  # the loss function runs once per chunk, and may write to the batch
+        metas = self._meta_chunk_inputs(chunk, batch)
+        received = [flat[: meta.numel()].view(meta.shape) for flat, meta in zip(buffers, metas, strict=False)]
+        loss = partial(self._loss, self._root.model, batch)
+        outputs = self._runner.run(chunk, loss, received, self._block_outputs(batch), self._seed + index)
+        if chunk + 1 == self._partition.num_chunks:
+            return (outputs[0].double(),)
+        return tuple(
+            map(_pack_activation, outputs, self._meta_chunk_inputs(chunk + 1, batch), self._buffer_sizes[chunk + 1])
+        )
+
+
+def _pack_activation(tensor: Tensor, expected: Tensor, size: int) -> Tensor:
+    if (tensor.shape, tensor.dtype) != (expected.shape, expected.dtype):
+        raise StrategyError(
+            f"a pipeline stage returned {tuple(tensor.shape)} {tensor.dtype}, but the next one expects "
+            f"{tuple(expected.shape)} {expected.dtype}.\n"
+            "  the shapes of activations must follow from those of the batch's tensors; otherwise use fsdp"
+        )
+    return nn.functional.pad(tensor.reshape(-1), (0, size - tensor.numel()))

@@ -1,0 +1,108 @@
+"""The cost of a strategy, such as DiLoCo, that runs across the replicas of a sharded model.
+
+The step graph covers one replica. The outer strategy's own cost model then sees a workload whose parameters are one
+rank's shards and whose forward pass takes as long as the replica's step, on links that all shards have to share.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import product
+
+from geartrain.common.errors import StrategyError
+from geartrain.perf.cluster.device import Device
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.graph.cost import layout_cost
+from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
+from geartrain.perf.layout import ParallelLayout
+from geartrain.perf.step_cost import Cost
+from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
+from geartrain.training.core.strategy import Strategy
+
+REPLICATE_AXES = ("dp_replicate",)
+_REPLICA_LAYER_NAME = "replica"
+
+
+def shard_workload(model: PartitionedModel, stage: int) -> Workload:
+    """Return a workload that has the parameter shards of a rank of `stage`, and no cost of its own."""
+    shapes = [
+        (-(-parameter.shape[0] // unit.num_shards), *parameter.shape[1:]) if parameter.shape else ()
+        for unit in model.stage_fsdp_units(stage)
+        for parameter in unit.trainable
+    ]
+    parameters = tuple(
+        ParameterSpec(f"{_REPLICA_LAYER_NAME}.shard{index}", shape, index) for index, shape in enumerate(shapes)
+    )
+    full = model.workload
+    return Workload(
+        name=full.name,
+        source=full.source,
+        layers=(Layer(name=_REPLICA_LAYER_NAME, parameters=parameters, num_kernels=0, num_backward_kernels=0),),
+        dtype=full.dtype,
+        gradient_dtype=full.gradient_dtype,
+        element_size=full.element_size,
+        optimizer_state=full.optimizer_state,
+        update_flop=0.0,
+        update_traffic=0.0,
+        update_kernels=0,
+    )
+
+
+@dataclass(frozen=True)
+class _ReplicaStepComputeModel(ComputeModel):
+    """Charges the time of a replica's step for the forward pass of a `shard_workload`."""
+
+    base: ComputeModel
+    step_time: float
+
+    def seconds(self, op_cost: OpCost, device: Device) -> float:
+        return (
+            self.step_time if op_cost.name == f"{_REPLICA_LAYER_NAME} forward" else self.base.seconds(op_cost, device)
+        )
+
+
+def composed_cost(
+    replicate: Strategy,
+    workload: Workload,
+    layout: ParallelLayout,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel,
+    framework: str = "eager",
+) -> Cost:
+    """Return the mean step cost of a layout whose "dp_replicate" axis runs `replicate`; see `layout_cost`."""
+    if not replicate.has_analytical_model:
+        raise StrategyError(
+            f"replicate={replicate} cannot be predicted, because {replicate.name} has no analytical model.\n"
+            "  simulate it with `geartrain compare`"
+        )
+    inner = layout_cost(workload, layout, placement, batch, compute_model, framework, REPLICATE_AXES)
+    model = partition_workload(workload, layout, framework, REPLICATE_AXES)
+    sent, outers, all_groups = list(inner.sent), list[Cost](), layout.groups(REPLICATE_AXES)
+    for stage in range(layout.pp):
+        groups = layout.groups(REPLICATE_AXES, stage)
+        replicas = placement.subgroup(groups[0], all_groups)
+        step_time = inner.step_time * min(map(replicas.speed, replicas.distinct_ranks))
+        arguments = shard_workload(model, stage), replicas, batch, _ReplicaStepComputeModel(compute_model, step_time)
+        outers.append(replicate.resolve_options(*arguments).cost(*arguments))
+        for group, index in product(groups, range(replicas.num_workers)):
+            sent[group[index]] += outers[-1].sent[index]
+    outer = max(outers, key=lambda cost: cost.step_time)
+    memory, host = dict(inner.memory), dict(inner.host)
+    state = host if layout.default.cpu_offload else memory
+    for category in outer.memory:
+        if category not in ("parameters", "gradients", "optimizer", "activations"):
+            state[category] = state.get(category, 0) + max(cost.memory.get(category, 0) for cost in outers)
+    return replace(
+        inner,
+        compute=inner.compute + outer.compute - inner.step_time,
+        codec=outer.codec,
+        wait=outer.wait,
+        exposed_communication=inner.exposed_communication + outer.exposed_communication,
+        hidden_communication=inner.hidden_communication + outer.hidden_communication,
+        sent=tuple(sent),
+        memory=memory,
+        host=host,
+        notes=(*inner.notes, f"{replicate} runs across the replicas, on each rank's shards", *outer.notes),
+    )

@@ -1,0 +1,149 @@
+"""Differentiable collectives over the ranks that split a block."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Shard
+
+from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+
+TensorMap = Callable[[Tensor], Tensor]
+
+
+class ModelParallelGroup(ABC):
+    """The ranks that split a block. The abstract collectives block, return new tensors and ignore autograd.
+
+    Attributes:
+        shards: The replacement of each parameter that `shard_parameter` has sharded.
+    """
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank, self.size = rank, size
+        self.shards = dict[Tensor, nn.Parameter]()
+
+    @abstractmethod
+    def all_reduce(self, tensor: Tensor) -> Tensor: ...
+
+    @abstractmethod
+    def all_gather(self, tensor: Tensor, dim: int) -> Tensor: ...
+
+    @abstractmethod
+    def reduce_scatter(self, tensor: Tensor, dim: int) -> Tensor: ...
+
+    @abstractmethod
+    def all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
+        """Send `send[r]` rows to each rank `r`, and return the `receive[r]` rows from each, concatenated."""
+
+    def local_chunk(self, tensor: Tensor, dim: int) -> Tensor:
+        """Return a view of this rank's equal part of `tensor` along `dim`."""
+        length, remainder = divmod(tensor.shape[dim], self.size)
+        if remainder:
+            raise ValueError(f"{self.size} ranks cannot evenly split dim {dim} of shape {tuple(tensor.shape)}")
+        return tensor.narrow(dim, self.rank * length, length)
+
+    def shard_parameter(self, module: nn.Module, name: str, dim: int) -> None:
+        """Replace a parameter of `module` with this rank's shard. Tied parameters get the same shard."""
+        full = module.get_parameter(name)
+        if full not in self.shards:
+            self.shards[full] = nn.Parameter(self._parameter_shard(full.detach(), dim), full.requires_grad)
+        module.register_parameter(name, self.shards[full])
+
+    def _parameter_shard(self, full: Tensor, dim: int) -> Tensor:
+        return self.local_chunk(full, dim)
+
+    def all_reduce_in_backward(self, tensor: Tensor) -> Tensor:
+        """Identity in forward, all-reduce in backward."""
+        return with_custom_backward(tensor, _alias, self.all_reduce) if tensor.requires_grad else tensor
+
+    def divide_gradient(self, tensor: Tensor) -> Tensor:
+        """Identity that divides the gradient by the group size, for a gradient that will be summed over ranks."""
+        return with_custom_backward(tensor, _alias, lambda grad: grad / self.size) if tensor.requires_grad else tensor
+
+    def sum(self, tensor: Tensor) -> Tensor:
+        """All-reduce in forward, identity in backward."""
+        return with_custom_backward(tensor, self.all_reduce, _alias)
+
+    def scatter(self, tensor: Tensor, dim: int) -> Tensor:
+        """Keep this rank's chunk in forward, all-gather in backward."""
+        return with_custom_backward(
+            tensor, lambda full: self.local_chunk(full, dim).clone(), partial(self.all_gather, dim=dim)
+        )
+
+    def gather(self, tensor: Tensor, dim: int) -> Tensor:
+        """All-gather in forward, keep this rank's chunk in backward. For results that all ranks use identically."""
+        return with_custom_backward(tensor, partial(self.all_gather, dim=dim), partial(self.local_chunk, dim=dim))
+
+    def gather_summing_gradient(self, tensor: Tensor, dim: int) -> Tensor:
+        """All-gather in forward, reduce-scatter in backward. For results that each rank uses differently."""
+        return with_custom_backward(tensor, partial(self.all_gather, dim=dim), partial(self.reduce_scatter, dim=dim))
+
+    def differentiable_reduce_scatter(self, tensor: Tensor, dim: int) -> Tensor:
+        """Reduce-scatter in forward, all-gather in backward."""
+        return with_custom_backward(tensor, partial(self.reduce_scatter, dim=dim), partial(self.all_gather, dim=dim))
+
+    def differentiable_all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
+        """All-to-all in forward, the reverse all-to-all in backward."""
+        return with_custom_backward(
+            tensor, lambda rows: self.all_to_all(rows, send, receive), lambda grad: self.all_to_all(grad, receive, send)
+        )
+
+
+class MeshModelParallelGroup(ModelParallelGroup):
+    """The ranks of a one-dimensional device mesh. Parameter shards are DTensors on that mesh."""
+
+    def __init__(self, mesh: DeviceMesh) -> None:
+        super().__init__(mesh.get_local_rank(), mesh.size())
+        self._mesh, self._group = mesh, mesh.get_group()
+
+    def all_reduce(self, tensor: Tensor) -> Tensor:
+        total = tensor.clone(memory_format=torch.contiguous_format)
+        dist.all_reduce(total, group=self._group)
+        return total
+
+    def all_gather(self, tensor: Tensor, dim: int) -> Tensor:
+        gathered = tensor.new_empty(self.size * len(tensor), *tensor.shape[1:])
+        all_gather_single(gathered, tensor.contiguous(), group=self._group)
+        return gathered if dim % tensor.dim() == 0 else torch.cat(gathered.chunk(self.size), dim)
+
+    def reduce_scatter(self, tensor: Tensor, dim: int) -> Tensor:
+        total = tensor.new_empty(self.local_chunk(tensor, dim).shape)
+        reduce_scatter_single(total, torch.cat(tensor.chunk(self.size, dim)).contiguous(), group=self._group)
+        return total
+
+    def all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
+        received = tensor.new_empty(sum(receive), *tensor.shape[1:])
+        dist.all_to_all_single(received, tensor.contiguous(), receive, send, group=self._group)
+        return received
+
+    def _parameter_shard(self, full: Tensor, dim: int) -> Tensor:
+        shard = self.local_chunk(full, dim).clone(memory_format=torch.contiguous_format)
+        return DTensor.from_local(shard, self._mesh, (Shard(dim),), run_check=False)
+
+
+def with_custom_backward(tensor: Tensor, forward: TensorMap, backward: TensorMap) -> Tensor:
+    """Return `forward(tensor)`, with `backward` mapping its gradient to that of `tensor`."""
+    result: Tensor = _CustomBackwardFunction.apply(tensor, forward, backward)  # type: ignore[no-untyped-call]
+    return result
+
+
+class _CustomBackwardFunction(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, tensor: Tensor, forward: TensorMap, backward: TensorMap) -> Tensor:
+        ctx.backward_map = backward
+        return forward(tensor)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        return ctx.backward_map(gradient), None, None
+
+
+def _alias(tensor: Tensor) -> Tensor:
+    return tensor

@@ -1,0 +1,114 @@
+"""The `ModuleSplit` base class, and helpers that change a module's forward pass without renaming anything."""
+
+from __future__ import annotations
+
+import functools
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, ClassVar, Literal
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup, TensorMap
+from geartrain.perf.layout import MeshAxes
+
+Forward = Callable[..., Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModuleSplit(ABC):
+    """One way of splitting one module across ranks.
+
+    Attributes:
+        module: Name of the module in the model.
+        axes: Mesh axes whose ranks split it.
+        gradients: How to obtain the unsplit gradients if all ranks get the same input. With "complete", every rank
+            has them. With "sum", parameter gradients must be summed. With "mean", all gradients must be averaged.
+    """
+
+    module: str
+    axes: MeshAxes
+    gradients: ClassVar[Literal["complete", "sum", "mean"]] = "complete"
+
+    @abstractmethod
+    def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
+        """Split `module` in place, without communication."""
+
+
+def apply_splits(
+    model: nn.Module, splits: Sequence[ModuleSplit], group_of: Callable[[MeshAxes], ModelParallelGroup]
+) -> None:
+    """Apply `splits` to `model` in place, innermost first. The model may be on the meta device."""
+    groups = {axes: group_of(axes) for axes in dict.fromkeys(split.axes for split in splits)}
+    for split in splits:
+        split.apply(model.get_submodule(split.module), groups[split.axes])
+    for group in groups.values():
+        for module in model.modules():
+            for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+                if parameter in group.shards:  # another name of a sharded parameter
+                    module.register_parameter(name, group.shards[parameter])
+        group.shards.clear()  # Its keys would keep the full parameters alive.
+
+
+def wrap_forward(module: nn.Module, wrapper: Forward) -> None:
+    """Make `module` call `wrapper(forward, *args, **kwargs)`. Hooks, including FSDP's, run outside the wrapper."""
+    module.forward = functools.update_wrapper(functools.partial(wrapper, module.forward), module.forward)
+
+
+@contextmanager
+def override_attributes(module: nn.Module, values: Mapping[str, Any]) -> Iterator[None]:
+    """Temporarily shadow attributes or parameters of `module`, leaving its registered parameters untouched."""
+    attributes = vars(module)
+    previous = {name: attributes[name] for name in values if name in attributes}
+    attributes.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            del attributes[name]
+        attributes.update(previous)
+
+
+def local_parameter(module: nn.Module, name: str) -> Any:
+    """Return this rank's part of a parameter as a differentiable plain tensor, or None if the parameter is None."""
+    value = getattr(module, name)
+    return value.to_local() if isinstance(value, DTensor) else value
+
+
+def first_tensor_argument(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor:
+    """Return a module's first tensor argument, which for a transformer block is the hidden state."""
+    for value in (*args, *kwargs.values()):
+        if isinstance(value, Tensor):
+            return value
+    raise ValueError("the module has no tensor argument")
+
+
+def map_arguments(value: Any, fn: TensorMap) -> Any:
+    """Apply `fn` to the tensors in plain tuples, lists and dicts. Other objects, such as caches, are not copied."""
+    if isinstance(value, Tensor):
+        return fn(value)
+    if type(value) in (tuple, list):
+        return type(value)(map_arguments(item, fn) for item in value)
+    if type(value) is dict and value:
+        mapped = {key: map_arguments(item, fn) for key, item in value.items()}
+        return value if all(mapped[key] is value[key] for key in value) else mapped
+    return value
+
+
+def draw_seed() -> int:
+    """Draw a seed from the default CPU generator. Ranks whose generators agree draw the same one."""
+    return int(torch.randint(2**31, (), device="cpu"))
+
+
+@contextmanager
+def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
+    """Run the enclosed code with the CPU's and `device`'s default generators seeded, then restore them."""
+    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+        torch.default_generator.manual_seed(seed)
+        if device.type == "cuda":
+            torch.cuda.default_generators[device.index or 0].manual_seed(seed)
+        yield

@@ -1,0 +1,135 @@
+"""Expert parallelism and sharded embedding tables: rows travel by all-to-all to the rank that holds their weights.
+
+The ranks hold different batches. A sharded parameter's gradient is already the sum over these batches.
+
+Sources: Lepikhin et al.: GShard (2020, arXiv 2006.16668); Naumov et al.: DLRM (2019, arXiv 1906.00091).
+"""
+
+from __future__ import annotations
+
+import inspect
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
+from geartrain.distributed.parallel.layer_sharding.base import (
+    Forward,
+    ModuleSplit,
+    local_parameter,
+    override_attributes,
+    wrap_forward,
+)
+from geartrain.distributed.parallel.layer_sharding.vocab_parallel import local_embedding_shard
+
+
+def count_experts(module: nn.Module) -> int:
+    """Return the number of experts that `module` holds, or 0 if it is not a stack of experts.
+
+    As in Transformers, such a module stacks all parameters along dim 0 and takes three arguments: hidden states
+    `(tokens, hidden_size)`, expert indices `(tokens, top_k)` and routing weights `(tokens, top_k)`.
+    """
+    parameters = list(module.parameters(recurse=False))
+    count = next((len(parameter) for parameter in parameters if parameter.dim() == 3), 0)
+    stacked = count > 1 and all(parameter.shape[:1] == (count,) for parameter in parameters)
+    return count if stacked and len(inspect.signature(module.forward).parameters) == 3 else 0
+
+
+class _AllToAllDispatcher:
+    """Sends rows to the ranks that own their bins, and the results back. No row is dropped.
+
+    Args:
+        bins: Bin of each row, `(rows,)`. Each rank owns `bins_per_rank` consecutive bins.
+    """
+
+    def __init__(self, group: ModelParallelGroup, bins: Tensor, bins_per_rank: int) -> None:
+        self._group, self.order = group, bins.argsort(stable=True)
+        counts = bins.bincount(minlength=group.size * bins_per_rank).view(group.size, bins_per_rank)
+        self._incoming = group.all_to_all(counts, [1] * group.size, [1] * group.size)
+        self._send, self._receive = counts.sum(1).tolist(), self._incoming.sum(1).tolist()
+
+    def send(self, rows: Tensor) -> Tensor:
+        """Send rows, already sorted by destination, to the ranks that hold their experts or embeddings."""
+        return self._group.differentiable_all_to_all(rows, self._send, self._receive)
+
+    def local_bins(self) -> Tensor:
+        """Return the local expert or embedding-shard index of each received row."""
+        return torch.repeat_interleave(self._incoming.flatten()) % self._incoming.shape[1]
+
+    def send_back(self, results: Tensor) -> Tensor:
+        """Return the results for this rank's own rows, in their original order."""
+        return self._group.differentiable_all_to_all(results, self._receive, self._send)[self.order.argsort()]
+
+
+class ExpertSplit(ModuleSplit):
+    """Gives each rank an equal number of the experts in a stack; see `count_experts`."""
+
+    gradients = "mean"
+
+    def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
+        local_experts = count_experts(module) // group.size
+        names = [name for name, _ in module.named_parameters(recurse=False)]
+        signature = inspect.signature(module.forward)
+
+        def route(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+            hidden, experts, weights = signature.bind(*args, **kwargs).arguments.values()
+            dispatch = _AllToAllDispatcher(group, experts.flatten(), local_experts)
+            tokens, chosen = dispatch.send(hidden[dispatch.order // experts.shape[1]]), dispatch.local_bins()
+            received = len(tokens)
+            if not received:  # A dummy token keeps this rank in the backward pass, whose collectives need it.
+                tokens, chosen = F.pad(tokens, (0, 0, 0, 1)), chosen.new_zeros(1)
+            shards = {name: local_parameter(module, name) for name in names}
+            with override_attributes(module, {**shards, "num_experts": local_experts}):
+                outputs = forward(tokens, chosen.unsqueeze(1), weights.new_ones(len(tokens), 1))
+            outputs = dispatch.send_back(outputs[:received]).view(*experts.shape, -1)
+            return (outputs * weights.unsqueeze(-1)).sum(1).to(outputs.dtype)
+
+        for name in names:
+            group.shard_parameter(module, name, 0)
+        wrap_forward(module, route)
+
+
+class EmbeddingTableSplit(ModuleSplit):
+    """Shards an `nn.Embedding` or `nn.EmbeddingBag` by rows."""
+
+    gradients = "mean"
+
+    def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
+        group.shard_parameter(module, "weight", 0)
+        module.forward = partial(
+            _sharded_embedding_bag if isinstance(module, nn.EmbeddingBag) else _sharded_embedding_lookup, module, group
+        )
+
+
+def _sharded_embedding_lookup(module: nn.Module, group: ModelParallelGroup, input: Tensor) -> Tensor:
+    table, indices = local_embedding_shard(module, group), input.flatten()
+    rows, width = table["weight"].shape
+    dispatch = _AllToAllDispatcher(group, (indices // rows).clamp(0, group.size - 1), 1)
+    vectors = F.embedding(dispatch.send(indices[dispatch.order]) - group.rank * rows, **table)
+    return dispatch.send_back(vectors).view(*input.shape, width)
+
+
+def _sharded_embedding_bag(
+    bag: Any,
+    group: ModelParallelGroup,
+    input: Tensor,
+    offsets: Tensor | None = None,
+    per_sample_weights: Tensor | None = None,
+) -> Tensor:
+    vectors = _sharded_embedding_lookup(bag, group, input.flatten())
+    positions, padding = torch.arange(input.numel(), device=input.device).view_as(input), None
+    if bag.padding_idx is not None:
+        vectors, padding = F.pad(vectors, (0, 0, 0, 1)), len(vectors)
+        positions = positions.masked_fill(input == bag.padding_idx, padding)
+    return F.embedding_bag(
+        positions,
+        vectors,
+        offsets,
+        mode=bag.mode,
+        per_sample_weights=per_sample_weights,
+        include_last_offset=bag.include_last_offset,
+        padding_idx=padding,
+    )

@@ -1,0 +1,465 @@
+"""Turns a `ParallelLayout` into verified splits of a model's modules."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field, replace
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.layer_sharding.activations import (
+    ActivationSplit,
+    BatchGather,
+    BatchScatter,
+    ContextParallelSplit,
+    SequenceParallelSplit,
+    calls_attention,
+    check_sequence_length,
+)
+from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, first_tensor_argument, seeded_rng
+from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit, count_experts
+from geartrain.distributed.parallel.layer_sharding.linear import TensorParallelSplit
+from geartrain.distributed.parallel.layer_sharding.tp_sharding_search import (
+    common_parent_module,
+    search_tp_shardings,
+    verify_tp_split,
+)
+from geartrain.distributed.parallel.layer_sharding.verification_model import VerificationModel, upcast_to_fp32
+from geartrain.distributed.parallel.layer_sharding.verify import (
+    SplitMismatchError,
+    verify_block,
+    verify_loss,
+    verify_positionwise_randomness,
+    verify_same_layers_on_all_ranks,
+)
+from geartrain.distributed.parallel.layer_sharding.vocab_parallel import VocabEmbeddingSplit, VocabHeadSplit
+from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.perf.capture.model_blocks import block_names
+from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism, is_linear
+from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.perf.workload.spec import TPPair
+from geartrain.training.task.definition import BatchLoss, Task
+
+VERIFICATION_BATCH_SIZE = 2
+"""Number of samples in the batch that splits are verified on."""
+
+_PARALLELISM_NAMES: dict[type[ModuleSplit], str] = {
+    ContextParallelSplit: "context parallelism",
+    ExpertSplit: "expert parallelism",
+    EmbeddingTableSplit: "sharding of embedding tables",
+    BatchScatter: "redistribution of the batch",
+}
+
+
+@dataclass(frozen=True)
+class SplitPlan:
+    """The verified splits of one model under one layout.
+
+    Attributes:
+        splits: Input of `apply_splits`.
+        notes: Sentences for the user about what was left unsplit or split at extra cost.
+        expert_params: Axes over which each expert or table parameter is sharded. Its gradient needs no sum over them.
+    """
+
+    splits: tuple[ModuleSplit, ...] = ()
+    notes: tuple[str, ...] = ()
+    expert_params: dict[str, MeshAxes] = field(default_factory=dict)
+
+
+def has_splits(layout: ParallelLayout) -> bool:
+    """Return whether `layout` uses tensor, context or expert parallelism."""
+    return any(plan.tensor or plan.context or plan.expert for plan in layout.plans)
+
+
+def plan_splits(task: Task, model: nn.Module, layout: ParallelLayout, device: torch.device) -> SplitPlan:
+    """Find and verify the splits that `layout` asks for. This needs no process group, and is deterministic.
+
+    Args:
+        task: Provides the loss function and an example batch.
+        model: Unsplit model, possibly on the meta device. It is neither run nor modified.
+        layout: Layout, including its pipeline split points.
+        device: Device to verify on.
+
+    Raises:
+        StrategyError: If a requested kind of parallelism applies nowhere, or would change the result.
+    """
+    if not has_splits(layout):
+        return SplitPlan()
+    batch = task.example_batch(VERIFICATION_BATCH_SIZE).to(device).map(upcast_to_fp32)
+
+    def loss(model: nn.Module) -> Tensor:
+        return BatchLoss.from_output(task.batch_loss(model, batch), batch).mean  # without autocast
+
+    # A new thread is free of the caller's autocast, gradient and dispatch modes, such as the simulator's.
+    with seeded_rng(0, device), ThreadPoolExecutor(1) as thread:
+        return thread.submit(lambda: _SplitPlanner(VerificationModel(model, loss, device), layout).plan()).result()
+
+
+class _SplitPlanner:
+    def __init__(self, probe: VerificationModel, layout: ParallelLayout) -> None:
+        self._probe, self._layout, self._model = probe, layout, probe.model
+        self._notes, self._verified = dict[str, None](), set[ModuleSplit]()
+        self._aliases = dict[Tensor, list[str]]()
+        for name, parameter in self._model.named_parameters(remove_duplicate=False):
+            self._aliases.setdefault(parameter, []).append(name)
+        self._blocks = [part for name in block_names(self._model) for part in self._modules_with_uniform_plan(name)]
+
+    def plan(self) -> SplitPlan:
+        pairs, experts, vocabulary = self._tp_pairs_by_block(), list(self._expert_splits()), self._vocabulary_splits()
+        self._probe.record_module_inputs(
+            dict.fromkeys([*self._blocks, *pairs, *(split.module for split in experts + vocabulary)])
+        )
+        for split in experts:
+            self._verify_split_or_raise(split)
+        tensor = [*self._tensor_splits(pairs), *self._verify_vocab_splits(vocabulary)]
+        self._check_tensor_parallelism(tensor)
+        splits = [*experts, *tensor, *self._context_splits(), *self._batch_splits()]
+        self._check_sequence_lengths(splits)
+        expert_params = {
+            name: split.axes
+            for split in experts
+            for name, _ in self._model.get_submodule(split.module).named_parameters(split.module, recurse=False)
+        }
+        return SplitPlan(self._verify_whole_model(splits), tuple(self._notes), expert_params)
+
+    def _modules_with_uniform_plan(self, name: str) -> Iterator[str]:
+        """Yield the outermost called modules within `name` whose parameters all share the module's plan."""
+        module = self._model.get_submodule(name)
+        if self._probe.calls[name] and self._have_same_block_plan(name, *dict(module.named_parameters(name))):
+            yield name
+        else:
+            for child, _ in module.named_children():
+                yield from self._modules_with_uniform_plan(f"{name}.{child}")
+
+    def _have_same_block_plan(self, *names: str) -> bool:
+        plans = map(self._layout.plan_for, names)
+        return len({(plan.tensor, plan.context, plan.sequence_parallel) for plan in plans}) == 1
+
+    def _add_user_note(self, names: Iterable[str], remark: str) -> None:
+        """Add a note, writing the indices of repeated blocks as `*` so that they share one."""
+        patterns = list(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name, count=1) for name in names))
+        parents = ["", *(name.rpartition(".")[0] for name in patterns[:-1])]
+        listed = (name.removeprefix(f"{parent}.") for name, parent in zip(patterns, parents, strict=True))
+        self._notes[f"{', '.join(listed)}: {remark}"] = None
+
+    def _tp_pairs_by_block(self) -> dict[str, list[TPPair]]:
+        pairs = dict[str, list[TPPair]]()
+        if not any(plan.tensor for plan in self._layout.plans):
+            return pairs
+        proposed, _ = analyze_tensor_parallelism(self._model, lambda: self._probe.loss(self._model))
+        for pair in proposed:
+            size = self._layout.size(self._layout.plan_for(pair.columns[0]).tensor)
+            if pair.num_slices % size:
+                reason = f"{size} ranks cannot share {pair.num_slices} head(s) or feature(s) evenly"
+                self._add_user_note(pair.columns, f"left unsplit, because {reason}")
+            elif size > 1 and (block := self._enclosing_block(pair)) is not None:
+                pairs.setdefault(block, []).append(pair)
+        paired = {name for pair in proposed for name in (*pair.columns, *pair.rows)}
+        layer_types = {type(self._model.get_submodule(block)) for block in pairs}
+        for block in self._blocks:
+            if type(self._model.get_submodule(block)) not in layer_types or not self._layout.plan_for(block).tensor:
+                continue
+            modules = self._model.get_submodule(block).named_modules(prefix=block)
+            if rest := [name for name, item in modules if name not in paired and is_linear(item)]:
+                self._add_user_note(
+                    rest, "left unsplit, because no pair of column- and row-parallel layers was found there"
+                )
+        return pairs
+
+    def _enclosing_block(self, pair: TPPair) -> str | None:
+        """Return the module to verify `pair` in: its block or, if it spans blocks, their common caller."""
+        names = (*pair.columns, *pair.rows)
+        owner = common_parent_module(self._probe, names)
+        if block := next((block for block in self._blocks if _module_contains(block, owner)), None):
+            return block
+        if self._layout.pp == 1 and list(self._modules_with_uniform_plan(owner) if owner else ()) == [owner]:
+            self._blocks = [*(block for block in self._blocks if not _module_contains(owner, block)), owner]
+            return owner
+        order = list(self._probe.calls)
+        between = order[min(map(order.index, names)) + 1 : max(map(order.index, names)) + 1]
+        if set(between).isdisjoint(self._layout.split_points) and self._have_same_block_plan("", owner, *names):
+            return owner
+        self._add_user_note(names, "left unsplit, because these layers are on different stages or have different plans")
+        return None
+
+    def _tensor_splits(self, pairs: dict[str, list[TPPair]]) -> Iterator[ModuleSplit]:
+        searched = dict[object, TensorParallelSplit]()
+        for block, block_pairs in pairs.items():
+            plan = self._layout.plan_for(block)
+            key = self._probe.kinds.get(block), plan, tuple(pair.rows[0].removeprefix(block) for pair in block_pairs)
+            if key not in searched:
+                searched[key] = self._search_tp_split(block, block_pairs, plan)
+            if searched[key].pairs:
+                yield replace(searched[key], module=block)
+            if searched[key].sequence_parallel:
+                yield SequenceParallelSplit(module=block, axes=plan.tensor, random=self._probe.random)
+
+    def _search_tp_split(self, block: str, pairs: list[TPPair], plan: BlockPlan) -> TensorParallelSplit:
+        size = self._layout.size(plan.tensor)
+        # Checkpointing and pipelines reset the RNG between blocks, so a pair that spans them cannot keep its own.
+        spans_blocks = not any(_module_contains(name, block) for name in block_names(self._model))
+        resets_rng = plan.activation_checkpoint != "none" or self._layout.pp > 1
+        random = self._probe.random and not (spans_blocks and resets_rng)
+        empty = TensorParallelSplit(module=block, axes=plan.tensor, pairs=(), random=random)
+        split, remarks = search_tp_shardings(self._probe, empty, pairs, size)
+        for pair, remark in remarks:
+            self._add_user_note(pair.columns, remark)
+        if plan.sequence_parallel and split.pairs and not spans_blocks and self._input_hidden_states(block).dim() == 3:
+            check_sequence_length(self._input_hidden_states(block).shape[1], size, "sequence parallelism")
+            try:
+                verify_same_layers_on_all_ranks(self._probe, block)
+                verify_positionwise_randomness(self._probe, block)
+                return verify_tp_split(self._probe, replace(split, sequence_parallel=True), size)
+            except SplitMismatchError as error:
+                self._add_user_note([block], f"no sequence parallelism, because {error}")
+        return split
+
+    def _input_hidden_states(self, block: str) -> Tensor:
+        args, kwargs = self._probe.recorded_arguments(block)
+        return first_tensor_argument((*args, *kwargs.values(), torch.empty(())), {})
+
+    def _check_tensor_parallelism(self, splits: Sequence[ModuleSplit]) -> None:
+        details, plans = "".join(f"\n  {note}" for note in self._notes), self._layout.plans
+        if any(plan.tensor for plan in plans) and not splits:
+            raise StrategyError(
+                f"tensor parallelism finds no linear layers to split in {type(self._model).__name__}; "
+                f"use a smaller tp, or fsdp{details}"
+            )
+        if any(plan.sequence_parallel for plan in plans) and SequenceParallelSplit not in map(type, splits):
+            raise StrategyError(
+                f"sequence parallelism applies to no block of {type(self._model).__name__}; "
+                f"use sequence_parallel=false{details}"
+            )
+
+    def _vocabulary_splits(self) -> list[ModuleSplit]:
+        """Propose to shard the last linear layer that has an output per row of an embedding, and that embedding."""
+        if not any(plan.vocab_parallel for plan in self._layout.plans):
+            return []
+        axes, called = self._layout.default.tensor, list(self._probe.calls)
+        modules = {name: self._model.get_submodule(name) for name in called}
+        rows = {name: item.num_embeddings for name, item in modules.items() if isinstance(item, nn.Embedding)}
+        widths = [(name, item.out_features) for name, item in modules.items() if type(item) is nn.Linear]
+        if not widths or widths[-1][1] not in rows.values():
+            self._add_user_note(["vocab_parallel"], "not applied, because the model has no LM head")
+            return []
+        head, vocab_size = widths[-1]
+        first = next(modules[name] for name in rows if rows[name] == vocab_size)
+        embeddings = [name for name in rows if any(modules[name].weight is m.weight for m in (first, modules[head]))]
+        plans = [self._layout.plan_for(name) for name in (*embeddings, head)]
+        if not all(plan.vocab_parallel and plan.tensor == axes for plan in plans):
+            self._add_user_note(
+                [*embeddings, head], "left unsplit; they all need vocab_parallel and the default tensor axes"
+            )
+        elif any(modules[name].max_norm or modules[name].scale_grad_by_freq for name in embeddings):
+            self._add_user_note(
+                [*embeddings, head], "left unsplit; max_norm and scale_grad_by_freq need the whole table"
+            )
+        elif vocab_size % self._layout.size(axes):
+            advice = f"pad the vocabulary of {vocab_size} to a multiple of {self._layout.size(axes)}"
+            self._add_user_note([*embeddings, head], f"left unsplit; {advice}")
+        else:
+            tables = [VocabEmbeddingSplit(module=name, axes=axes) for name in embeddings]
+            return [*tables, VocabHeadSplit(module=head, axes=axes)]
+        return []
+
+    def _verify_vocab_splits(self, splits: list[ModuleSplit]) -> list[ModuleSplit]:
+        size = self._layout.size(self._layout.default.tensor)
+        try:
+            for split in splits:
+                verify_block(self._probe, [split], size)
+            if splits:
+                verify_loss(self._probe, splits, size)
+        except SplitMismatchError as error:
+            self._add_user_note([split.module for split in splits], f"left unsplit, because {error} when split")
+            return []
+        return splits
+
+    def _expert_splits(self) -> Iterator[ModuleSplit]:
+        if not any(plan.expert for plan in self._layout.plans):
+            return
+        names = [name for name in self._probe.calls if self._layout.plan_for(name).expert]
+        modules = {name: self._model.get_submodule(name) for name in names}
+        experts = {name: count for name, module in modules.items() if (count := count_experts(module))}
+        counts = experts or {
+            name: rows for name, module in modules.items() if (rows := self._num_embedding_rows(module))
+        }
+        if not counts:
+            raise StrategyError(
+                f"expert parallelism finds neither stacked experts nor untied, dense embedding tables in "
+                f"{type(self._model).__name__}; use ep=1"
+            )
+        for name, count in counts.items():
+            axes = self._layout.plan_for(name).expert
+            problem = f"{self._layout.size(axes)} ranks cannot share its {count} {'experts' if experts else 'rows'}"
+            if count % self._layout.size(axes) == 0:
+                yield (ExpertSplit if experts else EmbeddingTableSplit)(module=name, axes=axes)
+            elif experts:
+                raise StrategyError(f"{name}: {problem} evenly; use an ep that divides {count}")
+            else:
+                self._add_user_note([name], f"left unsplit, because {problem} evenly")
+
+    def _num_embedding_rows(self, module: nn.Module) -> int:
+        """Return the number of rows of an embedding table that `EmbeddingTableSplit` supports, and 0 for
+        other modules.
+        """
+        if not (type(module) is nn.Embedding or type(module) is nn.EmbeddingBag):
+            return 0
+        special = module.sparse or module.max_norm or module.scale_grad_by_freq
+        return 0 if special or len(self._aliases[module.weight]) > 1 else module.num_embeddings
+
+    def _context_splits(self) -> list[ModuleSplit]:
+        default = self._layout.default.context
+        if any(exclude_axes(plan.context, default) for plan in self._layout.plans):
+            raise StrategyError("an override can only use context axes of the default plan; add them there")
+        splits, attends = list[ModuleSplit](), dict[str, bool]()
+        for block in self._blocks:
+            axes, kind = self._layout.plan_for(block).context, self._probe.kinds[block]
+            if axes and kind not in attends:
+                attends[kind] = calls_attention(
+                    self._model.get_submodule(block), *self._probe.recorded_arguments(block)
+                )
+            if axes and attends[kind]:
+                check_sequence_length(
+                    self._input_hidden_states(block).shape[1], self._layout.size(axes), "context parallelism", 2
+                )
+                splits.append(self._verify_split_or_raise(self._activation_split(ContextParallelSplit, block, axes)))
+        if default and not splits:
+            raise StrategyError(
+                f"context parallelism needs blocks that call scaled_dot_product_attention, and "
+                f'{type(self._model).__name__} has none; use cp=1, or attn_implementation="sdpa" in Transformers'
+            )
+        return splits
+
+    def _batch_splits(self) -> Iterator[ModuleSplit]:
+        default = self._layout.default.tensor
+        for names in self._aliases.values():
+            choices = {self._layout.plan_for(name).tensor for name in names}
+            if len(choices) > 1:
+                raise StrategyError(f"{' and '.join(names)} are tied; give them the same tensor axes")
+            if choices != {default} and not any(
+                _module_contains(block, name) for block in self._blocks for name in names
+            ):
+                raise StrategyError(f"{names[0]} belongs to no block with its plan; give it the default tensor axes")
+        for block in self._blocks:
+            axes = self._layout.plan_for(block).tensor
+            for kind, moved in (
+                (BatchGather, exclude_axes(axes, default)),
+                (BatchScatter, exclude_axes(default, axes)),
+            ):
+                if moved and list(self._model.get_submodule(block).parameters()):
+                    yield self._verify_split_or_raise(self._activation_split(kind, block, moved))
+
+    def _activation_split(self, kind: type[ActivationSplit], block: str, axes: MeshAxes) -> ActivationSplit:
+        (args, kwargs), batch_shapes = (
+            self._probe.recorded_arguments(block),
+            {(1,), self._input_hidden_states(block).shape[:1]},
+        )
+        arguments: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
+        leading = {key: {tensor.shape[:1] for tensor in tensors_in(value)} for key, value in arguments}
+        unbatched = tuple(key for key, shapes in leading.items() if shapes and shapes.isdisjoint(batch_shapes))
+        return kind(module=block, axes=axes, random=self._probe.random, unbatched=unbatched)
+
+    def _check_sequence_lengths(self, splits: Sequence[ModuleSplit]) -> None:
+        for split in splits:
+            if isinstance(split, SequenceParallelSplit) and (context := self._layout.plan_for(split.module).context):
+                ranks = self._layout.size((*split.axes, *context))
+                check_sequence_length(
+                    self._input_hidden_states(split.module).shape[1], ranks, "sequence and context parallelism"
+                )
+
+    def _split_for_verification(self, split: ModuleSplit) -> tuple[ModuleSplit, int]:
+        """Return the split to verify in place of `split`, and the number of ranks to verify it with."""
+        if isinstance(split, BatchGather | BatchScatter):  # Both are right if the block treats samples independently.
+            return BatchScatter(**asdict(split)), VERIFICATION_BATCH_SIZE
+        size = self._layout.size(split.axes)
+        # Each rank runs the whole example batch, so large expert-parallel groups would only repeat work.
+        return split, 2 if isinstance(split, ExpertSplit | EmbeddingTableSplit) and size % 2 == 0 else size
+
+    def _verify_split_or_raise(self, split: ModuleSplit) -> ModuleSplit:
+        """Return `split` once a module of its kind has passed verification, or raise `StrategyError`."""
+        checked, size = self._split_for_verification(replace(split, module=self._probe.kinds[split.module]))
+        if checked not in self._verified:
+            with _mismatch_as_strategy_error(_PARALLELISM_NAMES[type(checked)], split.module):
+                if isinstance(checked, ContextParallelSplit):
+                    verify_positionwise_randomness(self._probe, checked.module)
+                verify_block(self._probe, [checked], size)
+            self._verified.add(checked)
+        return split
+
+    def _verify_whole_model(self, splits: list[ModuleSplit]) -> tuple[ModuleSplit, ...]:
+        """Verify the whole model, keeping activations distributed between blocks unless other code reads them."""
+        chained = _drop_redundant_redistributions(splits, self._probe.producers, self._layout.split_points)
+        try:
+            self._verify_loss(chained)
+        except StrategyError:
+            if chained == splits:
+                raise
+            self._verify_loss(splits)
+            self._add_user_note(
+                ["hidden states"], "gathered after every block, because code outside the blocks reads them"
+            )
+            return tuple(splits)
+        sharded = {
+            item.module: item.axes
+            for item in chained
+            if isinstance(item, SequenceParallelSplit) and not item.redistributes_input
+        }
+        return tuple(
+            replace(split, sequence_shards=self._layout.size(sharded.get(split.module, ())))
+            if isinstance(split, ContextParallelSplit)
+            else split
+            for split in chained
+        )
+
+    def _verify_loss(self, splits: Sequence[ModuleSplit]) -> None:
+        tensor = "sequence parallelism" if SequenceParallelSplit in map(type, splits) else "tensor parallelism"
+        by_feature = dict[tuple[str, MeshAxes, int], list[ModuleSplit]]()
+        for split, size in map(self._split_for_verification, splits):
+            by_feature.setdefault((_PARALLELISM_NAMES.get(type(split), tensor), split.axes, size), []).append(split)
+        for (feature, _, size), members in by_feature.items():
+            with _mismatch_as_strategy_error(feature, type(self._model).__name__):
+                verify_loss(self._probe, members, size)
+
+
+def _drop_redundant_redistributions(
+    splits: Sequence[ModuleSplit], producers: dict[str, str], split_points: Sequence[str]
+) -> list[ModuleSplit]:
+    """Drop the redistribution between consecutive blocks of one stage that distribute their activations alike."""
+    forms = dict[str, dict[type, MeshAxes]]()
+    for split in splits:
+        if isinstance(split, ActivationSplit):
+            forms.setdefault(split.module, {})[type(split)] = split.axes
+    links = {
+        block: producers[block]
+        for block, form in forms.items()
+        if block in producers and forms.get(producers[block]) == form
+        if not {BatchGather, BatchScatter} <= form.keys()
+        and not any(_module_contains(cut, block) for cut in split_points)
+    }
+    return [
+        replace(
+            split,
+            redistributes_input=split.module not in links,
+            redistributes_output=split.module not in links.values(),
+        )
+        if isinstance(split, ActivationSplit)
+        else split
+        for split in splits
+    ]
+
+
+@contextmanager
+def _mismatch_as_strategy_error(feature: str, module: str) -> Iterator[None]:
+    try:
+        yield
+    except SplitMismatchError as error:
+        raise StrategyError(f"{feature} does not work for {module}: {error}.\n  use a layout without it") from error
+
+
+def _module_contains(module: str, name: str) -> bool:
+    return not module or name == module or name.startswith(f"{module}.")

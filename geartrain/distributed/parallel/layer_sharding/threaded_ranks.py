@@ -1,0 +1,98 @@
+"""Runs all ranks of a split in one process, so that it can be verified before any worker starts."""
+
+from __future__ import annotations
+
+import threading  # noqa: TID251 (these threads take no part in a run, and end before it starts)
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
+
+T = TypeVar("T")
+
+
+def run_ranks(size: int, device: torch.device, run: Callable[[ModelParallelGroup], T]) -> list[T]:
+    """Return `run(group)` for each of `size` ranks, which start from the caller's RNG state.
+
+    Raises:
+        Exception: The error of a failing rank, or `RuntimeError` if the ranks issue different collectives.
+    """
+    barrier, turn, messages = threading.Barrier(size), threading.Lock(), [None] * size
+    groups = [_ThreadSplitGroup(rank, barrier, turn, messages, device) for rank in range(size)]
+    with ThreadPoolExecutor(size) as pool:
+        futures = [pool.submit(group.run, run) for group in groups]
+    for error in (future.exception() for future in futures):
+        if error and not isinstance(error, threading.BrokenBarrierError):
+            raise error
+    return [future.result() for future in futures]
+
+
+class _ThreadSplitGroup(ModelParallelGroup):
+    """A rank that is a thread. Only the holder of `turn` runs, which lets each rank have its own RNG state."""
+
+    def __init__(
+        self, rank: int, barrier: threading.Barrier, turn: threading.Lock, messages: list[Any], device: torch.device
+    ) -> None:
+        super().__init__(rank, barrier.parties)
+        self._barrier, self._turn, self._messages = barrier, turn, messages
+        self._generators = [torch.default_generator]
+        if device.type == "cuda":
+            self._generators.append(torch.cuda.default_generators[device.index or 0])
+        self._states = [generator.get_state() for generator in self._generators]
+
+    def run(self, run: Callable[[ModelParallelGroup], T]) -> T:
+        self._acquire_run_lock()
+        try:
+            # On a GPU, all ranks would otherwise share one autograd thread and block it in the first collective.
+            with torch.autograd.set_multithreading_enabled(False):
+                result = run(self)
+            self._all_gather_object("exit", None)
+            return result
+        except BaseException:
+            self._barrier.abort()
+            raise
+        finally:
+            self._turn.release()
+
+    def _acquire_run_lock(self) -> None:
+        self._turn.acquire()
+        for generator, state in zip(self._generators, self._states, strict=True):
+            generator.set_state(state)
+
+    @contextmanager
+    def _run_lock_released(self) -> Iterator[None]:
+        self._states = [generator.get_state() for generator in self._generators]
+        self._turn.release()
+        try:
+            yield
+        finally:
+            self._acquire_run_lock()
+
+    def _all_gather_object(self, collective: object, value: T) -> list[T]:
+        with self._run_lock_released():
+            self._messages[self.rank] = collective, value
+            self._barrier.wait()
+            messages = list(self._messages)
+            self._barrier.wait()
+        if any(other != collective for other, _ in messages):
+            raise RuntimeError("the ranks issue different collectives")
+        return [item for _, item in messages]
+
+    def all_reduce(self, tensor: Tensor) -> Tensor:
+        return torch.stack(self._all_gather_object(("all_reduce", tensor.shape), tensor.clone())).sum(0)
+
+    def all_gather(self, tensor: Tensor, dim: int) -> Tensor:
+        return torch.cat(self._all_gather_object(("all_gather", tensor.shape), tensor.clone()), dim)
+
+    def reduce_scatter(self, tensor: Tensor, dim: int) -> Tensor:
+        return self.local_chunk(self.all_reduce(tensor), dim).clone()
+
+    def all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
+        return torch.cat(
+            [parts[self.rank] for parts in self._all_gather_object("all_to_all", torch.split(tensor.clone(), send))]
+        )

@@ -1,0 +1,204 @@
+"""A stand-in for the user's model, with random weights, on which splits are analyzed and verified."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import math
+import weakref
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.perf.capture.memory_tracker import tensors_in
+
+_NUM_STORAGE_OFFSETS, _STORAGE_OFFSET_STRIDE = 61, 16
+"""Parameters of equal shape start at this many different offsets of one storage, this many elements apart."""
+
+
+def upcast_to_fp32(tensor: Tensor) -> Tensor:
+    """Return a 16-bit floating-point tensor as float32, in which rounding is easy to tell from a wrong split."""
+    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
+
+
+def copy_with_random_weights(model: nn.Module, device: torch.device) -> nn.Module:
+    """Return a copy of `model`, which may be on the meta device, with random trainable weights.
+
+    Parameters of equal shape overlap in memory, so the copy is only as large as one block of each kind. Random
+    weights also expose errors that zero-initialized biases and gates would hide.
+    """
+    storages, replacements = dict[object, Tensor](), dict[int, Any]()
+    for index, parameter in enumerate(model.parameters()):
+        if parameter.is_floating_point():
+            key = shape, dtype = parameter.shape, torch.promote_types(parameter.dtype, torch.float32)
+            if key not in storages:
+                storage = torch.empty(
+                    shape.numel() + _NUM_STORAGE_OFFSETS * _STORAGE_OFFSET_STRIDE, dtype=dtype, device=device
+                )
+                fan_in = max(math.prod(shape[1:]) if len(shape) != 3 else shape[2], 1)
+                storages[key] = storage.normal_(0, fan_in**-0.5) if len(shape) > 1 else storage.uniform_(0.2, 1.0)
+            values = storages[key].narrow(0, index % _NUM_STORAGE_OFFSETS * _STORAGE_OFFSET_STRIDE, shape.numel())
+            replacements[id(parameter)] = nn.Parameter(values.view(shape))
+    for buffer in model.buffers():
+        values = torch.rand(buffer.shape, device=device).to(buffer.dtype) if buffer.is_meta else buffer
+        replacements[id(buffer)] = upcast_to_fp32(values).to(device, copy=True)
+    return copy_detached(model, replacements)  # type: ignore[no-any-return]
+
+
+def copy_sharing_weights(module: nn.Module) -> nn.Module:
+    """Return a copy of `module` whose parameters are new leaves over the same memory."""
+    leaves = {id(item): nn.Parameter(item.detach(), item.requires_grad) for item in module.parameters()}
+    return copy_detached(module, leaves)  # type: ignore[no-any-return]
+
+
+class _DetachOnCopy(torch.overrides.TorchFunctionMode):
+    """Lets `deepcopy` copy tensors that are part of an autograd graph, such as those in a key/value cache."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return args[0].detach().clone() if func is Tensor.__deepcopy__ else func(*args, **(kwargs or {}))
+
+
+def copy_detached(value: Any, replacements: dict[int, Any]) -> Any:
+    """Deep-copy `value`, with `replacements` by id. It may hold activations, such as a stored auxiliary loss."""
+    with _DetachOnCopy():
+        return copy.deepcopy(value, replacements)
+
+
+def copy_arguments(arguments: Any, fn: Callable[[Tensor], Tensor]) -> Any:
+    """Return a deep copy of a call's arguments, with `fn` applied to the tensors in tuples, lists and mappings."""
+    return copy_detached(arguments, {id(tensor): fn(tensor) for tensor in tensors_in(arguments)})
+
+
+def _module_signature(module: nn.Module) -> str:
+    """Describe `module` so that repeated blocks, which differ only in their index, get equal descriptions."""
+    parts: list[object] = [(name, parameter.shape) for name, parameter in module.named_parameters()]
+    for child in module.modules():
+        scalars = {name: value for name, value in vars(child).items() if isinstance(value, int | float | str)}
+        parts += [type(child), {name: value for name, value in scalars.items() if not name.endswith(("_idx", "_id"))}]
+        parts += [getattr(value, "__code__", value) for value in vars(child).values() if inspect.isroutine(value)]
+    return repr(parts)
+
+
+class VerificationModel:
+    """Runs the user's loss on a random copy of the model, and records how its modules are called.
+
+    Attributes:
+        model: The copy. It is in training mode, except for the modules that would draw random numbers.
+        random: Whether the model draws random numbers in training.
+        calls: Number of calls of each module, in order of first call.
+        kinds: For each recorded module, the first module with the same structure and input shapes.
+        producers: For each recorded module, the one whose output is its first input, if any.
+        reference_loss: Loss of the unsplit copy, set by `record_module_inputs`.
+    """
+
+    def __init__(self, model: nn.Module, loss: Callable[[nn.Module], Tensor], device: torch.device) -> None:
+        self.model, self.loss, self.device = copy_with_random_weights(model, device).train(), loss, device
+        self.calls, self.kinds, self.producers = Counter[str](), dict[str, str](), dict[str, str]()
+        self.reference_loss = math.nan
+        self._arguments, self._first_by_structure = dict[str, Any](), dict[str, str]()
+        self._last_output: tuple[str, Callable[[], Tensor | None]] = "", lambda: None
+        self._initial_buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
+        drawing = self._run_and_find_random_types()
+        self.random = bool(drawing)
+        for module in self.model.modules():
+            module.training = type(module) not in drawing
+        if drawing and self._run_and_find_random_types():  # e.g. a module that follows its parent's mode
+            for module in self.model.modules():
+                module.training = hasattr(module, "running_mean")
+            self._run_and_find_random_types()
+
+    @torch.no_grad()
+    def _run_and_find_random_types(self) -> set[type]:
+        """Run the model, count `calls`, and return the types of the modules whose own code draws random numbers."""
+        drawing, state, stack = set[type](), self.rng_state(), list[type]([object])
+
+        def check_draws() -> None:
+            nonlocal state
+            previous, state = state, self.rng_state()
+            if not torch.equal(previous, state):
+                drawing.add(stack[-1])
+
+        def enter(name: str, module: nn.Module, *_: Any) -> None:
+            check_draws()
+            self.calls[name] += 1
+            stack.append(type(module))
+
+        def leave(*_: Any) -> None:
+            check_draws()
+            stack.pop()
+
+        self.calls.clear()
+        with self._forward_pre_hooks(dict(self.model.named_modules()), enter) as hooks:
+            for module in self.model.modules():
+                hooks.enter_context(module.register_forward_hook(leave))
+            self.loss(self.model)
+        check_draws()
+        return drawing
+
+    def module_states(self, name: str) -> Iterator[nn.Module]:
+        """Yield the module `name` and, if running has changed its buffers, a copy with their initial values.
+
+        A running maximum, for example, no longer changes once it has seen the example batch.
+        """
+        yield (module := self.model.get_submodule(name))
+        pairs = ((now, self._initial_buffers.get(key, now)) for key, now in module.named_buffers(name))
+        initial: dict[int, Any] = {
+            id(now): old for now, old in pairs if now.shape == old.shape and not now.to_dense().equal(old.to_dense())
+        }
+        if initial:
+            yield copy_detached(module, initial | {id(parameter): parameter for parameter in module.parameters()})
+
+    def rng_state(self) -> Tensor:
+        """Return the state of the default generators of the CPU and the device."""
+        on_device = [torch.cuda.get_rng_state(self.device)] if self.device.type == "cuda" else []
+        return torch.cat([torch.get_rng_state(), *on_device])
+
+    def record_module_inputs(self, names: Collection[str]) -> None:
+        """Run the model once and keep the arguments of one module of each kind among `names`."""
+        # Autograd shows which inputs need gradients. There is no backward pass, so nothing needs to be saved.
+        discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: torch.empty(0))
+        with discard, preserved_buffers(self.model), self._forward_pre_hooks(names, self._record_call) as hooks:
+            for name in names:
+                hooks.enter_context(
+                    self.model.get_submodule(name).register_forward_hook(partial(self._record_output, name))
+                )
+            self.reference_loss = self.loss(self.model).item()
+
+    def recorded_arguments(self, name: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return a fresh copy of the recorded positional and keyword arguments for the module `name`."""
+        args, kwargs = copy_arguments(self._arguments[self.kinds[name]], _new_leaf_tensor)
+        return args, kwargs
+
+    @contextmanager
+    def _forward_pre_hooks(self, names: Collection[str], hook: Callable[..., None]) -> Iterator[ExitStack]:
+        with ExitStack() as hooks:
+            for name in names:
+                module = self.model.get_submodule(name)
+                hooks.enter_context(module.register_forward_pre_hook(partial(hook, name), with_kwargs=True))
+            yield hooks
+
+    def _record_call(self, name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
+        if name in self.kinds:
+            return
+        inputs = list(tensors_in((args, kwargs)))
+        structure = _module_signature(module) + repr([(tensor.shape, tensor.requires_grad) for tensor in inputs])
+        self.kinds[name] = self._first_by_structure.setdefault(structure, name)
+        if self.kinds[name] == name:
+            self._arguments[name] = copy_arguments((args, kwargs), _new_leaf_tensor)
+        producer, output = self._last_output
+        if inputs and inputs[0] is output() and self.calls[name] == self.calls[producer] == 1:
+            self.producers[name] = producer
+
+    def _record_output(self, name: str, module: nn.Module, args: Any, output: Any) -> None:
+        if (first := next(tensors_in(output), None)) is not None:
+            self._last_output = name, weakref.ref(first)
+
+
+def _new_leaf_tensor(tensor: Tensor) -> Tensor:
+    return tensor.detach().clone().requires_grad_(tensor.requires_grad)

@@ -1,0 +1,144 @@
+"""Vocabulary-parallel embedding, LM head and cross-entropy.
+
+Source: Shoeybi et al.: Megatron-LM (2019, arXiv 1909.08053, section 3).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from geartrain.common.torch_compat import without_subclass_overrides
+from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
+from geartrain.distributed.parallel.layer_sharding.base import (
+    Forward,
+    ModuleSplit,
+    local_parameter,
+    map_arguments,
+    override_attributes,
+    wrap_forward,
+)
+from geartrain.distributed.parallel.layer_sharding.linear import local_linear, shard_output_features
+
+
+class VocabEmbeddingSplit(ModuleSplit):
+    """Shards an embedding by rows. Each rank looks up the tokens that it holds, and an all-reduce combines them."""
+
+    def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
+        def look_up(forward: Forward, input: Tensor) -> Tensor:
+            table = local_embedding_shard(module, group)
+            rows = len(table["weight"])
+            # Clamping assigns invalid tokens to a rank, whose lookup then raises the usual error.
+            elsewhere = (input // rows).clamp(0, group.size - 1) != group.rank
+            with override_attributes(module, table):
+                vectors = forward((input - group.rank * rows).masked_fill(elsewhere, 0))
+            return group.sum(vectors.masked_fill(elsewhere.unsqueeze(-1), 0))
+
+        group.shard_parameter(module, "weight", 0)
+        wrap_forward(module, look_up)
+
+
+def local_embedding_shard(embedding: Any, group: ModelParallelGroup) -> dict[str, Any]:
+    """Return the `weight` and `padding_idx` of this rank's rows of a sharded embedding."""
+    weight, padding = local_parameter(embedding, "weight"), embedding.padding_idx
+    holds_padding = padding is not None and padding // len(weight) == group.rank
+    return {"weight": weight, "padding_idx": padding % len(weight) if holds_padding else None}
+
+
+class VocabHeadSplit(ModuleSplit):
+    """Shards an LM head by vocabulary. It returns `ShardedLogits`."""
+
+    def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
+        shard_output_features(module, group)
+        module.forward = lambda input: _sharded_logits(local_linear(module, group.all_reduce_in_backward(input)), group)
+
+
+_SHARD_PROPERTIES = frozenset(
+    {"dtype", "device", "ndim", "dim", "requires_grad", "grad_fn", "is_floating_point", "is_meta", "register_hook"}
+)
+_ELEMENTWISE_OPS = frozenset({"float", "double", "to", "contiguous", "clone", "detach", "tanh", "mul", "div"})
+
+
+class ShardedLogits(Tensor):
+    """Logits `(..., vocab_size)` of which this rank stores only its part of the last dimension.
+
+    Casts, scaling, reshaping or slicing of the leading dimensions, and `cross_entropy` work on the shard. Every other
+    operation all-gathers the logits first, so any loss function gets the right result.
+    """
+
+    group: ModelParallelGroup
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        name = func.__self__.__name__ if func.__name__ == "__get__" else func.__name__
+        with without_subclass_overrides():
+            if name in _SHARD_PROPERTIES:
+                return func(*args, **kwargs)
+            result = _run_op_on_logits_shard(name, func, args, kwargs) if args and isinstance(args[0], cls) else None
+            if result is not None:
+                return result
+            if _is_in_place(name) and isinstance(args[0], cls):
+                raise RuntimeError(f"vocabulary-parallel logits cannot be modified in place ({name})")
+            args, kwargs = map_arguments((tuple(args), kwargs), _full_logits)
+            return func(*args, **kwargs)
+
+
+def _is_in_place(name: str) -> bool:
+    return name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
+
+
+def _sharded_logits(shard: Tensor, group: ModelParallelGroup) -> Tensor:
+    logits = shard.as_subclass(ShardedLogits)
+    logits.group = group
+    return logits
+
+
+def _full_logits(tensor: Tensor) -> Tensor:
+    return tensor.group.gather(tensor.as_subclass(Tensor), -1) if isinstance(tensor, ShardedLogits) else tensor
+
+
+def _run_op_on_logits_shard(name: str, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Return the result of an operation on the sharded logits `args[0]`, or None if it needs the full logits."""
+    shard, group, rest = args[0].as_subclass(Tensor), args[0].group, args[1:]
+    if func is F.cross_entropy:
+        return _cross_entropy(group, shard, *rest, **kwargs)
+    if name in ("shape", "size", "view", "reshape", "flatten"):
+        full = torch.empty(*shard.shape[:-1], shard.shape[-1] * group.size, dtype=shard.dtype, device="meta")
+        result = func(full, *rest, **kwargs)
+        if not isinstance(result, Tensor):
+            return result
+        keeps_vocabulary = result.shape[-1] == full.shape[-1] and result.dtype == full.dtype
+        return _sharded_logits(shard.reshape(*result.shape[:-1], shard.shape[-1]), group) if keeps_vocabulary else None
+    elementwise = name in _ELEMENTWISE_OPS and not any(isinstance(value, Tensor) for value in (*rest, *kwargs.values()))
+    if elementwise or (name == "__getitem__" and _keeps_last_dim(rest[0], shard.dim())):
+        return _sharded_logits(func(shard, *rest, **kwargs), group)
+    return None
+
+
+def _keeps_last_dim(index: Any, ndim: int) -> bool:
+    items = index if isinstance(index, tuple) else (index,)
+    if not items or not all(isinstance(item, int | slice) or item is ... for item in items):
+        return False
+    return items[-1] == slice(None) or (... not in items and len(items) < ndim)
+
+
+def _cross_entropy(
+    group: ModelParallelGroup, shard: Tensor, target: Tensor, *, ignore_index: int, reduction: str, **options: Any
+) -> Tensor | None:
+    """Return the cross-entropy of `(tokens, vocab_size)` logits, exchanging two numbers per token and rank."""
+    smoothing = options.pop("label_smoothing")
+    if shard.dim() != 2 or target.dim() != 1 or smoothing or any(value is not None for value in options.values()):
+        return None
+    shard = shard.to(torch.promote_types(shard.dtype, torch.float32))
+    width, counted = shard.shape[1], target != ignore_index
+    here = counted & ((target // width).clamp(0, group.size - 1) == group.rank)
+    picked = shard.gather(1, ((target - group.rank * width) * here).unsqueeze(1)).squeeze(1).where(here, 0)
+    normalizers, targets = group.gather(torch.stack([shard.logsumexp(1), picked]).unsqueeze(0), 0).unbind(1)
+    losses = (normalizers.logsumexp(0) - targets.sum(0)).where(counted, 0)
+    if reduction == "none":
+        return losses
+    return losses.sum() if reduction == "sum" else losses.sum() / counted.sum()

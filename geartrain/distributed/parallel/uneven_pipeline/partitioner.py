@@ -1,0 +1,219 @@
+"""Pipeline partitioning, replication and mapping by dynamic programming (SPP's PRM).
+
+Each stage maps a range of blocks to a range of the ordered devices. W(l, x, r, i) is the cost of the first l blocks in
+x stages on the first i devices, with the last stage on the last r of them:
+
+    C(l, x, r, i) = max(C(l', x - 1, r', i - r), channel at l', compute of blocks l'+1..l on r devices)
+    A(l, x, r, i) = max(A(l', x - 1, r', i - r), all-reduce of those blocks' gradients over r devices)
+    plan          = argmin of M C + A;   l = all blocks, i <= all devices, any r
+
+Each W holds the Pareto front of (C, A). Both only grow as stages are added, so the search is exact for M C + A.
+
+Source: Luo et al., 2022, arXiv 2204.10562, as recalled. The Pareto front replaces a separate search for each A.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.uneven_pipeline.device_order import BandwidthMatrix
+from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import StageTransferTimes
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StageAssignment, StagePlan
+
+
+class StageCostModel(Protocol):
+    """Estimates the seconds per micro-batch of candidate pipeline stages and channels."""
+
+    @property
+    def num_blocks(self) -> int:
+        """Number of blocks in the model."""
+        ...
+
+    @property
+    def num_devices(self) -> int:
+        """Number of devices in the cluster."""
+        ...
+
+    @property
+    def duplex(self) -> bool:
+        """Whether a channel carries both directions at a time."""
+        ...
+
+    def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
+        """Return the forward and backward seconds of `blocks` with a micro-batch split over `ranks`."""
+        ...
+
+    def stage_transfer_times(
+        self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]
+    ) -> StageTransferTimes:
+        """Return the transfer times between block `cut - 1` and block `cut`."""
+        ...
+
+    def all_reduce_time(self, blocks: range, ranks: tuple[int, ...]) -> float:
+        """Return the seconds to all-reduce the gradients of `blocks` over `ranks`, once per step."""
+        ...
+
+    def stage_fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
+        """Return whether `ranks` can split a micro-batch and have enough memory for `blocks`."""
+        ...
+
+
+@dataclass(frozen=True)
+class UniformStageCosts:
+    """The SPP paper's cost model: identical devices, with compute divided evenly among replicas.
+
+        P_n = sum of p / r,   c = d / (r r' min b(v, v')),   A = 2 (r - 1)/r sum of alpha / min b within the stage
+
+    Args:
+        forward, backward: Seconds per micro-batch of each block on one device.
+        activations, gradients: Bytes per micro-batch sent forward and backward at each split point.
+        parameters: Bytes of each block.
+        bandwidths: Bytes per second between devices.
+        duplex: Whether channels carry both directions at once.
+    """
+
+    forward: Sequence[float]
+    backward: Sequence[float]
+    activations: Sequence[float]
+    gradients: Sequence[float]
+    parameters: Sequence[float]
+    bandwidths: BandwidthMatrix
+    duplex: bool = False
+
+    @property
+    def num_blocks(self) -> int:
+        return len(self.forward)
+
+    @property
+    def num_devices(self) -> int:
+        return len(self.bandwidths)
+
+    def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
+        return (
+            sum(self.forward[block] for block in blocks) / len(ranks),
+            sum(self.backward[block] for block in blocks) / len(ranks),
+        )
+
+    def stage_transfer_times(
+        self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]
+    ) -> StageTransferTimes:
+        bandwidth = len(senders) * len(receivers) * min(self.bandwidths[a][b] for a in senders for b in receivers)
+        return StageTransferTimes(self.activations[cut - 1] / bandwidth, self.gradients[cut - 1] / bandwidth)
+
+    def all_reduce_time(self, blocks: range, ranks: tuple[int, ...]) -> float:
+        if len(ranks) == 1:
+            return 0.0
+        bandwidth = min(self.bandwidths[a][b] for a in ranks for b in ranks if a != b)
+        return 2 * (len(ranks) - 1) / len(ranks) * sum(self.parameters[block] for block in blocks) / bandwidth
+
+    def stage_fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
+        return True
+
+
+@dataclass(frozen=True)
+class _PartialPlan:
+    """A plan for a prefix of the model: its costs, its last stage and a link to the earlier stages."""
+
+    bottleneck: float
+    all_reduce_time: float
+    blocks: range
+    ranks: tuple[int, ...]
+    previous: _PartialPlan | None
+
+    def stages(self) -> tuple[StageAssignment, ...]:
+        last = StageAssignment(blocks_per_chunk=(len(self.blocks),), ranks=tuple(sorted(self.ranks)))
+        return (*(self.previous.stages() if self.previous else ()), last)
+
+
+def partition_stages(
+    costs: StageCostModel,
+    order: Sequence[int],
+    num_stages: int,
+    num_microbatches: int,
+    *,
+    replicate: bool = True,
+    allow_idle: bool = True,
+) -> tuple[StagePlan, float]:
+    """Return the plan that minimizes `num_microbatches * bottleneck + all-reduce time`, and that value.
+
+    Args:
+        order: Device order. See `geartrain.distributed.parallel.uneven_pipeline.device_order`.
+        replicate: Whether a stage may run on several devices.
+        allow_idle: Whether devices at the end of the order may go unused.
+
+    Raises:
+        StrategyError: If no plan is feasible.
+    """
+    search = _PartitionSearch(costs, order, replicate)
+    used = range(num_stages if allow_idle else len(order), len(order) + 1)
+    candidates = [
+        candidate for devices in used for candidate in search.candidate_plans(costs.num_blocks, num_stages, devices)
+    ]
+    if not candidates:
+        raise StrategyError(
+            f"a model of {costs.num_blocks} part(s) cannot be laid on {costs.num_devices} device(s) in {num_stages} "
+            "stage(s): each needs a part, a device with the memory, and a sample per device in every micro-batch"
+        )
+    objective = [num_microbatches * candidate.bottleneck + candidate.all_reduce_time for candidate in candidates]
+    index = objective.index(min(objective))
+    return StagePlan(candidates[index].stages()), objective[index]
+
+
+class _PartitionSearch:
+    def __init__(self, costs: StageCostModel, order: Sequence[int], replicate: bool) -> None:
+        self._costs, self._order, self._replicate = costs, tuple(order), replicate
+        self._last = functools.cache(self._last_stage_candidates)
+        self._channel = functools.cache(costs.stage_transfer_times)
+        self._stage = functools.cache(self._stage_cost)
+
+    def candidate_plans(self, blocks: int, stages: int, devices: int) -> list[_PartialPlan]:
+        """Return the candidate plans of a subproblem, for every replica count of its last stage."""
+        return [
+            candidate for r in self._replica_counts(devices) for candidate in self._last(blocks, stages, r, devices)
+        ]
+
+    def _replica_counts(self, devices: int) -> range:
+        return range(1, devices + 1) if self._replicate else range(1, min(1, devices) + 1)
+
+    def _last_stage_candidates(self, blocks: int, stages: int, replicas: int, devices: int) -> list[_PartialPlan]:
+        ranks, remaining = self._order[devices - replicas : devices], devices - replicas
+        if stages == 1:
+            if remaining:
+                return []
+            stage_cost = self._stage(range(blocks), ranks)
+            return [_PartialPlan(*stage_cost, range(blocks), ranks, None)] if stage_cost else []
+        candidates = []
+        for cut in range(stages - 1, blocks):
+            stage_cost = self._stage(range(cut, blocks), ranks)
+            if stage_cost is None or remaining < stages - 1:
+                continue
+            work, all_reduce_time = stage_cost
+            for previous in self.candidate_plans(cut, stages - 1, remaining):
+                channel = self._channel(cut, previous.ranks, ranks)
+                combine = max if self._costs.duplex else lambda *both: sum(both)
+                bottleneck = max(previous.bottleneck, combine(channel.forward, channel.backward), work)
+                candidates.append(
+                    _PartialPlan(
+                        bottleneck, max(previous.all_reduce_time, all_reduce_time), range(cut, blocks), ranks, previous
+                    )
+                )
+        return _pareto_front(candidates)
+
+    def _stage_cost(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float] | None:
+        """Return a stage's compute and all-reduce seconds, or None if it does not fit."""
+        if not self._costs.stage_fits(blocks, ranks):
+            return None
+        return sum(self._costs.compute_times(blocks, ranks)), self._costs.all_reduce_time(blocks, ranks)
+
+
+def _pareto_front(candidates: Sequence[_PartialPlan]) -> list[_PartialPlan]:
+    """Return the candidates not dominated in bottleneck and all-reduce time. Ties keep the first."""
+    front: list[_PartialPlan] = []
+    for candidate in sorted(candidates, key=lambda candidate: (candidate.bottleneck, candidate.all_reduce_time)):
+        if not front or candidate.all_reduce_time < front[-1].all_reduce_time:
+            front.append(candidate)
+    return front

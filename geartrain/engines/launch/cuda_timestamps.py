@@ -1,0 +1,77 @@
+"""Timestamps of CUDA stream progress, converted to seconds on the host clock.
+
+The host runs ahead of the device, and NCCL's `wait()` only orders streams, so host time does not show compute or
+stalls. Events are recorded instead and read once they complete. Only `now` and `flush` block the host.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import torch
+
+
+class CudaEventLike(Protocol):
+    """The subset of `torch.cuda.Event` needed for timing."""
+
+    def record(self) -> None: ...
+
+    def query(self) -> bool: ...
+
+    def synchronize(self) -> None: ...
+
+    def elapsed_time(self, end_event: Any) -> float: ...
+
+
+class DeviceTimestamps:
+    """Sets timestamp attributes asynchronously from CUDA events.
+
+    Args:
+        origin: gives the moment of the monotonic clock from which seconds count.
+        event: makes an event that can be timed.
+    """
+
+    def __init__(self, origin: Callable[[], float], event: Callable[[], Any] | None = None) -> None:
+        self._origin = origin
+        self._event: Callable[[], Any] = event or (lambda: torch.cuda.Event(enable_timing=True))
+        self._pending: deque[tuple[CudaEventLike, Any, str]] = deque()
+        self._lock = threading.Lock()
+        self._anchor, self._anchor_time = self._event(), 0.0
+        self._anchor.record()
+        self._anchor.synchronize()
+        self._anchor_time = time.monotonic()
+
+    def set_timestamp(self, target: Any, name: str) -> None:
+        """Set attribute `name` of `target` to the time at which the current stream reaches this point."""
+        event = self._event()
+        event.record()
+        with self._lock:
+            self._pending.append((event, target, name))
+            self._resolve_completed_events()
+
+    def now(self) -> float:
+        """Wait for the current stream and return the time at which it finished, in seconds."""
+        event = self._event()
+        event.record()
+        event.synchronize()
+        return self._event_seconds(event)
+
+    def flush(self) -> None:
+        """Wait for the device and set all pending timestamps."""
+        with self._lock:
+            for event, _, _ in self._pending:
+                event.synchronize()
+            self._resolve_completed_events()
+
+    def _resolve_completed_events(self) -> None:
+        while self._pending and self._pending[0][0].query():
+            event, target, name = self._pending.popleft()
+            setattr(target, name, self._event_seconds(event))
+
+    def _event_seconds(self, event: Any) -> float:
+        elapsed: float = self._anchor.elapsed_time(event) / 1e3
+        return self._anchor_time + elapsed - self._origin()

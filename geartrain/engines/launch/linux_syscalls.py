@@ -1,0 +1,56 @@
+"""Linux system calls that control a process's lifetime and timers."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+from multiprocessing.connection import wait
+from typing import Any
+
+from geartrain.common.platforms import IS_LINUX
+
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_TIMERSLACK = 1, 36, 29
+_F_SETSIG = 10
+libc: Any = ctypes.CDLL(None, use_errno=True) if IS_LINUX else None
+
+
+def die_with_parent(parent: int) -> None:
+    """Let the kernel kill this process when its parent ends."""
+    call_libc("prctl", _PR_SET_PDEATHSIG, 9, 0, 0, 0)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def die_when_pipe_closed(pipe: int) -> None:
+    """Have the kernel kill this process group when the last writer of an unused pipe closes it.
+
+    Unlike a thread that reads the pipe, this ends a process that is stopped, too.
+    """
+    import fcntl
+
+    fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpgrp())
+    fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
+    if wait([pipe], 0):
+        os._exit(1)
+
+
+def adopt_orphans() -> None:
+    """Make this process the parent of its orphaned descendants."""
+    call_libc("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def minimize_timer_slack() -> None:
+    """Minimize the timer slack, which otherwise delays wake-ups by up to 50 us."""
+    call_libc("prctl", _PR_SET_TIMERSLACK, 1, 0, 0, 0)
+
+
+def call_libc(name: str, *args: int) -> None:
+    """Call a C library function, and raise `OSError` if it returns nonzero."""
+    function = getattr(libc, name)
+    # prctl takes unsigned long arguments.
+    c_args: tuple[Any, ...] = tuple(map(ctypes.c_ulong, args)) if name == "prctl" else args
+    if function(*c_args):
+        errno = ctypes.get_errno()
+        raise OSError(errno, f"{name}: {os.strerror(errno)}")

@@ -1,0 +1,147 @@
+"""Runs a command in the first process of a multi-node job, while all its processes start the ranks."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import secrets
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Annotated, TypeVar
+
+from pydantic import Field
+
+from geartrain.common.errors import RunError
+from geartrain.common.platforms import require_posix
+from geartrain.engines.launch.authentication import (
+    SignedConnection,
+    accept_ranks,
+    connect,
+    connection_pair,
+    derive_key,
+    load_secret,
+)
+from geartrain.engines.launch.host_discovery import (
+    LaunchTopology,
+    configure_network_interfaces,
+    read_store_value,
+    rendezvous_processes,
+)
+from geartrain.engines.launch.launcher_env import detect_launcher
+from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV
+from geartrain.engines.launch.multinode.coordinator import Coordinator
+from geartrain.engines.launch.multinode.launcher_slot import LauncherSlot
+from geartrain.engines.launch.multinode.messages import CommandResult
+from geartrain.engines.launch.rank_process import INSIDE_RANK_ENV_VAR
+
+T = TypeVar("T")
+_Port = Annotated[int, Field(gt=0, lt=65536)]
+
+_STORE_KEY_PREFIX = "geartrain/command"
+_CONNECT_TIMEOUT = 60.0  # Seconds to connect to the coordinator after rendezvous; chosen.
+_command_ids = itertools.count()  # all processes give the same commands in the same order
+
+
+@dataclass
+class _CommandState:
+    coordinator: Coordinator | None = None
+
+
+_command_state = _CommandState()
+
+
+def current_coordinator() -> Coordinator | None:
+    """Return the coordinator during `run_multinode_command`, or None if ranks start locally."""
+    return _command_state.coordinator
+
+
+def is_multiprocess_launch() -> bool:
+    """Return whether an external launcher, and not a geartrain run, started this process with others."""
+    launch_env = detect_launcher()
+    return launch_env is not None and launch_env.size > 1 and INSIDE_RANK_ENV_VAR not in os.environ
+
+
+def run_multinode_command(command: Callable[[], T]) -> T:
+    """Run `command` in the first process, with ranks in all processes, and return its result on all.
+
+    Every process must call this. Without a multi-process launch it just calls `command`.
+
+    Raises:
+        RunError: In the other processes, if the first one fails.
+    """
+    launch_env = detect_launcher()
+    if launch_env is None or not is_multiprocess_launch() or _command_state.coordinator is not None:
+        return command()
+    require_posix("a run on real processes")
+    secret = load_secret()
+    store, topology = rendezvous_processes(launch_env)
+    configure_network_interfaces(topology)
+    key = f"{_STORE_KEY_PREFIX}/{next(_command_ids)}"
+    if launch_env.rank:
+        result = _serve_coordinator(topology, secret, *read_store_value(store, key, tuple[_Port, str]))
+        if result.error is not None:
+            raise RunError(result.error)
+        value: T = result.value
+        return value
+    print(f"geartrain: {topology}", file=sys.stderr)
+    with _start_coordinator(topology, secret, lambda port, salt: store.set(key, json.dumps([port, salt]))) as leader:
+        try:
+            value = command()
+        except BaseException as error:
+            leader.finish_command(
+                CommandResult(error=f"the first process of the launch ended with {type(error).__name__}: {error}")
+            )
+            raise
+        leader.finish_command(CommandResult(value))
+        return value
+
+
+def _serve_coordinator(topology: LaunchTopology, secret: bytes, port: int, salt: str) -> CommandResult:
+    """Connect to the job's first process and start ranks at its request until the command ends."""
+    launch_key = derive_key(secret, "launch", salt.encode())
+    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
+    connection = connect((address, port), launch_key, topology.env.rank, _CONNECT_TIMEOUT)
+    return _make_launcher_slot(topology, connection, launch_key).serve()
+
+
+def _make_launcher_slot(topology: LaunchTopology, connection: SignedConnection, launch_key: bytes) -> LauncherSlot:
+    machine = topology.host_infos[topology.env.rank].name
+    return LauncherSlot(connection, machine, _rank_environ(topology), derive_key(launch_key, "objects"))
+
+
+@contextmanager
+def _start_coordinator(
+    topology: LaunchTopology, secret: bytes, publish: Callable[[int, str], None]
+) -> Iterator[Coordinator]:
+    """Yield the coordinator once all slots are connected. The local slot runs in a thread.
+
+    Args:
+        publish: Announces the port and a public salt, which gives each launch its own keys.
+    """
+    salt = secrets.token_hex(16)
+    launch_key = derive_key(secret, "launch", salt.encode())
+    address = LOOPBACK_ADDRESS if topology.num_machines == 1 else ""
+    with socket.create_server((address, 0), backlog=socket.SOMAXCONN) as server:
+        publish(server.getsockname()[1], salt)
+        connections = accept_ranks(server, launch_key, range(1, topology.env.size), _CONNECT_TIMEOUT)
+    coordinator_end, slot_end = connection_pair()
+    thread = threading.Thread(
+        target=_make_launcher_slot(topology, slot_end, launch_key).serve, name="slot", daemon=True
+    )
+    thread.start()
+    _command_state.coordinator = Coordinator(topology, [coordinator_end, *connections])
+    try:
+        yield _command_state.coordinator
+    finally:
+        _command_state.coordinator = None
+        thread.join()
+
+
+def _rank_environ(topology: LaunchTopology) -> dict[str, str]:
+    """Return the environment for ranks, restricted to loopback on a single node."""
+    return {**os.environ, **(LOOPBACK_ENV if topology.num_machines == 1 else {})}

@@ -1,0 +1,144 @@
+"""Records the log of a rank that runs as a real process."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Protocol
+
+from geartrain.engines.launch.cuda_timestamps import DeviceTimestamps
+from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
+
+
+class EngineHooks(Protocol):
+    """Engine callbacks around a rank, such as for an emulated device or link counters."""
+
+    def wait_for_device(self) -> None:
+        """Block until the device has finished the calling thread's work."""
+
+    def resume(self) -> None:
+        """Notify that the calling thread resumes after a stall, during which its device was idle."""
+
+    def enter_background_task(self) -> None:
+        """Notify that the calling thread is a newly started background task."""
+
+    def begin_program(self) -> None:
+        """Notify that all ranks are ready and the program starts. Only one rank calls this."""
+
+    def begin_step(self) -> None: ...
+
+    def end_step(self) -> dict[str, float]:
+        """Return extra values to store in the step's record."""
+
+
+class _BackgroundTaskName(threading.local):
+    name: str = ""
+
+
+class RankLogRecorder:
+    """Holds one rank's log and the clock for its timestamps.
+
+    Seconds count from a moment that all ranks of a host share: CLOCK_MONOTONIC is the same in all its processes.
+
+    Attributes:
+        log: what has been written so far.
+        recording: False while the engine sets up, so that its own operations stay out of the log.
+        comm_error: The first communication error. A rank that fails with it is probably not the root cause.
+        engine_hooks: The engine's callbacks, if any.
+        device_times: CUDA event timer, if the rank uses a GPU.
+        on_clock: Called when the time origin changes.
+        before_snapshot: Callbacks that poll in-flight operations before a snapshot.
+        waits: Current wait of each blocked task. The main thread is "".
+        task_threads: Native thread ID of each background task, by name.
+        arrivals: Number of waits that have been satisfied.
+    """
+
+    def __init__(self, log: RankLog, origin: float | None = None) -> None:
+        self.log, self.origin = log, time.monotonic() if origin is None else origin
+        self.recording = True
+        self.comm_error: BaseException | None = None
+        self.engine_hooks: EngineHooks | None = None
+        self.device_times: DeviceTimestamps | None = None
+        self.on_clock: Callable[[float], None] = lambda origin: None
+        self.before_snapshot: list[Callable[[], None]] = []
+        self.waits: dict[str, BlockedInterval] = {}
+        self.task_threads: dict[str, int] = {}
+        self.arrivals = 0
+        self._task = _BackgroundTaskName()
+
+    @property
+    def progress_counters(self) -> tuple[int, ...]:
+        """Counters that change whenever the rank posts an operation, begins a step or completes a wait."""
+        return len(self.log.ops), len(self.log.steps), self.arrivals
+
+    def set_time_origin(self, origin: float) -> None:
+        """Set the time origin, in seconds on the monotonic clock."""
+        self.origin = origin
+        self.on_clock(origin)
+
+    def now(self) -> float:
+        """Seconds since the run began."""
+        return time.monotonic() - self.origin
+
+    def set_timestamp(self, target: object, name: str) -> None:
+        """Set attribute `name` of `target` to the host time, later corrected to device time on a GPU."""
+        setattr(target, name, self.now())
+        if self.device_times is not None:
+            self.device_times.set_timestamp(target, name)
+
+    @property
+    def task_name(self) -> str:
+        """Name of the calling background task, or "" on the main thread."""
+        return self._task.name
+
+    def enter_background_task(self, name: str) -> None:
+        """Register the calling thread as the background task `name`."""
+        self._task.name = name
+        self.task_threads[name] = threading.get_native_id()
+        if self.engine_hooks is not None:
+            self.engine_hooks.enter_background_task()
+
+    def wait_for_device(self) -> None:
+        """Wait for the emulated device, if any, before a result becomes visible to others."""
+        if self.engine_hooks is not None:
+            self.engine_hooks.wait_for_device()
+
+    def resume(self) -> None:
+        """Notify the engine that the calling thread is no longer blocked."""
+        if self.engine_hooks is not None:
+            self.engine_hooks.resume()
+
+    @contextmanager
+    def record_blocked_time(self, what: str, key: OpKey | None = None) -> Iterator[None]:
+        """Record the enclosed code as blocked time. It is logged on entry, so aborted runs show it too."""
+        self.wait_for_device()
+        entry = BlockedInterval(self.now(), -1.0, key, self.task_name, what)
+        if self.recording:
+            self.log.blocked.append(entry)
+        self.waits[entry.task_name] = entry
+        try:
+            yield
+        finally:
+            self.waits.pop(entry.task_name, None)
+            entry.end = self.now()
+            self.resume()
+
+    def snapshot(self) -> RankLog:
+        """Return a copy of the log that is safe to serialize while other threads run."""
+        for callback in self.before_snapshot:
+            callback()
+        if self.device_times is not None:
+            self.device_times.flush()
+        log = self.log
+        return replace(
+            log,
+            ops=list(log.ops),
+            blocked=list(log.blocked),
+            spans=list(log.spans),
+            steps=list(log.steps),
+            counts=dict(log.counts),
+            end=log.end or self.now(),
+        )

@@ -1,0 +1,199 @@
+"""Restart bookkeeping: the saved progress, failure reason and lost work of each attempt."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from math import inf
+from pathlib import Path
+
+from geartrain.common.errors import RunError
+from geartrain.engines.launch.outcome import LaunchOutcome
+from geartrain.engines.launch.rank_process import (
+    TIME_ORIGIN_FILE,
+    RankJob,
+    create_steps_file,
+    read_current_steps,
+    read_exit_reports,
+)
+from geartrain.engines.launch.resume import ATTEMPT_START_FILE, LAST_SAVE_FILE, AttemptStart
+from geartrain.engines.launch.watchdog.watchdog import Watchdog
+from geartrain.perf.trace.elastic_generations import Generation, merge_generations
+from geartrain.perf.trace.log_segments import load_log_segment
+from geartrain.perf.trace.rank_log import RankLog, Restart, RunRecord
+from geartrain.training.checkpoint.files import LOG_DIR
+
+
+@dataclass(frozen=True)
+class _FinishedAttempt:
+    """A finished attempt, with times on the run's clock.
+
+    Attributes:
+        start: None if the program never started.
+        last_save_time: Time at which a script last saved.
+        exited_cleanly: Whether all ranks checkpointed and exited together, losing no work.
+    """
+
+    record: RunRecord
+    start: AttemptStart | None
+    end_time: float
+    last_save_time: float
+    exited_cleanly: bool
+    reason: str
+
+
+class RestartTracker:
+    """Tracks a run's attempts across restarts and merges their records.
+
+    Args:
+        job: Job passed to each rank.
+        outcome: Outcome of the current attempt, reset at each restart.
+        watchdog: Watchdog of the run.
+        max_restarts: Maximum number of restarts.
+    """
+
+    def __init__(self, job: RankJob, outcome: LaunchOutcome, watchdog: Watchdog, max_restarts: int) -> None:
+        self._job, self._outcome, self._watchdog, self.max_restarts = job, outcome, watchdog, max_restarts
+        self._past_attempts: list[_FinishedAttempt] = []
+
+    @property
+    def num_restarts(self) -> int:
+        """Number of restarts so far."""
+        return len(self._past_attempts)
+
+    def prepare_restart(self, failed: Mapping[int, int]) -> None:
+        """Record the finished attempt and reset the run folder. Call after all ranks have exited.
+
+        Args:
+            failed: Exit codes by failed rank.
+        """
+        outcome, folder, now = self._outcome, Path(self._job.folder), time.monotonic()
+        outcome.failed_exit_codes = dict(failed)
+        self.collect_outcome()
+        record, reason = _record_and_exit_reason(outcome)
+        start, end_time = (
+            _read_attempt_start(folder),
+            now - float(_read_text_if_exists(folder / TIME_ORIGIN_FILE) or self._job.time_origin),
+        )
+        exited_cleanly = exited_for_restart(record.results)
+        last_save_time = float(_read_text_if_exists(folder / LAST_SAVE_FILE) or 0.0)
+        self._past_attempts.append(
+            _FinishedAttempt(
+                _recover_killed_logs(record, start, outcome), start, end_time, last_save_time, exited_cleanly, reason
+            )
+        )
+        print(f"{reason}; all ranks restart ({self.num_restarts} of at most {self.max_restarts})", file=sys.stderr)
+        outcome.reset()
+        for path in (*folder.glob("rank-*"), folder / ATTEMPT_START_FILE, folder / LAST_SAVE_FILE):
+            path.unlink(missing_ok=True)
+        create_steps_file(self._job.folder, len(self._job.roles))
+        self._watchdog.reset()
+
+    def collect_outcome(self) -> None:
+        """Store the watchdog's diagnosis and the ranks' exit reports in the run's `LaunchOutcome`."""
+        num_ranks = len(self._job.roles)
+        self._outcome.hang_diagnosis, self._outcome.killed_worker_reasons = (
+            self._watchdog.verdict,
+            self._watchdog.removed,
+        )
+        self._outcome.exit_reports = read_exit_reports(self._job.folder, num_ranks)
+        self._outcome.last_step_by_rank = read_current_steps(self._job.folder)
+
+    def merge_records(self, record: RunRecord) -> RunRecord:
+        """Return the last attempt's `record` merged with the saved progress of earlier attempts."""
+        if not self._past_attempts:
+            return record
+        num_workers = sum(log.role == "worker" for log in record.logs)
+        worker_ids = range(num_workers)
+        next_start = _read_attempt_start(Path(self._job.folder)) or AttemptStart(self._past_attempts[-1].end_time)
+        generations = [
+            Generation(
+                record=record, workers=worker_ids, start_time=next_start.start_time, steps=(next_start.step, inf)
+            )
+        ]
+        restarts: list[Restart] = []
+        for attempt in reversed(self._past_attempts):
+            start = attempt.start or replace(next_start, start_time=attempt.end_time)
+            until = max(
+                start.start_time, next_start.checkpoint_time if next_start.log_folder else attempt.last_save_time
+            )
+            end_time = until if attempt.exited_cleanly else attempt.end_time
+            generations.append(
+                Generation(
+                    record=attempt.record,
+                    workers=worker_ids,
+                    start_time=start.start_time,
+                    work_lost_after=until,
+                    interrupted_at=end_time,
+                    steps=(start.step, next_start.step),
+                )
+            )
+            restarts.append(
+                Restart(
+                    time=end_time,
+                    resumed=next_start.start_time,
+                    step=next_start.step,
+                    lost_work=end_time - until,
+                    workers=num_workers,
+                    why=attempt.reason,
+                )
+            )
+            next_start = start
+        merged = merge_generations(generations[::-1], num_workers)
+        return replace(merged, restarts=restarts[::-1], lost=record.lost)  # Earlier losses were replaced.
+
+
+def exited_for_restart(results: Iterable[object]) -> bool:
+    """Return whether the workers checkpointed and exited early, possibly at step 0, because one was lost."""
+    return any(isinstance(result, dict) and result.get("left") is not None for result in results)
+
+
+def _record_and_exit_reason(outcome: LaunchOutcome) -> tuple[RunRecord, str]:
+    """Return an attempt's record and a description of why it ended."""
+    try:
+        record = outcome.to_run_record()
+    except RunError as error:
+        assert isinstance(error.record, RunRecord), "an outcome keeps it"
+        return error.record, str(error).splitlines()[0]
+    return record, ", ".join(f"worker {worker} {cause}" for worker, cause in record.lost.items())
+
+
+def _recover_killed_logs(record: RunRecord, start: AttemptStart | None, outcome: LaunchOutcome) -> RunRecord:
+    """Return `record` with the logs of killed ranks restored up to their last checkpoint."""
+    if start is None or start.log_folder is None:
+        return record
+    logs = [
+        log
+        if outcome.exit_reports[log.rank]
+        else _load_checkpointed_log(log, Path(start.log_folder, LOG_DIR), start.start_time)
+        for log in record.logs
+    ]
+    return replace(record, logs=logs)
+
+
+def _load_checkpointed_log(empty: RankLog, folder: Path, since: float) -> RankLog:
+    log = RankLog(empty.rank, empty.role)
+    for path in sorted(folder.glob(f"*-{log.rank:03d}.json")):
+        try:
+            part = load_log_segment(path.read_bytes())
+        except (OSError, ValueError):
+            continue  # its times are missing, and nothing else depends on them
+        if part.since >= since:
+            log.ops += part.log.ops
+            log.blocked += part.log.blocked
+            log.spans += part.log.spans
+            log.steps += part.log.steps
+            log.counts = part.log.counts
+    return log
+
+
+def _read_attempt_start(folder: Path) -> AttemptStart | None:
+    text = _read_text_if_exists(folder / ATTEMPT_START_FILE)
+    return AttemptStart(**json.loads(text)) if text else None
+
+
+def _read_text_if_exists(path: Path) -> str | None:
+    return path.read_text() if path.exists() else None

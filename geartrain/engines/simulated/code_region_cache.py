@@ -1,0 +1,127 @@
+"""Records the operators of a code region that repeats every step, and replays their cost.
+
+For small models, intercepting an operator in Python takes longer than running it. A region declared with
+`accounting.repeats` is trusted, with one check. If the rank calls into the simulator or charges time explicitly inside
+it (except under `accounting.apart`), the region is always timed operator by operator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Protocol
+
+from geartrain.perf.capture import compute_accounting
+from geartrain.perf.capture.compute_accounting import OpCostSequence
+from geartrain.perf.compute.compute import OpCost
+
+RegionRecording = tuple[OpCostSequence, ...]
+"""Operator costs of a repeated code region, split into segments at each block excluded from recording."""
+
+MAX_CACHED_REGIONS = 256
+"""Maximum number of cached regions per rank (heuristic), since batch shapes may keep changing."""
+
+
+class OpInterceptor(Protocol):
+    """Interface of the dispatch mode through which operator costs are recorded and replayed."""
+
+    suspended: bool
+    recorded_ops: list[OpCost] | None
+
+    def num_simulator_calls(self) -> int: ...
+    def charge_all(self, op_costs: OpCostSequence) -> None: ...
+    def hide(self) -> None: ...
+    def show(self) -> None: ...
+
+
+class RecordedRegionCache:
+    """Caches the recorded code regions of one simulated thread.
+
+    Args:
+        mode: The dispatch mode that intercepts the thread's operators.
+    """
+
+    def __init__(self, mode: OpInterceptor) -> None:
+        self._mode = mode
+        self._records: dict[Hashable, RegionRecording | None] = {}
+        self.active_region: compute_accounting.RepeatedRegion | None = None
+
+    def begin_region(self, key: Hashable) -> CachedRegionBase | None:
+        """Return a context that records or replays a region, or None if it is nested or not cacheable."""
+        if self.active_region is not None or self._mode.suspended:
+            return None
+        if key in self._records:
+            record = self._records[key]
+            return None if record is None else _ReplayedRegion(self._mode, self, record)
+        return _RecordingRegion(self._mode, self, key) if len(self._records) < MAX_CACHED_REGIONS else None
+
+    def store(self, key: Hashable, record: RegionRecording | None) -> None:
+        """Cache the operator costs recorded for a code region. None marks it as not replayable."""
+        self._records[key] = record
+
+
+class CachedRegionBase:
+    """Base class for context managers that record or replay a repeated code region."""
+
+    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache) -> None:
+        self._mode, self._cache = mode, cache
+
+    def __enter__(self) -> None:
+        self.resume()
+
+    def __exit__(self, *error: object) -> None:
+        self.suspend()
+        if error[0] is None:
+            self.end()
+
+    def suspend(self) -> None:
+        """Pause recording or replaying operator costs, at an excluded block or the end of the code region."""
+        self._cache.active_region = None
+
+    def resume(self) -> None:
+        """Start or continue recording or replaying the operator costs of the code region."""
+        self._cache.active_region = self
+
+    def end(self) -> None:
+        """Finish recording or replaying a code region that exited without an error."""
+
+
+class _RecordingRegion(CachedRegionBase):
+    """A code region on its first execution, whose operators are being recorded."""
+
+    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, key: Hashable) -> None:
+        super().__init__(mode, cache)
+        self._key, self._segments, self._replayable = key, list[OpCostSequence](), True
+
+    def resume(self) -> None:
+        super().resume()
+        self._calls, self._mode.recorded_ops = self._mode.num_simulator_calls(), []
+
+    def suspend(self) -> None:
+        super().suspend()
+        recorded_ops, self._mode.recorded_ops = self._mode.recorded_ops, None
+        assert recorded_ops is not None, "the segment began with an empty list"
+        self._replayable &= self._mode.num_simulator_calls() == self._calls
+        self._segments.append(OpCostSequence(tuple(recorded_ops)))
+
+    def end(self) -> None:
+        self._cache.store(self._key, tuple(self._segments) if self._replayable else None)
+
+
+class _ReplayedRegion(CachedRegionBase):
+    """A code region whose time is charged from an earlier recording."""
+
+    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, record: RegionRecording) -> None:
+        super().__init__(mode, cache)
+        self._segments = iter(record)
+
+    def resume(self) -> None:
+        super().resume()
+        self._mode.hide()
+
+    def suspend(self) -> None:
+        super().suspend()
+        self._mode.show()
+        self._mode.charge_all(next(self._segments))
+
+    def end(self) -> None:
+        assert next(self._segments, None) is None, "a repeated region was shorter than its recording"

@@ -1,0 +1,464 @@
+"""Matches and times simulated collectives and point-to-point messages.
+
+A collective starts once its last rank has entered and the group's earlier collectives have ended. After the algorithm's
+latency terms, it runs as one flow over all links of the algorithm. A message starts once both its send and its receive
+are posted (gloo's sends also wait for the receiver) and the pair's earlier messages have been sent. The sender
+completes when the last byte is sent, and the receiver one latency later. Data is copied when the operation ends.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.common.errors import CollectiveMismatch
+from geartrain.common.torch_compat import CollectiveCall, RepeatedMetaChunks, without_dispatch_modes
+from geartrain.common.units import format_size
+from geartrain.engines.simulated import collective_results
+from geartrain.engines.simulated.core.scheduler import SimEvent
+from geartrain.engines.simulated.simulation_state import CollectiveNetworkLoad, Fabric, format_ranks
+from geartrain.perf.trace.rank_log import CommOp
+
+_EMPTY_TENSOR = torch.empty(0, device="meta")
+_ROOTED_COLLECTIVES = frozenset({"broadcast", "reduce", "gather", "scatter"})
+
+
+def collective_signature(call: CollectiveCall) -> tuple[Any, ...]:
+    """Return the fields that must match on all ranks: type, reduction, root, sizes and dtypes.
+
+    `call.op` must be the name of the reduction, which `SimulatedGroup.launch` ensures.
+    """
+    kind = call.kind
+    root = call.root if kind in _ROOTED_COLLECTIVES else None
+    items: tuple[Any, ...]
+    if kind == "all_to_all":
+        items = tuple([item.inputs[0].dtype if item.inputs else None for item in call.items])
+    elif kind == "scatter":
+        items = tuple([(item.outputs[0].numel(), item.outputs[0].dtype) for item in call.items])
+    elif kind == "all_gather":  # input sizes may differ, but ranks must agree on the output sizes
+        items = tuple([(_shard_numels(item.outputs), item.inputs[0].dtype) for item in call.items])
+    else:
+        items = tuple([(item.inputs[0].numel(), item.inputs[0].dtype) for item in call.items])
+    return (kind, call.op, root, items)
+
+
+def _shard_numels(tensors: Sequence[Tensor]) -> int | tuple[int, ...]:
+    """Return the number of elements of each tensor, or a single integer if all are equal."""
+    if isinstance(tensors, RepeatedMetaChunks):
+        return tensors[0].numel()
+    sizes = [tensor.numel() for tensor in tensors]
+    return sizes[0] if len(set(sizes)) == 1 else tuple(sizes)
+
+
+def nbytes(tensor: Tensor) -> int:
+    """Return a tensor's size in bytes. For a sparse tensor, count its indices and values."""
+    if tensor.is_sparse:
+        return int(tensor._indices().nbytes + tensor._values().nbytes)
+    return tensor.numel() * tensor.element_size()
+
+
+def format_signature(call_sig: tuple[Any, ...]) -> str:
+    """Format a call signature, e.g. `all_reduce op=sum [4 x float32]`."""
+    kind, op, root, items = call_sig
+    words = [kind]
+    if op is not None:
+        words.append(f"op={op}")
+    if root is not None:
+        words.append(f"root={root}")
+    item_texts = [f"{i[0]} x {_dtype_name(i[1])}" if isinstance(i, tuple) else _dtype_name(i) for i in items[:4]]
+    if item_texts:
+        words.append("[" + ", ".join(item_texts) + (", ..." if len(items) > 4 else "") + "]")
+    return " ".join(words)
+
+
+def describe_mismatch(call_sig: tuple[Any, ...], expected: tuple[Any, ...]) -> str:
+    """Describe how two signatures differ in reduction, root or dtype. Return "" if they do not."""
+    _, op, root, items = call_sig
+    _, other_op, other_root, others = expected
+    if op != other_op:
+        return f"uses a different reduction ({op}, not {other_op})"
+    if root != other_root:
+        return f"uses a different root (rank {root} of the group, not {other_root})"
+    types, other_types = (
+        sorted({_dtype_name(i[1] if isinstance(i, tuple) else i) for i in entries}) for entries in (items, others)
+    )
+    if types != other_types:
+        return (
+            f"passes a different dtype ({', '.join(types)}, not {', '.join(other_types)}): a conversion or "
+            "autocast that not all ranks have"
+        )
+    return ""
+
+
+def _dtype_name(dtype: Any) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+class PeerLost(RuntimeError):
+    """Raised by an operation with a failed rank. It is a `RuntimeError`, as with gloo."""
+
+
+class PendingCollective:
+    """A collective, from the first rank's entry until its completion.
+
+    `mismatched_signature` holds the signature of a call that was rejected.
+    """
+
+    __slots__ = (
+        "calls",
+        "done",
+        "entrants",
+        "group_state",
+        "load",
+        "mismatched_signature",
+        "ops",
+        "sequence",
+        "signature",
+    )
+
+    def __init__(self, group_state: SimulatedGroupState, sequence: int, call_sig: tuple[Any, ...], size: int) -> None:
+        self.group_state, self.sequence, self.signature = group_state, sequence, call_sig
+        self.mismatched_signature: tuple[Any, ...] | None = None
+        self.calls: list[CollectiveCall | None] = [None] * group_state.size
+        self.ops: list[CommOp] = []
+        self.entrants: list[int] = []  # group ranks, in the order of `ops`
+        self.load = group_state.collective_load(call_sig, size)
+        self.done = SimEvent(self._describe)
+
+    def entered_ranks(self) -> list[int]:
+        """Return the global ranks that have entered the collective."""
+        return [rank for rank, call in zip(self.group_state.ranks, self.calls, strict=True) if call is not None]
+
+    def missing_ranks(self) -> list[int]:
+        """Return the global ranks that have not entered the collective."""
+        return [rank for rank, call in zip(self.group_state.ranks, self.calls, strict=True) if call is None]
+
+    def _describe(self) -> str:
+        text = (
+            f"{self.signature[0]} #{self.sequence} of group {self.group_state.name} ({format_size(self.ops[0].size)})"
+        )
+        missing = self.missing_ranks()
+        if missing:
+            return f"{text}, entered by {format_ranks(self.entered_ranks())}, not by {format_ranks(missing)}"
+        return f"{text}, entered by all, in flight"
+
+
+class PendingMessage:
+    """A posted send or receive. Ranks are group ranks; `peer` is None for a receive from any rank.
+
+    If `on_receive` is set, the buffer is in another process: the callback gets the received data, and sent data is
+    already a copy.
+    """
+
+    __slots__ = ("done", "group_rank", "group_state", "is_send", "matched", "on_receive", "op", "peer", "tag", "tensor")
+
+    def __init__(
+        self,
+        group_state: SimulatedGroupState,
+        tensor: Tensor,
+        is_send: bool,
+        group_rank: int,
+        peer: int | None,
+        tag: int,
+        op: CommOp,
+        on_receive: Callable[[Tensor], None] | None = None,
+    ) -> None:
+        self.group_state, self.tensor, self.is_send, self.on_receive = group_state, tensor, is_send, on_receive
+        self.group_rank, self.peer, self.tag, self.op = group_rank, peer, tag, op
+        self.matched = False
+        self.done = SimEvent(self._describe)
+
+    def _describe(self) -> str:
+        action = "send to" if self.is_send else "recv from"
+        peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
+        state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
+        return (
+            f"{action} {peer_name}, tag {self.tag}, "
+            f"group {self.group_state.name} ({format_size(self.op.size)}), {state}"
+        )
+
+
+class SimulatedGroupState:
+    """State shared by the ranks of a process group: pending collectives and posted messages."""
+
+    def __init__(self, fabric: Fabric, name: str, ranks: tuple[int, ...]) -> None:
+        self.fabric, self.name, self.ranks, self.size = fabric, name, ranks, len(ranks)
+        self.pending_collectives: dict[int, PendingCollective] = {}
+        self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
+        self._running: deque[PendingCollective] = deque()
+        self._sends: dict[tuple[int, int], list[PendingMessage]] = {}
+        self._recvs: dict[tuple[int, int], list[PendingMessage]] = {}
+        self._transfer_queues: dict[tuple[int, int], deque[tuple[PendingMessage, PendingMessage]]] = {}
+        self._joined: set[int] = set()
+        self._lost_ranks: set[int] = set()
+        self.created = SimEvent(self._describe)
+
+    def join(self, group_rank: int) -> SimEvent:
+        """Record that a rank created the group. Return the event that fires once all ranks have."""
+        self._joined.add(group_rank)
+        scheduler = self.fabric.scheduler
+        if len(self._joined) == self.size:
+            # deferred, so that ranks resume in rank order
+            scheduler.call_at(scheduler.now, lambda: scheduler.fire_event(self.created))
+        return self.created
+
+    def missing_ranks(self) -> list[int]:
+        """Return the global ranks that have not created the group yet."""
+        return [rank for position, rank in enumerate(self.ranks) if position not in self._joined]
+
+    def _describe(self) -> str:
+        return f"new_group for {format_ranks(self.ranks)}, not called by {format_ranks(self.missing_ranks())}"
+
+    # --- collectives ------------------------------------------------------------------------------------------------
+
+    def enter_collective(self, group_rank: int, sequence: int, call: CollectiveCall, op: CommOp) -> PendingCollective:
+        """Register a rank's call to the collective with this sequence number.
+
+        Raises:
+            CollectiveMismatch: If the call differs from that of the other ranks.
+        """
+        call_sig = collective_signature(call)
+        collective = self.pending_collectives.get(sequence)
+        if collective is None:
+            collective = self.pending_collectives[sequence] = PendingCollective(self, sequence, call_sig, op.size)
+        elif call_sig != collective.signature:
+            collective.mismatched_signature = call_sig
+            raise CollectiveMismatch(
+                self._format_mismatch(collective, group_rank, call_sig), rank=self.ranks[group_rank]
+            )
+        collective.calls[group_rank] = call
+        collective.ops.append(op)
+        collective.entrants.append(group_rank)
+        if self._lost_ranks:
+            self._fail_event(collective.done)
+        if len(collective.ops) == self.size:
+            del self.pending_collectives[sequence]
+            if call.kind == "all_to_all":
+                self._update_all_to_all_load(collective, group_rank)
+            elif call.kind == "all_gather" or any(item.inputs[0].is_sparse for item in call.items if item.inputs):
+                self._update_gather_load(collective)
+            last_entry_time = max(op.posted for op in collective.ops)
+            self.fabric.scheduler.call_at(last_entry_time, lambda: self._on_all_entered(collective))
+        return collective
+
+    def _on_all_entered(self, collective: PendingCollective) -> None:
+        """Queue a collective at the virtual time at which its last rank entered."""
+        if self._lost_ranks:
+            self._fail_event(collective.done)
+            return
+        self._running.append(collective)
+        if len(self._running) == 1:
+            self._begin_collective(collective)
+
+    def collective_load(self, call_sig: tuple[Any, ...], size: int) -> CollectiveNetworkLoad:
+        """Return the network load of a collective with this signature and size in bytes."""
+        key = (call_sig, size)
+        load = self._load_cache.get(key)
+        if load is None:
+            kind, _, root, items = call_sig
+            dtype = (items[0][1] if isinstance(items[0], tuple) else items[0]) if items else None
+            load = self.fabric.collective_load(kind, self.ranks, size, dtype.itemsize if dtype else 1, root or 0)
+            self._load_cache[key] = load
+        return load
+
+    def _begin_collective(self, collective: PendingCollective) -> None:
+        scheduler, load = self.fabric.scheduler, collective.load
+
+        def transfer() -> None:
+            if load.max_link_bytes > 0.0:
+                scheduler.network.start(
+                    scheduler.now, 1.0, load.bytes_by_link, lambda now: self._end_collective(collective)
+                )
+            else:
+                self._end_collective(collective)
+
+        if load.latency > 0.0:
+            scheduler.call_at(scheduler.now + load.latency, transfer)
+        else:
+            transfer()
+
+    def _end_collective(self, collective: PendingCollective) -> None:
+        scheduler = self.fabric.scheduler
+        if collective.done.error is not None:
+            self._running.popleft()
+            return
+        calls = [call for call in collective.calls if call is not None]
+        collective_results.apply_collective(calls)
+        for call in calls:
+            if call.deliver_outputs is not None:
+                call.items = []  # release the borrowed tensors; the collective may outlive them
+        for op in collective.ops:
+            op.done = scheduler.now
+        scheduler.fire_event(collective.done)
+        self._running.popleft()
+        if self._running:
+            self._begin_collective(self._running[0])
+
+    def _update_gather_load(self, collective: PendingCollective) -> None:
+        """Recompute a collective's network load for uneven or sparse inputs, once all ranks' sizes are known."""
+        split_bytes = [
+            sum(nbytes(item.inputs[0]) for item in call.items) for call in collective.calls if call is not None
+        ]
+        if len(set(split_bytes)) > 1 or collective.signature[0] == "all_reduce":
+            collective.load = self.fabric.collective_load("all_gather", self.ranks, sum(split_bytes), 1, 0)
+            for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
+                op.nbytes, op.messages = collective.load.traffic_by_rank[group_rank]
+
+    def _update_all_to_all_load(self, collective: PendingCollective, last_rank: int) -> None:
+        """Validate the split sizes of an all-to-all, and recompute its load if they are uneven."""
+        calls = [call for call in collective.calls if call is not None]
+        self._check_split_sizes(collective, calls, last_rank)
+        split_bytes = [
+            [sum(item.inputs[receiver].nbytes for item in call.items) for receiver in range(self.size)]
+            for call in calls
+        ]
+        if len({split for row in split_bytes for split in row}) > 1:
+            collective.load = self.fabric.uneven_all_to_all_load(self.ranks, split_bytes)
+            for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
+                op.nbytes, op.messages = collective.load.traffic_by_rank[group_rank]
+
+    def _check_split_sizes(self, collective: PendingCollective, calls: list[CollectiveCall], last_rank: int) -> None:
+        for receiver, call in enumerate(calls):
+            for position, item in enumerate(call.items):
+                for sender, (output, other) in enumerate(zip(item.outputs, calls, strict=True)):
+                    sent = other.items[position].inputs[receiver]
+                    if sent.numel() != output.numel():
+                        raise CollectiveMismatch(
+                            f"all_to_all #{collective.sequence} of group {self.name}: the split sizes do not match\n"
+                            f"  rank {self.ranks[sender]} sends {sent.numel()} elements to rank "
+                            f"{self.ranks[receiver]}, which expects {output.numel()}\n"
+                            "  expected: each input split has the same size as the receiver's output split",
+                            rank=self.ranks[last_rank],
+                        )
+
+    def _format_mismatch(self, collective: PendingCollective, group_rank: int, call_sig: tuple[Any, ...]) -> str:
+        return (
+            f"collective #{collective.sequence} of group {self.name} is not the same call on all ranks\n"
+            f"  {format_ranks(collective.entered_ranks())} entered: {format_signature(collective.signature)}\n"
+            f"  rank {self.ranks[group_rank]} entered: {format_signature(call_sig)}\n"
+            "  expected: the same call, reduction, root, number of elements and type on every rank, in the same order"
+        )
+
+    # --- messages ---------------------------------------------------------------------------------------------------
+
+    def post_message(self, message: PendingMessage) -> None:
+        """Post a send or receive, and start the transfer if it has a match. Matching is FIFO."""
+        if message.peer in self._lost_ranks:
+            self._fail_event(message.done)
+            return
+        own_side, other_side = (self._sends, self._recvs) if message.is_send else (self._recvs, self._sends)
+        match_key = (message.peer if message.is_send and message.peer is not None else message.group_rank, message.tag)
+        waiting = other_side.get(match_key)
+        for position, other in enumerate(waiting or ()):
+            if _peers_match(message, other):
+                assert waiting is not None
+                del waiting[position]
+                self._match_send_recv(*((message, other) if message.is_send else (other, message)))
+                return
+        own_side.setdefault(match_key, []).append(message)
+
+    def _match_send_recv(self, send: PendingMessage, recv: PendingMessage) -> None:
+        if send.tensor.numel() > recv.tensor.numel() or send.tensor.dtype != recv.tensor.dtype:
+            raise CollectiveMismatch(
+                f"a message does not fit the buffer it is received into (group {self.name}, tag {send.tag})\n"
+                f"  rank {self.ranks[send.group_rank]} sends {send.tensor.numel()} x {_dtype_name(send.tensor.dtype)}\n"
+                f"  rank {self.ranks[recv.group_rank]} receives into "
+                f"{recv.tensor.numel()} x {_dtype_name(recv.tensor.dtype)}\n"
+                "  expected: the same type at both ends, and a buffer that the whole message fits into",
+                rank=self.ranks[recv.group_rank],
+            )
+        fabric = self.fabric
+        fabric.num_messages += 1
+        send.matched = recv.matched = True
+        recv.peer = send.group_rank
+        key = (self.name, "p", fabric.num_messages)
+        peers = (self.ranks[send.group_rank], self.ranks[recv.group_rank])
+        for message in (send, recv):
+            message.op.key, message.op.peers = key, peers
+        queue = self._transfer_queues.setdefault((send.group_rank, recv.group_rank), deque())
+        queue.append((send, recv))
+        if len(queue) == 1:
+            self._transfer_next_message(queue)
+
+    def _transfer_next_message(self, queue: deque[tuple[PendingMessage, PendingMessage]]) -> None:
+        send, recv = queue[0]
+        scheduler = self.fabric.scheduler
+        route = self.fabric.placement.route(self.ranks[send.group_rank], self.ranks[recv.group_rank])
+
+        def on_sent(now: float) -> None:
+            if send.done.error is not None:
+                return
+            send.op.done = scheduler.now
+            scheduler.fire_event(send.done)
+            data = (
+                send.tensor if route.latency <= 0.0 or send.on_receive is not None else _clone_sent_tensor(send.tensor)
+            )
+            if send.on_receive is not None:
+                send.tensor = _EMPTY_TENSOR  # release the borrowed tensor
+            scheduler.call_at(scheduler.now + route.latency, lambda: self._deliver_message(recv, data))
+            queue.popleft()
+            if queue:
+                self._transfer_next_message(queue)
+
+        def start_flow() -> None:
+            scheduler.network.start(scheduler.now, float(send.op.size), route.links, on_sent)
+
+        if route.send_overhead > 0.0:
+            scheduler.call_at(scheduler.now + route.send_overhead, start_flow)
+        else:
+            start_flow()
+
+    # --- lost ranks -------------------------------------------------------------------------------------------------
+
+    def on_rank_lost(self, rank: int) -> None:
+        """Fail all operations that involve a lost rank. As in gloo, any-source receives stay pending."""
+        if rank not in self.ranks:
+            return
+        lost_rank = self.ranks.index(rank)
+        self._lost_ranks.add(lost_rank)
+        for collective in (*self.pending_collectives.values(), *self._running):
+            self._fail_event(collective.done)
+        for waiting in (*self._sends.values(), *self._recvs.values()):
+            for message in [posted for posted in waiting if lost_rank in (posted.group_rank, posted.peer)]:
+                waiting.remove(message)
+                self._fail_event(message.done)
+        for pair in [pair for pair in self._transfer_queues if lost_rank in pair]:
+            for message in (end for matched in self._transfer_queues.pop(pair) for end in matched):
+                self._fail_event(message.done)
+
+    def _fail_event(self, event: SimEvent) -> None:
+        """Fail `event` with `PeerLost`, waking its waiters once the loss is detected."""
+        if event.error is None and not event.done:
+            names = format_ranks([self.ranks[rank] for rank in self._lost_ranks])
+            event.error = PeerLost(f"connection closed by peer: {names} of group {self.name} lost")
+            scheduler = self.fabric.scheduler
+            scheduler.call_at(max(scheduler.now, self.fabric.loss_detected_at), lambda: scheduler.fire_event(event))
+
+    def _deliver_message(self, recv: PendingMessage, data: Tensor) -> None:
+        scheduler = self.fabric.scheduler
+        if recv.on_receive is not None:
+            recv.on_receive(data)
+        else:
+            with torch.no_grad(), without_dispatch_modes():
+                collective_results.copy_data(recv.tensor, data)
+        recv.op.done = scheduler.now
+        scheduler.fire_event(recv.done)
+
+
+def _peers_match(message: PendingMessage, other: PendingMessage) -> bool:
+    """Return whether a send and a receive with the same destination and tag match."""
+    if message.is_send:
+        return other.peer is None or other.peer == message.group_rank
+    return message.peer is None or message.peer == other.group_rank
+
+
+def _clone_sent_tensor(tensor: Tensor) -> Tensor:
+    """Clone the sent data, since the sender may modify its tensor once the send completes."""
+    if tensor.is_meta:
+        return tensor
+    with torch.no_grad(), without_dispatch_modes():
+        return tensor.data.clone()

@@ -1,0 +1,56 @@
+"""Lists everything that the fake CUDA device changes in PyTorch. Review it for each new PyTorch release.
+
+A test compares `PATCHED_ATTRIBUTES` with what `install` really replaces. These changes are not attributes:
+
+* `backend` registers the PrivateUse1 device, and writes a CUDA device guard into libc10's registry.
+* `kernels`, `sparse`, `autocast`, `pinned` and `patches` register dispatcher kernels.
+* `relabel` overwrites the device of tensors in memory.
+* `patches` extends TorchScript's table of builtins, and replaces the code of DTensor's `is_rng_supported_mesh`.
+* `driver` hides the host's GPUs, and `import_hooks` adds a finder to `sys.meta_path`.
+"""
+
+from geartrain.engines.simulated.fake_cuda.pinned import TENSOR_FACTORIES, TENSOR_FACTORY_METHODS
+
+PATCHED_ATTRIBUTES = {
+    "autocast": {"torch": "set_autocast_enabled set_autocast_dtype clear_autocast_cache"},
+    "backend": {"torch": "simulated_cuda", "torch.utils.backend_registration": "_privateuse1_backend_name"},
+    "device_names": {
+        "torch": "device as_tensor compile _has_compatible_shallow_copy_type",
+        "torch._C": "_dispatch_key_for_device _group_tensors_by_device_and_dtype",
+        "torch.Tensor": "device is_cuda data to new_tensor cuda type _make_wrapper_subclass",
+    },
+    "driver": {
+        "torch._C": "_cuda_* _accelerator_* _nccl_version* _get_accelerator _has_cuda",
+        "torch.cuda": "_cudart _initialized _is_in_bad_fork _exchange_device _maybe_exchange_device _lazy_init "
+        "_device_count_nvml _get_device_properties default_generators",
+        "torch.cuda.nvtx": "_nvtx",
+        "torch.distributed": "ProcessGroupNCCL",
+        "torch.distributed.distributed_c10d": "ProcessGroupNCCL _NCCL_AVAILABLE",
+        "torch.version": "cuda",
+    },
+    "events": {
+        "torch": "Stream Event",
+        "torch.cuda": "Stream Event ExternalStream",
+        "torch.cuda.streams": "Stream Event ExternalStream",
+    },
+    "patches": {
+        "torch._C": "_broadcast_coalesced _scatter",
+        "torch._C._nested": "nested_tensor",
+        "torch._dynamo.eval_frame": "_stance",
+        "torch.autograd": "_engine_run_backward",
+        "torch.autograd.graph": "_engine_run_backward",
+        "torch.autograd.profiler": "_supported_activities",
+        "torch.backends.cudnn": "is_available is_acceptable version",
+        "torch.cuda": "CUDAGraph graph make_graphed_callables synchronize",
+        "torch.cuda.graphs": "CUDAGraph graph make_graphed_callables _cuda_isCurrentStreamCapturing",
+        "torch.distributed": "Reducer",
+        "torch.distributed.Logger": "set_runtime_stats_and_log",
+    },
+    "pinned": {
+        "torch": " ".join(TENSOR_FACTORIES),
+        "torch.Tensor": " ".join(["pin_memory", "is_pinned", *TENSOR_FACTORY_METHODS]),
+    },
+    "rng": {"torch": "Generator", "torch.random": "_manual_seed_impl"},
+    "storages": {"torch.Tensor": "untyped_storage", "torch.UntypedStorage": "__new__ to device resize_"},
+}
+"""Space-separated attribute names or patterns, by the module of this package that sets them and by their owner."""

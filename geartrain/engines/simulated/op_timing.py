@@ -1,0 +1,248 @@
+"""Advances each rank's virtual clock by the estimated device time of every operator it runs.
+
+Time is charged during the forward and backward passes, so computation that a program overlaps with communication is
+overlapped in the simulation too.
+
+On a device with asynchronous launches (`ComputeModel.is_async`), the host runs ahead: a thread's `host_time` is the
+host clock and its `now` is the device clock. Waiting for communication blocks only the device. Reading a scalar or
+ending a step blocks the host until the device is done.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from math import inf
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Parameter
+
+from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
+from geartrain.engines.simulated.code_region_cache import RecordedRegionCache
+from geartrain.engines.simulated.core.scheduler import Scheduler, SimThread, SimulationStopped
+from geartrain.perf.capture import compute_accounting
+from geartrain.perf.capture.compute_accounting import OpCostSequence
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.cluster.device import Device
+from geartrain.perf.cluster.fault_schedule import FaultOccurrence
+from geartrain.perf.cluster.placement import DeviceSpeed
+from geartrain.perf.compute.compute import ComputeModel, OpCost
+from geartrain.perf.compute.offload import HostShare
+from geartrain.perf.compute.stream_clocks import KernelLaunch, StreamClocks
+
+
+class ComputeSpeedSampler:
+    """Samples a rank's compute speed for every step from device speed, jitter and straggling.
+
+    If the program marks no steps (a script), the speed is resampled each time the rank has blocked on other ranks.
+
+    Args:
+        pace: Speed settings of the device, from the cluster.
+        seed: Seed of this rank's random stream.
+        slowdowns: Injected slowdowns, in time order.
+
+    Attributes:
+        slowdown: Multiplier on operator times, valid until `next_change_time`.
+    """
+
+    def __init__(self, pace: DeviceSpeed, seed: int, slowdowns: Iterable[FaultOccurrence] = ()) -> None:
+        self._pace = pace
+        self._random = random.Random(seed)
+        self.varies = pace.jitter > 0.0 or pace.straggler is not None
+        self._sampled_slowdown = self.slowdown = 1.0 / pace.speed
+        self._scheduled, self._active = iter(slowdowns), list[FaultOccurrence]()
+        self._next_fault = next(self._scheduled, None)
+        self.next_change_time = self._next_fault.time if self._next_fault else inf
+
+    def apply_due_slowdowns(self, now: float) -> None:
+        """Start and end the injected slowdowns due by `now`. If several overlap, the strongest applies."""
+        while self._next_fault is not None and self._next_fault.time <= now:
+            self._active.append(self._next_fault)
+            self._next_fault = next(self._scheduled, None)
+        self._active = [fault for fault in self._active if fault.until > now]
+        ends = [fault.until for fault in self._active]
+        self.next_change_time = min([*ends, self._next_fault.time if self._next_fault else inf])
+        self._update_slowdown()
+
+    def _update_slowdown(self) -> None:
+        self.slowdown = self._sampled_slowdown / min((fault.action.value for fault in self._active), default=1.0)
+
+    def resample(self) -> None:
+        """Sample the compute speed for a new step."""
+        if not self.varies:
+            return
+        pace = self._pace
+        factor = max(0.1, 1.0 + pace.jitter * self._random.gauss(0.0, 1.0)) if pace.jitter else 1.0
+        if pace.straggler is not None and self._random.random() < pace.straggler.probability:
+            factor *= pace.straggler.factor
+        self._sampled_slowdown = factor / pace.speed
+        self._update_slowdown()
+
+    def state(self) -> tuple[Any, float]:
+        """Return the RNG state and the last sampled slowdown."""
+        return self._random.getstate(), self._sampled_slowdown
+
+    def load_state(self, state: tuple[Any, float]) -> None:
+        """Restore the RNG state and slowdown returned by `state`."""
+        random_state, self._sampled_slowdown = state
+        self._random.setstate(random_state)
+        self._update_slowdown()
+
+
+class OpTimeCache:
+    """Caches estimated operator times for one device type, shared by all ranks that use it.
+
+    Args:
+        compute_model: Estimates the time of operators on the device.
+        device: The rank's device.
+        host: The rank's share of the host, for operators that run there.
+    """
+
+    def __init__(self, compute_model: ComputeModel, device: Device, host: HostShare | None = None) -> None:
+        self._compute_model, self._device, self._host = compute_model, device, host
+        self.queued = compute_model.is_async
+        self._launches: dict[OpCost, tuple[KernelLaunch, ...]] = {}
+        self._seconds_by_op: dict[OpCost, float] = {}
+        self._by_identity: dict[int, tuple[OpCost, float]] = {}
+        self._seconds_by_sequence: dict[OpCostSequence, tuple[float, ...]] = {}
+
+    def op_seconds(self, op_cost: OpCost) -> float:
+        """Return the estimated time of one operator, in seconds."""
+        # The cost cache returns the same object for the same operator, so its id is a fast key. The entry keeps the
+        # object alive.
+        entry = self._by_identity.get(id(op_cost))
+        if entry is None:
+            seconds = self._seconds_by_op.get(op_cost)
+            if seconds is None:
+                host_seconds = self._host_seconds(op_cost)
+                seconds = self._compute_model.seconds(op_cost, self._device) if host_seconds is None else host_seconds
+                self._seconds_by_op[op_cost] = seconds
+            if op_cost.key is None:
+                return seconds
+            entry = self._by_identity[id(op_cost)] = (op_cost, seconds)
+        return entry[1]
+
+    def _host_seconds(self, op_cost: OpCost) -> float | None:
+        """Return the operator's time in seconds if it runs on the host, otherwise None."""
+        return None if self._host is None else self._host.seconds(op_cost)
+
+    def kernel_launches(self, op_cost: OpCost) -> tuple[KernelLaunch, ...]:
+        """Return the kernel launches of an operator on a device with asynchronous launches."""
+        launches = self._launches.get(op_cost)
+        if launches is None:
+            host_seconds = self._host_seconds(op_cost)
+            if host_seconds is None:
+                launches = self._compute_model.launches(op_cost, self._device)
+            else:
+                launches = (KernelLaunch(0.0, host_seconds),)
+            self._launches[op_cost] = launches
+        return launches
+
+    def all_op_seconds(self, op_costs: OpCostSequence) -> tuple[float, ...]:
+        seconds = self._seconds_by_sequence.get(op_costs)
+        if seconds is None:
+            seconds = self._seconds_by_sequence[op_costs] = tuple(map(self.op_seconds, op_costs.items))
+        return seconds
+
+
+class OpTimingMode(DispatchMode):
+    """Dispatch mode that adds the time of every operator to the clock of one simulated thread.
+
+    Enter it in that thread. In compiled code, it sees only the operators that remain PyTorch library calls.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        thread: SimThread,
+        costs: OpCostCache,
+        op_times: OpTimeCache,
+        speed_sampler: ComputeSpeedSampler,
+    ) -> None:
+        super().__init__()
+        self._scheduler, self._thread, self._cost, self._op_times, self._speed_sampler = (
+            scheduler,
+            thread,
+            costs,
+            op_times,
+            speed_sampler,
+        )
+        self.suspended = False
+        """Whether this mode skips operators because their time is charged elsewhere."""
+        self.recorded_ops: list[OpCost] | None = None
+        """Costs of the operators seen during a recording, or None when not recording."""
+        self._explicit_calls = 0
+        self.repeats = RecordedRegionCache(self)
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        return True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        is_fake = False
+        for tensor_type in types:
+            if issubclass(tensor_type, FakeTensor):
+                is_fake = True  # shape propagation only; nothing is computed
+            elif tensor_type is not Tensor and tensor_type is not Parameter:
+                return NotImplemented  # a tensor subclass (DTensor) runs its local operations, which come back here
+        if not isinstance(func, OpOverload):
+            return self.run_higher_order_op(func, args, kwargs or {})
+        result = func(*args, **kwargs) if kwargs else func(*args)
+        if self.suspended:
+            return result
+        op_cost = self._cost(func, args, kwargs, result)
+        if op_cost is not ZERO_COST:
+            if not is_fake and not compute_accounting.is_charging_paused():
+                if self.recorded_ops is not None:
+                    self.recorded_ops.append(op_cost)
+                self._advance_clock(op_cost)
+        elif func is TENSOR_ITEM_OP and self._op_times.queued:
+            self._explicit_calls += 1
+            self._thread.host_time = self._thread.now
+        return result
+
+    def num_simulator_calls(self) -> int:
+        """Return how often the program has used the simulator's clock other than by running an operator."""
+        return self._thread.calls + self._explicit_calls
+
+    def charge(self, op_cost: OpCost) -> None:
+        """Advance the thread's clock by the time of one operator."""
+        self._explicit_calls += 1
+        self._advance_clock(op_cost)
+
+    def _advance_clock(self, op_cost: OpCost) -> None:
+        if self._scheduler.stopping:
+            raise SimulationStopped
+        if self._thread.now >= self._speed_sampler.next_change_time:
+            self._speed_sampler.apply_due_slowdowns(self._thread.now)
+        if self._op_times.queued:
+            self._launch_kernels(op_cost)
+        else:
+            self._thread.now += self._op_times.op_seconds(op_cost) * self._speed_sampler.slowdown
+        self._thread.polls = 0
+
+    def _launch_kernels(self, op_cost: OpCost) -> None:
+        """Launch an operator's kernels. The slowdown applies to device time only, not to host time."""
+        thread, slowdown = self._thread, self._speed_sampler.slowdown
+        clocks = StreamClocks(thread.host_time, thread.now)
+        for launch in self._op_times.kernel_launches(op_cost):
+            clocks.run(KernelLaunch(launch.host, launch.device * slowdown, launch.blocking))
+        thread.host_time, thread.now = clocks.host, clocks.device
+
+    def charge_all(self, op_costs: OpCostSequence) -> None:
+        """Advance the thread's clock by the time of a sequence of operators."""
+        self._explicit_calls += 1
+        if self._scheduler.stopping:
+            raise SimulationStopped
+        if self._op_times.queued or self._speed_sampler.next_change_time < inf:
+            for work in op_costs.items:
+                self._advance_clock(work)
+            return
+        now, slowdown = self._thread.now, self._speed_sampler.slowdown
+        for seconds in self._op_times.all_op_seconds(op_costs):
+            now += seconds * slowdown  # added one by one to stay bitwise equal to `charge`
+        self._thread.now = now
+        self._thread.polls = 0

@@ -1,0 +1,275 @@
+"""Runs ranks and background tasks as threads, swapping process-wide state on each switch."""
+
+from __future__ import annotations
+
+import gc
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+
+from geartrain.common.errors import RunError
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import (
+    clear_thread_group_table,
+    per_thread_group_tables,
+    register_groups,
+    set_thread_group_table,
+)
+from geartrain.engines.simulated.comm_matching import PeerLost
+from geartrain.engines.simulated.core.scheduler import SimThread
+from geartrain.engines.simulated.gpu_isolation import host_gpus_hidden
+from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
+from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
+from geartrain.engines.simulated.simulation_state import Fabric, RankState, SimThreadState
+from geartrain.perf.capture import compute_accounting
+from geartrain.perf.capture.op_cost import OpCostCache
+from geartrain.perf.cluster.fault_schedule import list_incidents
+from geartrain.perf.compute.compute import ComputeModel
+from geartrain.perf.compute.offload import host_share
+from geartrain.perf.trace.rank_log import RankLog, RunRecord
+
+GC_THRESHOLD = 20_000
+"""Generation-0 threshold of the garbage collector during a simulation.
+
+All ranks share one process, and each exceeds Python's default of 700 in every step. With 128 ranks, collection then
+takes a third of the run time (measured).
+"""
+
+
+class SwappableState(Protocol):
+    """Process-wide state of which each simulated thread has its own copy.
+
+    It is saved when the thread is suspended and restored when it resumes.
+    """
+
+    def save(self) -> Any: ...
+
+    def restore(self, state: Any) -> None: ...
+
+    def initial_state(self, rank: int, task_name: str) -> Any: ...
+
+
+class TorchRngState:
+    """Per-thread state of PyTorch's default generator.
+
+    A rank starts with the state of a new process. A background task is seeded from its own stream.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._default_state = torch.Generator().get_state()
+
+    def save(self) -> Any:
+        return torch.get_rng_state()
+
+    def restore(self, state: Any) -> None:
+        torch.set_rng_state(state)
+
+    def initial_state(self, rank: int, task_name: str) -> Any:
+        if not task_name:
+            return self._default_state
+        return torch.Generator().manual_seed(derive_seed(self._seed, rank, f"lane {task_name}")).get_state()
+
+
+class HostRngState:
+    """Per-thread state of the global generators of Python and NumPy.
+
+    NumPy's generator is swapped rather than copied, which would take longer than the rest of a thread switch.
+    """
+
+    _numpy_random: Any = np.random  # its type stubs omit the functions that swap the generator
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+
+    def save(self) -> Any:
+        return random.getstate(), self._numpy_random.get_bit_generator()
+
+    def restore(self, state: Any) -> None:
+        random.setstate(state[0])
+        self._numpy_random.set_bit_generator(state[1])
+
+    def initial_state(self, rank: int, task_name: str) -> Any:
+        seed = derive_seed(self._seed, rank, f"host {task_name}")
+        return random.Random(seed).getstate(), np.random.MT19937(seed)
+
+
+class RankThreads:
+    """Starts the threads of simulated ranks and their background tasks.
+
+    Args:
+        fabric: Shared simulation state.
+        seed: Seed of the run.
+        compute: Estimates operator times. With None, computation takes no time.
+        swappables: Per-thread state in addition to PyTorch's RNG state.
+    """
+
+    def __init__(
+        self, fabric: Fabric, seed: int, compute: ComputeModel | None, swappables: Sequence[SwappableState] = ()
+    ) -> None:
+        self.fabric, self.seed = fabric, seed
+        self._compute = compute
+        self._swappables: list[SwappableState] = [TorchRngState(seed), *swappables]
+        self._costs = OpCostCache()
+        self._op_times: dict[Any, OpTimeCache] = {}
+        self._speed_samplers: dict[int, ComputeSpeedSampler] = {}
+        self._running: SimThread | None = None
+        SimulatedLinkFaults(fabric, seed)
+        fabric.scheduler.listener = self
+
+    def start(self, rank: int, role: str, body: Callable[[], Any]) -> RankState:
+        """Add a rank whose `body` runs once the scheduler starts."""
+        state = RankState(rank, RankLog(rank, role))
+        self.fabric.ranks.append(state)
+        placement = self.fabric.placement
+        slowdowns = self.fabric.fault_schedule.slowdowns(placement.node(rank))
+        sampler = self._speed_samplers[rank] = ComputeSpeedSampler(
+            placement.device_speed(rank), derive_seed(self.seed, rank, "pace"), slowdowns
+        )
+        # A server starts a step only when a request arrives, and may be checkpointed before that.
+        state.resample_speed = sampler.resample if sampler.varies and role == "worker" else None
+        self._add_thread(state, "", body, daemon=False, now=0.0)
+        return state
+
+    def spawn_background_task(
+        self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float
+    ) -> SimThread:
+        """Start a background task of a rank. It inherits the caller's grad mode and default dtype."""
+        grad_enabled = torch.is_grad_enabled()
+
+        def inherit() -> Any:
+            with torch.set_grad_enabled(grad_enabled):
+                try:
+                    return body()
+                except PeerLost:
+                    if not daemon:
+                        raise
+                    return None  # its peer has failed
+
+        return self._add_thread(rank, name, inherit, daemon, now)
+
+    def _add_thread(self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float) -> SimThread:
+        thread = self.fabric.scheduler.add_thread(
+            rank.rank, name, lambda: self._run_thread(thread, body), daemon=daemon, now=now
+        )
+        thread.state = SimThreadState(rank, self.fabric, [s.initial_state(rank.rank, name) for s in self._swappables])
+        return thread
+
+    def _run_thread(self, thread: SimThread, body: Callable[[], Any]) -> Any:
+        """Run `body` with the rank's process groups, single-threaded backward and operator timing."""
+        table = thread.state.rank.process_group_table
+        set_thread_group_table(table)
+        thread.state.group_table_version = table.pg_names.changes
+        torch.autograd.set_multithreading_enabled(False)
+        with ExitStack() as stack:
+            mode = self._make_timing_mode(thread)
+            if mode is not None:
+                stack.enter_context(mode)
+                compute_accounting.set_compute_account(mode, mode.repeats)
+            try:
+                return body()
+            finally:
+                compute_accounting.set_compute_account(None)
+                thread.state.group_table_version = -1  # from here on, this thread only yields to the next one
+                clear_thread_group_table()
+
+    def _make_timing_mode(self, thread: SimThread) -> OpTimingMode | None:
+        placement, rank = self.fabric.placement, thread.rank
+        if self._compute is None or placement.node(rank) < 0:
+            return None
+        device_key = placement.device(rank), host_share(placement, rank)
+        op_times = self._op_times.get(device_key)
+        if op_times is None:
+            op_times = self._op_times[device_key] = OpTimeCache(self._compute, *device_key)
+        return OpTimingMode(self.fabric.scheduler, thread, self._costs, op_times, self._speed_samplers[rank])
+
+    def speed_sampler(self, rank: int) -> ComputeSpeedSampler:
+        """Return the compute speed sampler of `rank`."""
+        return self._speed_samplers[rank]
+
+    def new_step(self, rank: int) -> None:
+        """Resample a rank's compute jitter at the start of a step."""
+        self._speed_samplers[rank].resample()
+
+    def switch_links(self, thread: SimThread) -> None:
+        previous = self._running
+        if previous is thread:
+            return
+        if previous is not None:
+            ended = previous.ended.done
+            previous.state.random = None if ended else [s.save() for s in self._swappables]
+        for swappable, state in zip(self._swappables, thread.state.random, strict=True):
+            swappable.restore(state)
+        self._running = thread
+        state = thread.state
+        if 0 <= state.group_table_version != state.rank.process_group_table.pg_names.changes:
+            state.group_table_version = register_groups(state.rank.process_group_table)
+
+    def run(self) -> None:
+        """Run all ranks to completion, then restore the calling thread's state."""
+        saved = [s.save() for s in self._swappables]
+        try:
+            self.fabric.scheduler.run()
+        finally:
+            for swappable, state in zip(self._swappables, saved, strict=True):
+                swappable.restore(state)
+
+
+@contextmanager
+def configure_process_for_simulation() -> Iterator[None]:
+    """Configure the process for simulated ranks.
+
+    This enables per-thread process group tables, single-threaded operators and less frequent garbage collection.
+    """
+    num_threads, thresholds = torch.get_num_threads(), gc.get_threshold()
+    torch.set_num_threads(1)
+    gc.set_threshold(max(thresholds[0], GC_THRESHOLD) if thresholds[0] else 0, *thresholds[1:])
+    try:
+        with per_thread_group_tables(), host_gpus_hidden():
+            yield
+    finally:
+        torch.set_num_threads(num_threads)
+        gc.set_threshold(*thresholds)
+
+
+def run_ranks(ranks: RankThreads) -> RunRecord:
+    """Run the started ranks and return their logs and results."""
+    return run_and_collect_logs(ranks.fabric, ranks.run)
+
+
+def run_and_collect_logs(fabric: Fabric, run: Callable[[], None]) -> RunRecord:
+    """Call `run` and collect the ranks' logs. On Ctrl-C, return a record marked as interrupted."""
+    start_time = time.perf_counter()
+    interrupted = None
+    try:
+        run()
+    except KeyboardInterrupt:
+        interrupted = "interrupted from the keyboard"
+    except RunError as error:
+        error.record = _build_run_record(fabric, time.perf_counter() - start_time, type(error).__name__)
+        raise
+    return _build_run_record(fabric, time.perf_counter() - start_time, interrupted)
+
+
+def _build_run_record(fabric: Fabric, wall: float, interrupted: str | None) -> RunRecord:
+    main_threads = {thread.rank: thread for thread in fabric.scheduler.threads if not thread.name}
+    for rank, main in main_threads.items():
+        fabric.ranks[rank].log.end = main.now
+    return RunRecord(
+        engine="simulated",
+        logs=[state.log for state in fabric.ranks],
+        results=[main_threads[state.rank].result if state.rank in main_threads else None for state in fabric.ranks],
+        wall=wall,
+        virtual=True,
+        interrupted=interrupted,
+        link_bytes=fabric.link_bytes(),
+        findings=list(fabric.findings()),
+        lost=dict(fabric.lost_ranks),
+        incidents=list_incidents(fabric.fault_schedule, fabric.placement, max(state.log.end for state in fabric.ranks)),
+        notes=list(fabric.notes),
+    )

@@ -1,0 +1,130 @@
+"""Next-byte prediction with a decoder-only transformer, trained on Python's standard library."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import sys
+import sysconfig
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+from geartrain.common.errors import TaskError
+from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
+from geartrain.training.task.definition import Task
+
+_MODEL_SIZE = GPT2Size(
+    hidden_size=128, num_layers=4, num_heads=4, vocab_size=256, seq_len=64, dropout=0.0, tie_embeddings=False
+)
+_MAX_TEXT_BYTES = 4_000_000
+_NUM_TEST_SEQUENCES = 128
+# Left out of some distributions of Python or changed by them; encodings and pydoc_data are tables unlike the rest.
+_EXCLUDED_MODULES = {
+    "distutils",
+    "encodings",
+    "ensurepip",
+    "idlelib",
+    "lib2to3",
+    "pydoc_data",
+    "site",
+    "sysconfig",
+    "tkinter",
+}
+_EXCLUDED_MODULES |= {"test", "tests", "turtledemo", "venv"}
+
+
+def _stdlib_source_files(root: Path) -> list[tuple[str, Path]]:
+    """Return sorted `(relative POSIX path, file)` pairs, the same on any machine for a given Python."""
+    files: list[tuple[str, Path]] = []
+    for top in sys.stdlib_module_names - _EXCLUDED_MODULES:  # ignores third-party files in the same folder
+        paths = [root / f"{top}.py", *(root / top).rglob("*.py")]
+        files += [(path.relative_to(root).as_posix(), path) for path in paths if path.is_file()]
+    return sorted((name, path) for name, path in files if _EXCLUDED_MODULES.isdisjoint(name.split("/")[1:]))
+
+
+def _is_held_out(name: str) -> bool:
+    return hashlib.sha256(name.encode()).digest()[0] % 10 == 0
+
+
+@cache
+def _load_corpus() -> tuple[Tensor, Tensor]:
+    """Return the training and test text as 1D int64 tensors of byte values."""
+    parts: dict[bool, list[bytes]] = {False: [], True: []}
+    size = 0
+    root = Path(sysconfig.get_path("stdlib"))
+    for name, path in _stdlib_source_files(root):
+        text = path.read_bytes()
+        if size + len(text) > _MAX_TEXT_BYTES:
+            break
+        size += len(text)
+        parts[_is_held_out(name)].append(text)
+    train, test = (np.frombuffer(b"".join(parts[held_out]), np.uint8).astype(np.int64) for held_out in (False, True))
+    if min(len(train), len(test)) < _NUM_TEST_SEQUENCES * (_MODEL_SIZE.seq_len + 1):
+        raise TaskError(f"too little of the standard library's source text lies in {str(root)!r}: {size} bytes")
+    return torch.from_numpy(train), torch.from_numpy(test)
+
+
+def _split_into_sequences(text: Tensor) -> tuple[Tensor, Tensor]:
+    """Return non-overlapping windows and their next-byte targets, as `(windows, seq_len)` views."""
+    windows = text.unfold(0, _MODEL_SIZE.seq_len + 1, _MODEL_SIZE.seq_len)
+    return windows[:, :-1], windows[:, 1:]
+
+
+def _test_sequences() -> tuple[Tensor, Tensor]:
+    """Return 128 windows spread evenly over the test text."""
+    inputs, targets = _split_into_sequences(_load_corpus()[1])
+    chosen = torch.linspace(0, len(inputs) - 1, _NUM_TEST_SEQUENCES).long()
+    return inputs[chosen], targets[chosen]
+
+
+@dataclass(frozen=True)
+class Characters(Task):
+    """Predict the next byte of Python source text.
+
+        loss = mean over the 64 bytes of a window of -log p(byte | the bytes before it in the window)
+
+    The model is a GPT-2 with hidden size 128, 4 layers, 4 heads, a context of 64, no dropout and an untied LM head:
+    867,072 parameters and 3.5 MB of gradients. It uses AdamW with learning rate 0.001 and is meant for global batches
+    of about 16 windows (all our choices). Such a step takes 88 to 100 ms on one core.
+
+    The data is the standard library's source: complete files in path order, up to 4,000,000 bytes. It excludes tests,
+    modules that some distributions omit (idlelib, tkinter, ...) and data tables (encodings, pydoc_data). A file is held
+    out if the first byte of its path's SHA-256 is divisible by ten. Samples are non-overlapping windows, so an epoch
+    predicts each byte once. The text is the same on every machine but differs slightly between Python versions.
+
+    Measured in one process with batch 16, seed 0 and Python 3.11.7 (3,580,940 training and 396,416 test bytes): the
+    held-out loss is 2.71 after 50 steps, 2.51 after 100, 2.33 after 200 (3.36 bits per byte, accuracy 0.403) and 2.19
+    after 300. Uniform guessing gives 5.55. Evaluation covers 8,192 bytes and takes 0.4 s.
+    """
+
+    name = "characters"
+    source = "source text of Python's standard library, as installed"
+    sample_kind = "windows"
+    static_graph = True
+
+    def __post_init__(self) -> None:
+        super().__init__(
+            model=lambda: gpt2(_MODEL_SIZE),
+            train_data=lambda: TensorDataset(*_split_into_sequences(_load_corpus()[0])),
+            eval_data=lambda: TensorDataset(*_test_sequences()),
+            eval_batch_size=4096,
+            loss=classification_loss,
+            metrics=_byte_metrics,
+            optimizer=lambda model: torch.optim.AdamW(
+                model.parameters(), lr=0.001, betas=(0.9, 0.95), weight_decay=0.1, foreach=True
+            ),
+            split_points=("embedding", *(f"block{index}" for index in range(_MODEL_SIZE.num_layers)), "norm", "head"),
+        )
+
+
+def _byte_metrics(model: nn.Module, batch: Sequence[Tensor]) -> dict[str, float]:
+    metrics = classification_metrics(model, batch)
+    return {"bits_per_byte": metrics["loss"] / math.log(2), **metrics}

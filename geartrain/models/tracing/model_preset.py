@@ -1,0 +1,82 @@
+"""`ModelPreset` defines a named workload by its model and expected parameter count."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from geartrain.models.tracing.meta_device import SkipInitMode
+from geartrain.models.tracing.traceable_model import Model, trace_model
+from geartrain.models.tracing.tracer import OptimizerFactory
+from geartrain.models.workload_options import WorkloadOptions, resolve_model_options
+from geartrain.perf.capture.trace_errors import explain_trace_errors
+from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import with_embedding_skew
+
+EMBEDDING_SKEW_OPTION = "skew"
+"""Name of the option for the Zipf exponent of embedding lookups. It affects no shapes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelPreset:
+    """The definition of a named workload.
+
+    Attributes:
+        model: Model factory. It is called on the meta device and allocates nothing.
+        example_input: Factory for the input or inputs of one sample.
+        num_parameters: Published parameter count, checked after tracing; None if unknown.
+        source: Source of the definition, and the sample size.
+        loss: Function from the model's output to a scalar.
+        optimizer: Optimizer factory. Defaults to SGD with momentum.
+        options: Model-specific options with their defaults. A tuple lists the allowed values, default first. All except
+            `EMBEDDING_SKEW_OPTION` are passed to `model` and `example_input` as keywords.
+    """
+
+    model: Callable[..., nn.Module]
+    example_input: Callable[..., Tensor | tuple[Tensor, ...]]
+    num_parameters: int | None
+    source: str
+    loss: Callable[[Any], Tensor]
+    optimizer: OptimizerFactory | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+    def workload(self, name: str, options: WorkloadOptions | None = None) -> Workload:
+        """Trace one training step as workload `name`. This takes under ten seconds and no tensor memory."""
+        options = options or WorkloadOptions()
+        model_options = resolve_model_options(name.partition(":")[0], options.model_options, self.options)
+        skew = model_options.pop(EMBEDDING_SKEW_OPTION, 0.0)
+        with explain_trace_errors(name), torch.device("meta"), SkipInitMode():
+            module, example = self.model(**model_options), self.example_input(**model_options)
+        inputs = example if isinstance(example, tuple) else (example,)
+        model = Model(module=module, inputs=inputs, loss=self.loss, optimizer=self.optimizer)
+        workload = trace_model(model, options, name=name, source=self.source)
+        if self.num_parameters is not None and not options.model_options:
+            # A mismatch is a bug in the model definition, not a user error.
+            count = workload.num_parameters
+            assert count == self.num_parameters, f"{name}: {count} != {self.num_parameters}"
+        return with_embedding_skew(workload, skew) if skew else workload
+
+
+def classification_loss(logits: Tensor) -> Tensor:
+    """Return the cross-entropy of logits of shape `(..., classes)` against dummy labels."""
+    rows = logits.flatten(0, -2)
+    return F.cross_entropy(rows, rows.new_empty(len(rows), dtype=torch.long))
+
+
+def example_image(size: int = 224) -> Callable[[], Tensor]:
+    """Return a factory for an example image of shape `(1, 3, size, size)`."""
+    return lambda: torch.empty(1, 3, size, size)
+
+
+def example_tokens(seq_len: int, **unused_options: Any) -> Tensor:
+    """Return example token ids of shape `(1, seq_len)`, ignoring other model options."""
+    return torch.empty(1, seq_len, dtype=torch.long)
+
+
+TEXT_MODEL_OPTIONS: Mapping[str, Any] = {"attention": ("explicit", "fused")}
+"""Options of text models in addition to `seq_len`; see `geartrain.models.zoo.attention`."""

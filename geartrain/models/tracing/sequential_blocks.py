@@ -1,0 +1,110 @@
+"""Validation of a task's model as a chain in which each block takes only the previous one's output."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.common.errors import TaskError
+from geartrain.models.tracing.meta_device import MetaShapeCache
+from geartrain.perf.capture.model_blocks import block_names, tied_parameter_names
+from geartrain.perf.workload.spec import Block
+from geartrain.training.task.definition import Task
+
+
+def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
+    """Return the blocks named by `task.split_points()`. Raises `TaskError` if they are not a chain.
+
+    Without split points, return the model's structural blocks if they form a chain, and () otherwise.
+
+    Args:
+        model: The task's model on the meta device.
+        inputs: A small batch on the meta device.
+    """
+    names = task.split_points()
+    if names is None:
+        return _infer_blocks(task, model, inputs)
+    submodules = dict(model.named_modules())
+    if unknown := [name for name in names if name not in submodules]:
+        blocks = ", ".join(block_names(model)) or "none"
+        raise TaskError(
+            f"split_points of task {task.name!r} names {unknown[0]!r}, and its model has no such submodule.\n"
+            f"  its blocks: {blocks}\n"
+            "  give their names in order, or None to have them found"
+        )
+    return _describe_blocks(task, model, names, inputs)
+
+
+def _infer_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
+    names = block_names(model)
+    try:
+        return _describe_blocks(task, model, names, inputs) if names else ()
+    except TaskError:
+        return ()
+
+
+def _describe_blocks(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Block, ...]:
+    blocks = []
+    for name, output in zip(names, _trace_sequential_outputs(task.name, model, names, inputs), strict=True):
+        if output.dim() < 1 or len(output) != len(inputs):
+            raise TaskError(f"{task.name}: {name!r} hands on {tuple(output.shape)}; samples must come first")
+        if name != names[-1] and not output.is_floating_point():
+            raise TaskError(f"{task.name}: {name!r} returns {output.dtype}: no gradient goes back")
+        block = Block(
+            modules=(name,),
+            shape=tuple(output.shape[1:]),
+            dtype=str(output.dtype).removeprefix("torch."),
+            element_size=output.element_size(),
+            tied_parameters=tied_parameter_names(model, (name,)),
+        )
+        blocks.append(block)
+    return tuple(blocks)
+
+
+def as_sequential(model: nn.Module, modules: Sequence[str]) -> nn.Module:
+    """Return an `nn.Sequential` of the named submodules, shared with `model` rather than copied."""
+    return nn.Sequential(*(model.get_submodule(name) for name in modules))
+
+
+def _trace_sequential_outputs(task: str, model: nn.Module, names: Sequence[str], inputs: Tensor) -> list[Tensor]:
+    """Return each module's output. Raises `TaskError` unless each takes only the previous output."""
+    entered: list[tuple[Any, int]] = []
+    exited: list[tuple[str, Any, int]] = []
+
+    def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        entered.append((args[0] if len(args) == 1 and not kwargs else None, _tensor_version(*args[:1])))
+
+    def leave(name: str, module: nn.Module, args: Any, output: Any) -> None:
+        exited.append((name, output, _tensor_version(output)))
+
+    handles = [model.get_submodule(name).register_forward_pre_hook(enter, with_kwargs=True) for name in names]
+    handles += [model.get_submodule(name).register_forward_hook(partial(leave, name)) for name in names]
+    try:
+        with torch.no_grad(), MetaShapeCache():
+            result = model(inputs)
+    finally:
+        for handle in handles:
+            handle.remove()
+    # Outputs must reach the next module unmodified. An in-place operator would bump their version.
+    outputs = [(output, version) for _, output, version in exited]
+    passed = [(inputs, _tensor_version(inputs)), *outputs]
+    chained = [name for name, _, _ in exited] == list(names) and all(
+        isinstance(output, Tensor) for output, _ in outputs
+    )
+    received = [*entered, (result, _tensor_version(result))]
+    if not chained or any(a is not b or old != new for (a, old), (b, new) in zip(passed, received, strict=True)):
+        raise TaskError(
+            f"the cuts of task {task!r} are no chain: each module must run once, in this order, on what the one before "
+            "returned, the first on the inputs, and the model must return what the last did.\n"
+            f"  cuts: {', '.join(names)}"
+        )
+    return [output for output, _ in outputs]
+
+
+def _tensor_version(tensor: Any = None) -> int:
+    """Return a tensor's in-place version counter, or 0 for other values."""
+    return tensor._version if isinstance(tensor, Tensor) else 0

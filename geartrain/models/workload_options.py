@@ -1,0 +1,105 @@
+"""Parsing of the options that follow a workload's name: `NAME:key=value,key=value`.
+
+dtype                   fp32, tf32, bf16, fp16, bf16_mixed
+activation_checkpoint   none, blocks, all, or block indices such as 0-11+20
+optimizer               sgd, momentum, adamw
+anything else           a model-specific option, such as seq_len=512 for a text model
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.spec_string import parse_float, parse_int, parse_key_values
+from geartrain.perf.workload.transforms import CHECKPOINTING_MODES, DTYPES, is_checkpointing_mode
+from geartrain.training.core.strategy_options import OptionType, Range
+
+OPTIMIZERS = ("sgd", "momentum", "adamw")
+
+COMMON_OPTIONS: Mapping[str, tuple[str, ...]] = {
+    "dtype": DTYPES,
+    "activation_checkpoint": CHECKPOINTING_MODES,
+    "optimizer": OPTIMIZERS,
+}
+"""The options that every workload accepts, with their allowed values."""
+
+OptionValue = int | float | str | bool
+
+_FLOAT_OPTION, _INT_OPTION = OptionType(float), OptionType(int, range=Range(1))
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkloadOptions:
+    """The options of a workload. None means the model's default.
+
+    Attributes:
+        dtype, optimizer, activation_checkpoint: See `COMMON_OPTIONS`.
+        model_options: Model-specific options by name.
+    """
+
+    dtype: str | None = None
+    optimizer: str | None = None
+    activation_checkpoint: str = "none"
+    model_options: Mapping[str, OptionValue] = field(default_factory=dict)
+
+
+def parse_workload_name(text: str) -> tuple[str, WorkloadOptions]:
+    """Split a workload string into its name and the options after its last colon, if any.
+
+    Raises:
+        ConfigurationError: If an option is not `key=value` or is repeated.
+        UnknownNameError: If a common option has an unknown value.
+    """
+    name, colon, tail = text.rpartition(":")
+    if not colon or "=" not in tail:
+        return text, WorkloadOptions()
+    pairs = parse_key_values(tail, text, ConfigurationError)
+    for key, allowed in COMMON_OPTIONS.items():
+        if key == "activation_checkpoint" and is_checkpointing_mode(pairs.get(key, "none")):
+            continue
+        if key in pairs and pairs[key] not in allowed:
+            raise UnknownNameError(f"{key} of a workload", pairs[key], allowed)
+    common: dict[str, Any] = {key: pairs.pop(key) for key in COMMON_OPTIONS if key in pairs}
+    return name, WorkloadOptions(**common, model_options={key: _parse_value(value) for key, value in pairs.items()})
+
+
+def resolve_model_options(
+    name: str, overrides: Mapping[str, OptionValue], defaults: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Validate model-specific options and merge them with their defaults.
+
+    Args:
+        name: Workload name for error messages.
+        overrides: Options given by the user.
+        defaults: All options. A value must have the type of its default; a tuple lists the allowed values.
+
+    Raises:
+        UnknownNameError: If an option or choice is unknown.
+        ConfigurationError: If a value has the wrong type or is out of range.
+    """
+    values = {key: default[0] if isinstance(default, tuple) else default for key, default in defaults.items()}
+    for key, value in overrides.items():
+        if key not in defaults:
+            raise UnknownNameError(f"option of workload {name!r}", key, [*COMMON_OPTIONS, *defaults])
+        default = defaults[key]
+        if isinstance(default, tuple):
+            if value not in default:
+                raise UnknownNameError(f"{key} of workload {name!r}", str(value), default)
+        elif problem := (_FLOAT_OPTION if isinstance(default, float) else _INT_OPTION).validation_error(value):
+            raise ConfigurationError(f"{name}: {key}={value!r} {problem}")
+        values[key] = value
+    return values
+
+
+def _parse_value(text: str) -> OptionValue:
+    if text in ("true", "false"):
+        return text == "true"
+    for read in (parse_int, parse_float):
+        try:
+            return read(text)
+        except ValueError:
+            continue
+    return text

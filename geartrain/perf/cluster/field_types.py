@@ -1,0 +1,121 @@
+"""Field types of cluster descriptions: quantities with units, counts and node references.
+
+A quantity is a string with a unit or, in Python, a number in SI units. Files set `REQUIRE_UNITS_KEY` in the validation
+context, which rejects bare numbers. JSON mode dumps the shortest string that round-trips exactly.
+"""
+
+import math
+from collections.abc import Callable, Sized
+from typing import Annotated, Any, Literal, TypeVar
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, ValidationInfo
+
+from geartrain.common.errors import UnitError
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
+from geartrain.common.units import QUANTITIES, QuantityName
+
+REQUIRE_UNITS_KEY = "text_only"
+ZERO_BANDWIDTH_REASON = "an unreachable peer, zero bandwidth"
+
+DataType = Literal["fp64", "fp32", "tf32", "bf16", "fp16", "fp8", "int8"]
+_SizedT = TypeVar("_SizedT", bound=Sized)
+QuantityParser = Callable[[Any, ValidationInfo], float]
+
+
+def _quantity_parser(quantity: QuantityName, zero_means: str = "") -> QuantityParser:
+    """Return a parser for `quantity`. If `zero_means` is set, zero is rejected with that explanation."""
+    kind = QUANTITIES[quantity]
+
+    def read(value: Any, info: ValidationInfo) -> float:
+        strict = bool(info.context and info.context.get(REQUIRE_UNITS_KEY))
+        bare = isinstance(value, (int, float)) and not isinstance(value, bool)
+        number: float = value if bare and not strict else kind.parse(value)
+        if not (math.isfinite(number) and number >= 0):
+            raise UnitError(
+                f'{value!r} is not a valid {kind.name}; give a finite one, zero or more, like "{kind.example}".'
+            )
+        kind.check_range(number, value)
+        if zero_means and number == 0:
+            raise UnitError(f'{value!r} means {zero_means}; give a {kind.name} above zero, like "{kind.example}".')
+        return number
+
+    return read
+
+
+def _matrix_cell_parser(read: QuantityParser) -> Callable[[Any, ValidationInfo], float | None]:
+    """Return a parser for matrix cells that accepts "-" or None, which mark the diagonal."""
+    return lambda value, info: None if value is None or value == "-" else read(value, info)
+
+
+def _quantity_serializer(quantity: QuantityName) -> PlainSerializer:
+    def write(value: float | None) -> str:
+        return "-" if value is None else QUANTITIES[quantity].format_exact(value)
+
+    return PlainSerializer(write, return_type=str, when_used="json")
+
+
+_parse_link_bandwidth = _quantity_parser("rate", ZERO_BANDWIDTH_REASON)
+_parse_duration = _quantity_parser("time")
+
+LinkBandwidth = Annotated[float, BeforeValidator(_parse_link_bandwidth), _quantity_serializer("rate")]
+MemoryBandwidth = Annotated[
+    float, BeforeValidator(_quantity_parser("rate", "memory that cannot be read")), _quantity_serializer("rate")
+]
+Flops = Annotated[
+    float, BeforeValidator(_quantity_parser("flops", "a device that never finishes")), _quantity_serializer("flops")
+]
+Watts = Annotated[float, BeforeValidator(_quantity_parser("power")), _quantity_serializer("power")]
+Price = Annotated[float, BeforeValidator(_quantity_parser("price")), _quantity_serializer("price")]
+ArrivalRate = Annotated[
+    float, BeforeValidator(_quantity_parser("arrivals", "no data")), _quantity_serializer("arrivals")
+]
+DurationSeconds = Annotated[float, BeforeValidator(_parse_duration), _quantity_serializer("time")]
+SizeInBytes = Annotated[
+    int, BeforeValidator(_quantity_parser("size", "room for nothing")), _quantity_serializer("size")
+]
+PacketHeaderBytes = Annotated[int, BeforeValidator(_quantity_parser("size")), _quantity_serializer("size")]
+BandwidthMatrixCell = Annotated[
+    float | None, BeforeValidator(_matrix_cell_parser(_parse_link_bandwidth)), _quantity_serializer("rate")
+]
+LatencyMatrixCell = Annotated[
+    float | None, BeforeValidator(_matrix_cell_parser(_parse_duration)), _quantity_serializer("time")
+]
+
+
+def _is_int_at_least(value: Any, minimum: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= minimum
+
+
+def not_empty(value: _SizedT) -> _SizedT:
+    """Reject an empty collection. Unlike `min_length`, add no error if the items were invalid."""
+    if not len(value):
+        raise ValueError("is empty; give at least one")
+    return value
+
+
+def _validate_node_count(value: Any) -> Any:
+    if (_is_int_at_least(value, 1) and value <= MAX_INT_OPTION) or value == "any":
+        return value
+    raise ValueError(
+        f'{value!r} is not a count; give an integer, 1 to {MAX_INT_OPTION:,}, or "any" (as many as a run needs)'
+    )
+
+
+def _validate_node_ref(value: Any) -> Any:
+    if isinstance(value, str) or _is_int_at_least(value, 0):
+        return value
+    raise ValueError(f'{value!r} is not a node; give an index from 0, a name like "node-3", a group\'s name, or "all"')
+
+
+NodeCount = Annotated[int | Literal["any"], BeforeValidator(_validate_node_count)]
+NodeRef = Annotated[int | str, BeforeValidator(_validate_node_ref)]
+PositiveCount = Annotated[int, Field(gt=0, le=MAX_RANKS, strict=True)]
+NonNegativeIndex = Annotated[int, Field(ge=0, le=MAX_INT_OPTION, strict=True)]
+NonEmptyStr = Annotated[str, Field(min_length=1)]
+IdentifierStr = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$")]
+
+
+class FrozenSpec(BaseModel):
+    """Base class for cluster descriptions. Instances are frozen and reject unknown keys."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)

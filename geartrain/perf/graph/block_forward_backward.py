@@ -1,0 +1,314 @@
+"""Forward and backward of one block on one rank: kernels, collectives on activations, and activation memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from itertools import groupby
+
+from geartrain.perf.compute.compute import OpCost, backward_op_cost, forward_op_cost
+from geartrain.perf.graph.framework_profiles import FrameworkProfile
+from geartrain.perf.graph.kernel_fusion import fuse_layers
+from geartrain.perf.graph.kernel_sharding import (
+    ShardStyle,
+    find_matmul,
+    is_batched,
+    is_matmul,
+    numel_per_sample,
+    shard_layer,
+    with_kernels,
+)
+from geartrain.perf.graph.model_structure import BlockTemplate, LayerRole, TracedLayer
+from geartrain.perf.graph.nodes import Allocate, CollectiveKind, GraphNode, MeshCollective, Subgraph
+from geartrain.perf.graph.pipeline_actions import ActionKind
+from geartrain.perf.layout import ActivationCheckpoint, BlockPlan, MeshAxes
+from geartrain.perf.memory import peak_bytes_at_batch_size
+from geartrain.perf.workload.spec import Layer, Workload
+from geartrain.perf.workload.transforms import ELEMENT_SIZES, input_bytes
+
+_TP_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"columns": "columns", "between": "between", "rows": "rows"}
+_VOCAB_SHARD_STYLES: dict[LayerRole, ShardStyle] = {"embedding": "weights", "head": "columns", "loss": "between"}
+
+
+@dataclass(frozen=True)
+class BlockSharding:
+    """A model block with its sharding plan and its tensor-, context- and expert-parallel degrees."""
+
+    workload: Workload
+    template: BlockTemplate
+    plan: BlockPlan
+    framework: FrameworkProfile
+    tp: int
+    cp: int
+    ep: int
+
+    def is_tensor_parallel(self, item: TracedLayer) -> bool:
+        """Return whether the layer's features or vocabulary are sharded over the `tensor` axes."""
+        divisible = self.tp > 1 and item.num_slices % self.tp == 0
+        if item.role in _VOCAB_SHARD_STYLES:
+            return self.plan.vocab_parallel and (divisible or self.framework.vocab_multiple > 0)
+        unsplit = item.role == "between" and self.gathers_features(item)
+        return divisible and item.role in _TP_SHARD_STYLES and not unsplit
+
+    def gathers_features(self, item: TracedLayer) -> bool:
+        """Return whether activations are all-gathered between the column- and row-parallel linear layers."""
+        return item.has_fused_projection and "linear" not in self.framework.fused
+
+    def is_expert_parallel(self, item: TracedLayer) -> bool:
+        """Return whether the layer's experts or table rows are sharded over the `expert` axes."""
+        shardable = item.role in ("experts", "table", "embedding") and not self.is_tensor_parallel(item)
+        return shardable and self.ep > 1 and item.num_slices % self.ep == 0
+
+    def weight_sharding(self, item: TracedLayer) -> tuple[ShardStyle, float]:
+        """Return how the layer's weights are sharded, and by what factor."""
+        if not self.is_tensor_parallel(item):
+            return "weights", self.ep if self.is_expert_parallel(item) else 1
+        if item.role in _TP_SHARD_STYLES:
+            return _TP_SHARD_STYLES[item.role], self.tp
+        multiple = self.framework.vocab_multiple or 1
+        return _VOCAB_SHARD_STYLES[item.role], item.num_slices / (
+            -(-item.num_slices // (self.tp * multiple)) * multiple
+        )
+
+
+@dataclass
+class _LocalLayer:
+    """One rank's shard of a layer, with the collectives around its forward pass and those of its backward pass."""
+
+    layer: Layer
+    checkpoint: ActivationCheckpoint
+    saved_activation_bytes: int
+    pre_forward_collectives: list[MeshCollective] = field(default_factory=list)
+    post_forward_collectives: list[MeshCollective] = field(default_factory=list)
+    backward_collectives: list[MeshCollective] = field(default_factory=list)
+
+
+@lru_cache(maxsize=512)
+def local_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
+    """Return one rank's shards of a block's layers, with the framework's kernels."""
+    sharded, seq_len = list[TracedLayer](), split.template.seq_len
+    for item in split.template.layers:
+        layer = shard_layer(item.layer, *split.weight_sharding(item))
+        if split.plan.sequence_parallel and item.role in ("other", "experts"):
+            layer = shard_layer(layer, "sequence", split.tp, seq_len)
+        sharded.append(item._replace(layer=layer))
+    fused = fuse_layers(sharded, split.framework.fused, split.tp) if split.framework.fused else sharded
+    return tuple(item._replace(layer=shard_layer(item.layer, "sequence", split.cp, seq_len)) for item in fused)
+
+
+@lru_cache(maxsize=2048)
+def build_block_subgraph(
+    split: BlockSharding, samples: float, kind: ActionKind, new_gradients: bool = False
+) -> Subgraph:
+    """Return the nodes of one pass of a block over `samples` samples.
+
+    Args:
+        kind: Forward, backward, or the input-gradient or weight-gradient half of backward.
+        new_gradients: Whether parameter gradients pile up during the pass, instead of being added to existing ones.
+            They are released at its end, where the caller takes them over.
+    """
+    builder = _BlockGraphBuilder(split, samples)
+    return Subgraph(tuple(builder.forward() if kind == "F" else builder.backward(kind, new_gradients)))
+
+
+class _BlockGraphBuilder:
+    """Builds the forward and backward graph nodes of a model block at one micro-batch size."""
+
+    def __init__(self, split: BlockSharding, samples: float) -> None:
+        self._split, self._samples, self._size = split, samples, split.workload.compute_element_size
+        items = local_layers(split)
+        layers = [self._local_layer(items, index) for index in range(len(items))]
+        self._segments = [list(run) for _, run in groupby(layers, lambda local: local.checkpoint)]
+
+    def forward(self) -> Iterator[GraphNode]:
+        for segment in self._segments:
+            for local in segment:
+                yield from local.pre_forward_collectives
+                yield self._forward_op(local)
+                yield from local.post_forward_collectives
+                yield from _temporary_allocation(peak_bytes_at_batch_size(local.layer.forward_held, self._samples))
+                yield Allocate("activations", local.saved_activation_bytes if local.checkpoint == "none" else 0)
+            yield Allocate("activations", self._checkpoint_bytes(segment))
+
+    def backward(self, kind: ActionKind, new_gradients: bool) -> Iterator[GraphNode]:
+        gradients = 0
+        for segment in reversed(self._segments):
+            if segment[0].checkpoint != "none" and kind != "W":
+                nodes = list(self._recompute(segment))
+                yield from nodes if self._split.plan.activation_checkpoint != "none" else _merge_operators(nodes)
+            for local in reversed(segment):
+                yield _backward_op(self._split.workload, local.layer, self._samples, kind)
+                yield from local.backward_collectives if kind != "W" else ()
+                yield from _temporary_allocation(peak_bytes_at_batch_size(local.layer.backward_held, self._samples))
+                if kind != "B":
+                    yield Allocate("activations", self._output_gradient_bytes(local.layer) * (1 if kind == "I" else -1))
+                if kind != "I":
+                    nbytes = new_gradients * self._size * sum(item.numel for item in local.layer.parameters)
+                    yield from (Allocate("activations", -local.saved_activation_bytes), Allocate("gradients", nbytes))
+                    gradients += nbytes
+        yield Allocate("gradients", -gradients)
+
+    def _output_gradient_bytes(self, layer: Layer) -> int:
+        """Return what the input-gradient pass keeps for the weight-gradient pass of a layer."""
+        outputs = [shape for kernel in layer.forward_kernels[-1:] for shape in kernel.shapes if is_batched(shape)]
+        if not (layer.parameters and outputs):
+            return 0
+        numel = numel_per_sample(outputs[-1]) if find_matmul(layer) else max(map(numel_per_sample, outputs))
+        return round(self._samples * numel * self._size)
+
+    def _forward_op(self, local: _LocalLayer) -> OpCost:
+        return forward_op_cost(self._split.workload, local.layer, self._samples)
+
+    def _checkpoint_bytes(self, segment: Sequence[_LocalLayer]) -> int:
+        """Return what a checkpointed run of layers saves: its input and, if selective, the outputs of its matmuls."""
+        if segment[0].checkpoint == "none":
+            return 0
+        matmuls = (find_matmul(local.layer) for local in segment if local.checkpoint == "selective")
+        outputs = sum(numel_per_sample(matmul.shapes[-1]) for matmul in matmuls if matmul)
+        return round(self._samples * (input_bytes(segment[0].layer) + outputs * self._size))
+
+    def _recompute(self, segment: Sequence[_LocalLayer]) -> Iterator[GraphNode]:
+        # A linear layer saves its input before it computes, so an early stop skips its matmul and what follows.
+        stops_early = self._split.framework.checkpoint_early_stop and self._split.plan.activation_checkpoint != "none"
+        saving = [
+            index for index, local in enumerate(segment) if local.saved_activation_bytes or local.layer.parameters
+        ]
+        last = max(saving, default=0) if stops_early else len(segment)
+        for index, local in enumerate(segment[: last + 1]):
+            linear = find_matmul(local.layer) is not None
+            yield from local.pre_forward_collectives
+            if not (linear and (index == last or local.checkpoint == "selective")):
+                yield self._forward_op(local)
+            yield from () if linear and index == last else local.post_forward_collectives
+        yield Allocate(
+            "activations", sum(local.saved_activation_bytes for local in segment) - self._checkpoint_bytes(segment)
+        )
+
+    def _local_layer(self, items: Sequence[TracedLayer], index: int) -> _LocalLayer:
+        item, split = items[index], self._split
+        checkpoint = "none" if item.layer.name.startswith("(") else split.plan.activation_checkpoint
+        saved = round(item.layer.fixed_activation + self._samples * item.layer.activation)
+        local = _LocalLayer(item.layer, "full" if item.recomputed else checkpoint, saved)
+        if split.is_tensor_parallel(item):
+            self._add_tensor_parallelism(local, item.role, items[index - 1].role if index else "other")
+            if split.gathers_features(item) and (matmul := find_matmul(item.layer)):
+                position, collectives = (
+                    (-1, local.post_forward_collectives) if item.role == "columns" else (-3, local.backward_collectives)
+                )
+                numel = split.tp * numel_per_sample(matmul.shapes[position])
+                collectives.append(self._collective("all_gather", split.plan.tensor, numel))
+        if split.is_expert_parallel(item):
+            experts = [position for position, other in enumerate(items) if other.role == "experts"]
+            self._add_expert_all_to_alls(local, item, index in experts[:1], index in experts[-1:])
+        if split.cp > 1:
+            self._add_key_value_exchange(local)
+        if not split.framework.flat_buffers:
+            self._add_partial_gradient_sums(local, item)
+        return local
+
+    def _collective(self, kind: CollectiveKind, axes: MeshAxes, numel: float, size: int = 0) -> MeshCollective:
+        """Return a collective on `numel` elements per sample, by default in the compute dtype."""
+        return MeshCollective(kind, axes, round(self._samples * numel) * (size or self._size), size or self._size)
+
+    def _add_tensor_parallelism(self, local: _LocalLayer, role: LayerRole, previous: LayerRole) -> None:
+        split, axes, sequence = self._split, self._split.plan.tensor, self._split.plan.sequence_parallel
+        kernel = next((k for k in local.layer.forward_kernels if k.lookup or is_matmul(k)), None)
+        enters = role == "head" or (role == "columns" and previous not in ("columns", "between"))
+        if kernel is None or not (enters or role in ("rows", "embedding")):
+            return
+        numel = numel_per_sample(kernel.shapes[-3 if enters else -1])
+        # Under autocast, a linear layer's output is narrower than its input.
+        size = self._size if enters else ELEMENT_SIZES[kernel.dtypes[-1]]
+        gather = [self._collective("all_gather", axes, numel, size)] if sequence else []
+        reduce = [self._collective("reduce_scatter" if sequence else "all_reduce", axes, numel, size)]
+        if not enters:
+            local.post_forward_collectives, local.backward_collectives = reduce, gather
+            return
+        local.pre_forward_collectives, local.backward_collectives = (
+            gather,
+            reduce if local.layer.num_backward_kernels else [],
+        )
+        if local.layer.parameters and sum(k.count for k in local.layer.backward_kernels if is_matmul(k)) == 1:
+            local.backward_collectives = []  # its input needs no gradient
+        if sequence and split.framework.regathers_sequence:
+            local.saved_activation_bytes, local.backward_collectives = (
+                local.saved_activation_bytes // split.tp,
+                [*gather, *reduce],
+            )
+        if role == "head":  # the loss exchanges a normalizer and a target logit per token
+            local.post_forward_collectives = [
+                self._collective(
+                    "all_gather", axes, 2 * split.tp * numel_per_sample(kernel.shapes[-1][:1]), max(4, size)
+                )
+            ]
+
+    def _add_partial_gradient_sums(self, local: _LocalLayer, item: TracedLayer) -> None:
+        """All-reduce the gradients of replicated parameters that were applied to sharded activations."""
+        split = self._split
+        inside_pair = item.role == "between" and split.is_tensor_parallel(item)
+        if inside_pair or (split.plan.sequence_parallel and item.role in ("other", "experts", "rows")):
+            local.backward_collectives += [
+                MeshCollective("all_reduce", split.plan.tensor, parameter.numel * self._size, self._size)
+                for parameter in item.layer.parameters
+                if item.role != "rows" or len(parameter.shape) == 1
+            ]
+
+    def _add_key_value_exchange(self, local: _LocalLayer) -> None:
+        axes = self._split.plan.context
+        for kernel in local.layer.forward_kernels:
+            for numel in map(numel_per_sample, kernel.shapes[1:3] if "attention" in kernel.op else ()):
+                local.pre_forward_collectives.append(self._collective("all_gather", axes, numel))
+                local.backward_collectives.append(self._collective("reduce_scatter", axes, numel))
+                local.saved_activation_bytes += round(
+                    local.pre_forward_collectives[-1].nbytes * (1 - 1 / self._split.cp)
+                )
+
+    def _add_expert_all_to_alls(self, local: _LocalLayer, item: TracedLayer, first: bool, last: bool) -> None:
+        """Add the all-to-alls of experts or table rows, assuming that every rank receives equally many tokens."""
+        axes, kernels = self._split.plan.expert, local.layer.forward_kernels
+        counts = MeshCollective("all_to_all", axes, 8 * (item.num_slices if first else self._split.ep), 8)
+        if lookup := next((kernel.lookup for kernel in kernels if kernel.lookup), None):
+            local.pre_forward_collectives = [counts, self._collective("all_to_all", axes, lookup.per_sample, 8)]
+            local.post_forward_collectives = [self._collective("all_to_all", axes, lookup.per_sample * lookup.width)]
+            local.backward_collectives = list(local.post_forward_collectives)
+            return
+        matmuls = [kernel for kernel in kernels if "mm." in kernel.op]
+        if first:
+            local.pre_forward_collectives = [
+                counts,
+                self._collective("all_to_all", axes, numel_per_sample(matmuls[0].shapes[0])),
+            ]
+        if last:
+            local.post_forward_collectives = [
+                self._collective("all_to_all", axes, numel_per_sample(matmuls[-1].shapes[-1]))
+            ]
+            local.saved_activation_bytes += local.post_forward_collectives[
+                0
+            ].nbytes  # the returned rows, for the gradient of the routing weights
+        local.backward_collectives = [*local.post_forward_collectives, *local.pre_forward_collectives[1:]]
+
+
+def _merge_operators(nodes: Sequence[GraphNode]) -> Iterator[GraphNode]:
+    """Time a recomputation as one operator, as a checkpointed workload does, so that all strategies are comparable."""
+    ops = [node for node in nodes if isinstance(node, OpCost)]
+    flop, nbytes, count = sum(op.flop for op in ops), sum(op.nbytes for op in ops), sum(op.num_kernels for op in ops)
+    yield OpCost("recompute", flop, nbytes, ops[0].dtype, count, kernels=tuple(k for op in ops for k in op.kernels))
+    yield from (node for node in nodes if not isinstance(node, OpCost))
+
+
+def _temporary_allocation(nbytes: float) -> tuple[Allocate, ...]:
+    return (Allocate("activations", round(nbytes)), Allocate("activations", -round(nbytes))) if nbytes > 0 else ()
+
+
+def _backward_op(workload: Workload, layer: Layer, samples: float, kind: ActionKind) -> OpCost:
+    """Return a layer's backward pass, or only its input-gradient ("I") or weight-gradient ("W") kernels."""
+    full = backward_op_cost(workload, layer, samples)
+    if kind == "B":
+        return full
+    if not layer.backward_kernels or any("convolution" in kernel.op for kernel in layer.backward_kernels):
+        return replace(
+            full, flop=full.flop / 2, nbytes=full.nbytes / 2, num_kernels=-(-full.num_kernels // 2), kernels=()
+        )
+    kernels = [kernel for kernel in layer.backward_kernels if any(map(is_batched, kernel.shapes[-1:])) == (kind == "I")]
+    return backward_op_cost(workload, with_kernels(layer, (), kernels), samples)

@@ -1,0 +1,111 @@
+"""Time and traffic of a step graph's communication on a cluster.
+
+All groups of a pipeline stage communicate at once and share links. On a uniform cluster most are translated copies of
+each other, so only one set of each kind is routed. That keeps thousands of ranks cheap without approximating.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
+from functools import cached_property
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import SwitchedTopology, TwoLevelTopology
+from geartrain.perf.comm.transfer_times import (
+    native_collective_cost,
+    place_collective,
+    shared_links_time,
+    transfer_time,
+)
+from geartrain.perf.graph.nodes import MeshCollective, StageSend
+from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
+
+_Ranks = NDArray[np.int64]
+_CommCost = tuple[float, NDArray[np.float64]]
+
+
+def stage_groups(layout: ParallelLayout, axes: MeshAxes, stages: Sequence[int]) -> _Ranks:
+    """Return the groups along `axes` that span `stages`, as an array of shape `(groups, ranks per group)`."""
+    return np.hstack([layout.group_array(exclude_axes(axes, ("pp",)), stage) for stage in stages])
+
+
+class MeshNetwork:
+    """Estimates the time and traffic of a device mesh's collectives and pipeline sends on a cluster."""
+
+    def __init__(self, layout: ParallelLayout, placement: Placement) -> None:
+        self._layout, self._placement = layout, placement
+        self._sets = dict[Hashable, dict[Hashable, _Ranks]]()
+        self._seconds = dict[Hashable, float]()
+
+    def seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
+        """Return the time until the slowest group of `stage` has completed `node`."""
+        if (node, stage) not in self._seconds:
+            self._seconds[node, stage] = max(seconds for _, (seconds, _) in self._group_comm_costs(node, stage))
+        return self._seconds[node, stage]
+
+    def traffic(self, counts: Counter[MeshCollective | StageSend], stage: int) -> NDArray[np.float64]:
+        """Return the bytes and messages of each rank, shaped `(world_size, 2)` and valid for the ranks of `stage`."""
+        sent = np.zeros((self._layout.world_size, 2))
+        for node, count in counts.items():
+            for ranks, (_, traffic) in self._group_comm_costs(node, stage):
+                sent[ranks] += count * traffic
+        return sent
+
+    def _group_comm_costs(self, node: MeshCollective | StageSend, stage: int) -> Iterator[tuple[_Ranks, _CommCost]]:
+        if isinstance(node, StageSend):
+            key, call = (MeshAxes(), tuple([stage, node.stage])), ("send", node.nbytes, 1)
+        else:
+            key, call = (node.axes, node.stages or (stage,)), (node.kind, node.nbytes, node.element_size)
+        if key not in self._sets:
+            self._sets[key] = self._split_groups_by_bottleneck(stage_groups(self._layout, *key))
+        cache = self._placement.cache
+        for signature, copies in self._sets[key].items():
+            if (call, signature) not in cache:
+                groups = cache.setdefault(signature, copies[0].tolist())  # the same ranks, so routes are reused
+                cache[call, signature] = self._routed_comm_cost(*call, groups)
+            yield copies, cache[call, signature]
+
+    def _routed_comm_cost(self, kind: str, nbytes: int, element_size: int, groups: list[list[int]]) -> _CommCost:
+        placement = self._placement
+        if kind == "send":
+            seconds = transfer_time(placement, [(source, target, nbytes) for source, target in groups])
+            return seconds, np.array([[nbytes, 1.0], [0.0, 0.0]])
+        if len(groups) == 1:
+            seconds, sent = native_collective_cost(placement, kind, nbytes, element_size, groups[0])
+            return seconds, np.array([(traffic.nbytes, traffic.messages) for traffic in sent], dtype=float)
+        placed = [place_collective(placement, kind, group, nbytes, element_size=element_size) for group in groups]
+        return shared_links_time(placement, placed), np.array([item.traffic_per_rank for item in placed], dtype=float)
+
+    @cached_property
+    def _node_by_rank(self) -> _Ranks:
+        return np.array(self._placement.nodes)
+
+    def _split_groups_by_bottleneck(self, groups: _Ranks) -> dict[Hashable, _Ranks]:
+        """Split process groups into sets that share no bottleneck link, stacking equivalent sets."""
+        cluster, nodes = self._placement.cluster, self._node_by_rank[groups]
+        topology, per_node = cluster.topology, cluster.nodes[0].devices_per_node
+        everything: dict[Hashable, _Ranks] = {(groups.shape, groups.tobytes()): groups[None]}
+        uniform = isinstance(topology, SwitchedTopology) and len(cluster.nodes) == 1 and not cluster.overrides.links
+        if not uniform or (nodes != groups // per_node).any():
+            return everything
+        leaves, domains = np.zeros_like(nodes), nodes
+        if isinstance(topology, TwoLevelTopology) and topology.nodes_per_switch:
+            leaves = nodes // topology.nodes_per_switch
+            if topology.oversubscription > 1 and np.ptp(leaves, axis=1).any():
+                domains = leaves
+        labels, owner = domains.min(axis=1, keepdims=True), np.zeros(domains.max() + 1, dtype=np.int64)
+        owner[domains] = labels
+        sizes = np.unique(labels, return_counts=True)[1]
+        if (owner[domains] != labels).any() or np.ptp(sizes):
+            return everything
+        order = np.argsort(labels.ravel(), kind="stable").reshape(len(sizes), -1)
+        ranks, nodes, leaves = groups[order], nodes[order], leaves[order]
+        relative = np.stack([ranks - nodes[:, :1, :1] * per_node, leaves - leaves[:, :1, :1]], axis=1)
+        equivalent = dict[Hashable, list[int]]()
+        for index, pattern in enumerate(relative):
+            equivalent.setdefault((pattern.shape, pattern.tobytes()), []).append(index)
+        return {signature: ranks[indices] for signature, indices in equivalent.items()}

@@ -1,0 +1,202 @@
+"""Partitioning of a model into pipeline chunks, sharded blocks and FSDP units under a parallel layout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
+
+from geartrain.common.errors import StrategyError
+from geartrain.perf.graph.block_forward_backward import BlockSharding
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, select_framework
+from geartrain.perf.graph.fsdp_units import enclosing_module, padded_shard_numel, unit_modules
+from geartrain.perf.graph.kernel_sharding import shard_parameter
+from geartrain.perf.graph.model_structure import BlockTemplate, ModelBlock, analyze_structure
+from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.perf.workload.spec import ParameterSpec, Workload
+from geartrain.perf.workload.transforms import with_param_dtype
+
+
+@dataclass(frozen=True, eq=False)
+class ParameterUnit:
+    """Parameters that are gathered and reduced together.
+
+    Attributes:
+        plan: Their plan. For expert weights, its sharding axes exclude the `expert` axes.
+        parameters: One rank's tensor- or expert-parallel shards. Frozen ones have the index -1.
+        replica_axes: Axes on which gradients are all-reduced, because the optimizer state is replicated there.
+        num_shards: Size of `plan.optim_shard`.
+    """
+
+    plan: BlockPlan
+    parameters: tuple[ParameterSpec, ...]
+    replica_axes: MeshAxes
+    num_shards: int
+
+    def shard_numel(self, parameter: ParameterSpec) -> int:
+        """Return the padded number of elements of a parameter that one rank updates."""
+        return padded_shard_numel(parameter.shape or (1,), self.num_shards)
+
+    @cached_property
+    def trainable(self) -> tuple[ParameterSpec, ...]:
+        """The parameters that receive gradients."""
+        return tuple(parameter for parameter in self.parameters if parameter.index >= 0)
+
+    @cached_property
+    def numel(self) -> int:
+        """The number of elements in one rank's shards of all parameters."""
+        return sum(map(self.shard_numel, self.parameters))
+
+    @cached_property
+    def grad_numel(self) -> int:
+        """The number of elements in one rank's shards of the trainable parameters."""
+        return sum(map(self.shard_numel, self.trainable))
+
+
+@dataclass(frozen=True, eq=False)
+class LocalBlock:
+    """One rank's shard of a model block, with its FSDP units and its parameters in the root FSDP unit."""
+
+    unsharded: ModelBlock
+    sharding: BlockSharding
+    units: tuple[ParameterUnit, ...]
+    root_parameters: tuple[ParameterSpec, ...]
+
+
+@dataclass(frozen=True, eq=False)
+class LocalModelChunk:
+    """Consecutive model blocks on one pipeline stage, with a root FSDP unit for their other parameters."""
+
+    blocks: tuple[LocalBlock, ...]
+    root_unit: ParameterUnit
+
+    @cached_property
+    def units(self) -> tuple[ParameterUnit, ...]:
+        """The non-empty FSDP units in forward order, starting with the root."""
+        return tuple(
+            unit for unit in (self.root_unit, *(u for block in self.blocks for u in block.units)) if unit.numel
+        )
+
+
+@dataclass(frozen=True, eq=False)
+class PartitionedModel:
+    """A workload divided according to a layout.
+
+    Attributes:
+        unreduced_axes: Batch axes on which gradients are not reduced, because another strategy connects those replicas.
+    """
+
+    workload: Workload
+    layout: ParallelLayout
+    framework: FrameworkProfile
+    unreduced_axes: MeshAxes = ()
+
+    @cached_property
+    def chunks(self) -> tuple[LocalModelChunk, ...]:
+        """The model chunks in order. Raises `StrategyError` if the split points do not name blocks in order."""
+        blocks, points = self.blocks, self.layout.split_points
+        index_of = {module: index for index, block in enumerate(blocks) for module in block.unsharded.block.modules}
+        bounds = [0, *(index_of.get(point, 0) for point in points), len(blocks)]
+        if len(points) + 1 != self.layout.num_chunks or bounds != sorted(set(bounds)):
+            raise StrategyError(
+                f"split_points must name {self.layout.num_chunks - 1} block(s) of {self.workload.name}, "
+                f"in order and without the first; got {'+'.join(points) or 'none'}.\n"
+                f"  its blocks start with {', '.join(list(index_of)[:4])}"
+            )
+        runs, pp = [blocks[start:stop] for start, stop in pairwise(bounds)], self.layout.pp
+        roots = [self._build_root_unit([block for run in runs[stage::pp] for block in run]) for stage in range(pp)]
+        return tuple(LocalModelChunk(run, roots[index % pp]) for index, run in enumerate(runs))
+
+    def stage_fsdp_units(self, stage: int) -> list[ParameterUnit]:
+        """Return the parameter units of all chunks of a pipeline stage."""
+        return list(dict.fromkeys(unit for chunk in self.chunks[stage :: self.layout.pp] for unit in chunk.units))
+
+    @cached_property
+    def blocks(self) -> tuple[LocalBlock, ...]:
+        """All blocks of the model, in order."""
+        return tuple(self._local_blocks())
+
+    @cached_property
+    def block_shardings(self) -> list[BlockSharding]:
+        """The way that each block is split. Equal blocks share one object."""
+        cache, splits = dict[tuple[BlockTemplate, BlockPlan, bool], BlockSharding](), []
+        blocks = analyze_structure(self.workload).blocks
+        numbered = {block for block in blocks if block.name[-1:].isdigit()} or set(blocks)
+        for block in blocks:
+            key = block.template, self.layout.plan_for(block.name), block in numbered
+            splits.append(cache.get(key) or cache.setdefault(key, self._resolve_block_sharding(*key)))
+        return splits
+
+    def _local_blocks(self) -> Iterator[LocalBlock]:
+        structure = analyze_structure(self.workload)
+        shapes = {parameter.name: parameter.shape for block in structure.blocks for parameter in block.parameters}
+        modules = set(unit_modules(self.workload.blocks, shapes, self.layout))
+        for block, split in zip(structure.blocks, self.block_shardings, strict=True):
+            groups = dict[tuple[str, MeshAxes], list[ParameterSpec]]()
+            for parameter in block.parameters:
+                owner = structure.layer_by_parameter.get(parameter.name)
+                expert = split.plan.expert if owner and split.is_expert_parallel(owner) else ()
+                local = shard_parameter(parameter, *split.weight_sharding(owner)) if owner else parameter
+                groups.setdefault((enclosing_module(parameter.name, modules), expert), []).append(local)
+            root = tuple(groups.pop(("", ()), ()))
+            units = (
+                self._build_fsdp_unit(self.layout.plan_for(block.name), group, axes)
+                for (_, axes), group in groups.items()
+            )
+            yield LocalBlock(block, split, tuple(units), root)
+
+    def _build_root_unit(self, blocks: Sequence[LocalBlock]) -> ParameterUnit:
+        parameters = dict.fromkeys(parameter for block in blocks for parameter in block.root_parameters)
+        return self._build_fsdp_unit(self.layout.default, list(parameters), ())
+
+    def _build_fsdp_unit(self, plan: BlockPlan, parameters: Sequence[ParameterSpec], expert: MeshAxes) -> ParameterUnit:
+        if expert:
+            params, grads, optim = (
+                exclude_axes(a, expert) for a in (plan.param_shard, plan.grad_shard, plan.optim_shard)
+            )
+            plan = replace(plan, param_shard=params, grad_shard=grads, optim_shard=optim)
+        replicas = exclude_axes(self.layout.replica_axes(plan), (*plan.optim_shard, *expert, *self.unreduced_axes))
+        return ParameterUnit(plan, tuple(parameters), replicas, self.layout.size(plan.optim_shard))
+
+    def _resolve_block_sharding(self, template: BlockTemplate, plan: BlockPlan, repeated: bool) -> BlockSharding:
+        """Drop the parts of a plan that do not apply to a block, such as sequence parallelism to an embedding."""
+        size, everywhere = self.layout.size, self.framework.splits_whole_sequence
+        slices = [item.num_slices for item in template.layers if item.role == "columns"]
+        divisible = template.seq_len > 0 and all(count % size(plan.tensor) == 0 for count in slices)
+        attends = any("attention" in kernel.op for item in template.layers for kernel in item.layer.forward_kernels)
+        is_moe = any(item.role == "experts" for item in analyze_structure(self.workload).layer_by_parameter.values())
+        whole_sequence = everywhere and plan.vocab_parallel
+        plan = replace(
+            plan,
+            sequence_parallel=plan.sequence_parallel and divisible and (bool(slices) or whole_sequence),
+            context=plan.context if attends or everywhere else (),
+            expert=plan.expert if not is_moe or any(item.role == "experts" for item in template.layers) else (),
+            activation_checkpoint=plan.activation_checkpoint if repeated or plan != self.layout.default else "none",
+            param_shard=(),  # State sharding does not affect a block's passes, which many layouts can thus share.
+            grad_shard=(),
+            optim_shard=(),
+        )
+        degrees = size(plan.tensor), size(plan.context), size(plan.expert)
+        return BlockSharding(self.workload, template, plan, self.framework, *degrees)
+
+
+@lru_cache(maxsize=32)
+def partition_workload(
+    workload: Workload, layout: ParallelLayout, framework: str, unreduced: MeshAxes = ()
+) -> PartitionedModel:
+    """Partition a workload according to a parallel layout, as the named training framework would."""
+    workload = _without_separated_pairs(with_param_dtype(workload, layout.precision.param_dtype), layout.split_points)
+    return PartitionedModel(workload, layout, select_framework(framework, workload), unreduced)
+
+
+def _without_separated_pairs(workload: Workload, split_points: Sequence[str]) -> Workload:
+    """Drop the TP pairs whose layers lie in different model chunks."""
+    modules = [module for block in workload.blocks for module in block.modules]
+    chunk_of = dict(zip(modules, accumulate(int(module in split_points) for module in modules), strict=True))
+    pairs = tuple(
+        pair
+        for pair in workload.tp_pairs
+        if len({chunk_of.get(enclosing_module(name, chunk_of), 0) for name in (*pair.columns, *pair.rows)}) == 1
+    )
+    return workload if pairs == workload.tp_pairs else replace(workload, tp_pairs=pairs)

@@ -1,0 +1,85 @@
+"""The schedules of `torch.distributed.pipelining` as plain lists of actions per stage.
+
+    gpipe, 1f1b, interleaved    see `geartrain.perf.graph.pipeline_schedules`
+    zero_bubble                 1f1b with backward split into I, the input gradient that the previous stage
+                                waits for, and W, the weight gradient, which stage s delays by s micro-batches
+
+Source: Qi et al.: Zero Bubble Pipeline Parallelism (2023, arXiv 2401.10241, schedule H1).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Literal, NamedTuple
+
+from geartrain.common.errors import StrategyError
+from geartrain.perf.graph.pipeline_schedules import gpipe, interleaved, one_f_one_b
+from geartrain.perf.layout import PipelineScheduleName
+
+ActionKind = Literal["F", "B", "I", "W"]
+
+
+class PipelineAction(NamedTuple):
+    """A forward, backward, input-gradient or weight-gradient pass of one chunk on one micro-batch."""
+
+    kind: ActionKind
+    chunk: int
+    microbatch: int
+
+
+def actions_by_stage(
+    schedule: PipelineScheduleName, stages: int, num_chunks: int, num_microbatches: int
+) -> list[list[PipelineAction]]:
+    """Return the actions of each pipeline stage, in execution order."""
+    match schedule:
+        case "gpipe":
+            table = gpipe(stages, num_microbatches)
+        case "interleaved":
+            table = interleaved(stages, num_chunks // stages, num_microbatches)
+        case _:
+            table = one_f_one_b(stages, num_microbatches)
+    actions = [[PipelineAction(*op) for op in row] for row in table.ops_by_stage]
+    return (
+        [list(_split_backward(row, stage)) for stage, row in enumerate(actions)]
+        if schedule == "zero_bubble"
+        else actions
+    )
+
+
+def _split_backward(row: Sequence[PipelineAction], delay: int) -> Iterator[PipelineAction]:
+    """Split each backward into I and W actions, deferring W by `delay` micro-batches."""
+    waiting = list[PipelineAction]()
+    for kind, chunk, microbatch in row:
+        if kind == "F":
+            yield PipelineAction("F", chunk, microbatch)
+            continue
+        yield PipelineAction("I", chunk, microbatch)
+        waiting.append(PipelineAction("W", chunk, microbatch))
+        if len(waiting) > delay:
+            yield waiting.pop(0)
+    yield from waiting
+
+
+def prefetches_receives(schedule: PipelineScheduleName) -> bool:
+    """Whether a stage begins to receive for its next action while it still waits for the one before."""
+    return schedule in ("interleaved", "zero_bubble")
+
+
+def choose_num_microbatches(schedule: PipelineScheduleName, stages: int, samples: Sequence[int], max_count: int) -> int:
+    """Return the largest count up to `max_count` that suits the schedule and divides all `samples`.
+
+    Raises:
+        StrategyError: If there is no such count.
+    """
+    step = stages if schedule == "interleaved" else 1
+    min_count = stages if schedule in ("interleaved", "zero_bubble") else 1
+    for count in range(max_count, min_count - 1, -1):
+        if count % step == 0 and all(size % count == 0 for size in samples):
+            return count
+    multiple = f"a multiple of {stages}" if schedule == "interleaved" else f"{stages} or more"
+    raise StrategyError(
+        f"pipeline: {schedule} with {stages} stages needs {multiple} equal micro-batches, "
+        f"up to num_microbatches={max_count}; "
+        f"pipelines have {' and '.join(map(str, sorted(set(samples))))} sample(s).\n"
+        "  give another batch, more num_microbatches, fewer stages, or schedule=gpipe"
+    )

@@ -1,0 +1,217 @@
+"""Pipeline schedule tables: the order of forward and backward ops on each stage.
+
+Model chunks are numbered 0 to P - 1, and chunk p runs on stage p mod N. P = N unless the schedule is interleaved. An op
+is (F or B, chunk, micro-batch), with these dependencies:
+
+    F(p, m) after F(p - 1, m),    B(P - 1, m) after F(P - 1, m),    B(p, m) after B(p + 1, m) and F(p, m)
+
+    gpipe        every stage: all F, then all B                                             Huang and others, 2019
+    1f1b         stage s: N - s - 1 times F, then F and B in turn, then the B that are left  Narayanan and others, 2019
+    interleaved  the same over several chunks per stage, N micro-batches at a time           Narayanan and others, 2021
+
+Tables are plain data, shared by the executor, the timing model and the validity check.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from geartrain.common.errors import StrategyError
+
+
+class ScheduleOp(NamedTuple):
+    """A forward or backward pass of one model chunk on one micro-batch.
+
+    Attributes:
+        kind: "F" for forward, "B" for backward.
+        chunk: Zero-based index of the model chunk.
+        microbatch: Zero-based index of the micro-batch.
+    """
+
+    kind: Literal["F", "B"]
+    chunk: int
+    microbatch: int
+
+    def __str__(self) -> str:
+        return f"{self.kind}{self.chunk}.{self.microbatch}"
+
+
+@dataclass(frozen=True)
+class ScheduleTable:
+    """A pipeline schedule, as an ordered list of ops per stage.
+
+    Attributes:
+        ops_by_stage: Ops of each stage, in execution order.
+        num_chunks: Number of model chunks. Chunk p runs on stage `p % len(rows)`.
+        num_microbatches: Micro-batches per step.
+
+    Example:
+        >>> print(gpipe(2, 2))
+        stage 0  F0.0 F0.1 B0.0 B0.1
+        stage 1  F1.0 F1.1 B1.0 B1.1
+    """
+
+    ops_by_stage: tuple[tuple[ScheduleOp, ...], ...]
+    num_chunks: int
+    num_microbatches: int
+
+    def __str__(self) -> str:
+        return "\n".join(f"stage {stage}  {' '.join(map(str, row))}" for stage, row in enumerate(self.ops_by_stage))
+
+    @property
+    def compact_string(self) -> str:
+        """The schedule in the run-length notation of `parse_schedule`, such as `F2BFB/F2BFB`.
+
+        It applies to tables with one chunk per stage and micro-batches in order.
+        """
+        rows = []
+        for row in self.ops_by_stage:
+            runs = [(kind, len(list(same))) for kind, same in itertools.groupby(op.kind for op in row)]
+            rows.append("".join(f"{kind}{count if count > 1 else ''}" for kind, count in runs))
+        return "/".join(rows)
+
+    def check(self) -> None:
+        """Raise `StrategyError` if an op is missing, repeated or misplaced, or if the order deadlocks."""
+        stages = len(self.ops_by_stage)
+        for stage, row in enumerate(self.ops_by_stage):
+            chunks = range(stage, self.num_chunks, stages)
+            expected = {
+                ScheduleOp(kind, p, m) for kind in _OP_KINDS for p in chunks for m in range(self.num_microbatches)
+            }
+            if wrong := sorted(expected.symmetric_difference(row)):
+                raise StrategyError(f"stage {stage} must compute each of its blocks once; look at {_format_ops(wrong)}")
+            if len(row) != len(expected):
+                raise StrategyError(
+                    f"stage {stage} computes a block twice: {len(row)} blocks, {len(expected)} expected"
+                )
+        self._check_no_deadlock()
+
+    def _check_no_deadlock(self) -> None:
+        """Advance each stage as far as dependencies allow, and raise if any op remains."""
+        done: set[ScheduleOp] = set()
+        cursors = [0] * len(self.ops_by_stage)
+        progressed = True
+        while progressed:
+            progressed = False
+            for stage, row in enumerate(self.ops_by_stage):
+                while cursors[stage] < len(row) and done.issuperset(
+                    op_dependencies(row[cursors[stage]], self.num_chunks)
+                ):
+                    done.add(row[cursors[stage]])
+                    cursors[stage] += 1
+                    progressed = True
+        if stuck := [
+            f"stage {stage} at {row[cursor]}, "
+            f"which needs {_format_ops(unmet_dependencies(row[cursor], self.num_chunks, done))}"
+            for stage, (row, cursor) in enumerate(zip(self.ops_by_stage, cursors, strict=True))
+            if cursor < len(row)
+        ]:
+            raise StrategyError("this order of blocks cannot be run, every stage waits: " + "; ".join(stuck))
+
+
+_OP_KINDS: tuple[Literal["F", "B"], ...] = ("F", "B")
+
+
+def parse_schedule(text: str, num_microbatches: int) -> ScheduleTable:
+    """Parse and validate a schedule written as F and B with repeat counts, stages separated by "/".
+
+    Example:
+        >>> print(parse_schedule("F2B2/FBFB", 2))
+        stage 0  F0.0 F0.1 B0.0 B0.1
+        stage 1  F1.0 B1.0 F1.1 B1.1
+    """
+    words = text.split("/")
+    rows = []
+    for stage, word in enumerate(words):
+        if not re.fullmatch(r"(?:[FB][0-9]*)+", word):
+            raise StrategyError(f"{word!r} is not an order of blocks; write F and B with counts, like F2BFB")
+        kinds = "".join(kind * int(count or 1) for kind, count in re.findall(r"([FB])([0-9]*)", word))
+        counts = {"F": itertools.count(), "B": itertools.count()}
+        rows.append(tuple(ScheduleOp("F" if kind == "F" else "B", stage, next(counts[kind])) for kind in kinds))
+    table = ScheduleTable(tuple(rows), len(words), num_microbatches)
+    table.check()
+    return table
+
+
+def op_dependencies(op: ScheduleOp, num_chunks: int) -> Iterator[ScheduleOp]:
+    """Yield the ops that must complete before `op`."""
+    kind, chunk, microbatch = op
+    if kind == "F":
+        if chunk:
+            yield ScheduleOp("F", chunk - 1, microbatch)
+        return
+    yield ScheduleOp("F", chunk, microbatch)
+    if chunk < num_chunks - 1:
+        yield ScheduleOp("B", chunk + 1, microbatch)
+
+
+def unmet_dependencies(op: ScheduleOp, num_chunks: int, done: set[ScheduleOp]) -> list[ScheduleOp]:
+    """Return the dependencies of `op` that are not in `done`."""
+    return [dependency for dependency in op_dependencies(op, num_chunks) if dependency not in done]
+
+
+def _format_ops(ops: Sequence[ScheduleOp]) -> str:
+    return " ".join(map(str, ops[:4])) + (" ..." if len(ops) > 4 else "")
+
+
+def gpipe(num_stages: int, num_microbatches: int) -> ScheduleTable:
+    """Return the GPipe schedule: all forward passes, then all backward passes."""
+    rows = tuple(
+        tuple(ScheduleOp(kind, stage, m) for kind in _OP_KINDS for m in range(num_microbatches))
+        for stage in range(num_stages)
+    )
+    return ScheduleTable(rows, num_stages, num_microbatches)
+
+
+def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
+    """Return the 1F1B schedule, in which stage `s` keeps `num_stages - s` micro-batches in flight."""
+    rows = []
+    for stage in range(num_stages):
+        forward = [ScheduleOp("F", stage, m) for m in range(num_microbatches)]
+        backward = [ScheduleOp("B", stage, m) for m in range(num_microbatches)]
+        rows.append(_one_f_one_b_order(forward, backward, num_stages - stage - 1))
+    return ScheduleTable(tuple(rows), num_stages, num_microbatches)
+
+
+def interleaved(num_stages: int, chunks: int, num_microbatches: int) -> ScheduleTable:
+    """Return interleaved 1F1B, which divides the pipeline bubble by the `chunks` per stage.
+
+        forward unit k of a stage: chunk (k / N) mod c,  micro-batch (k / (N c)) N + k mod N;  backward: chunks reversed
+        stage s begins with 2 (N - s - 1) + (c - 1) N forward units
+
+    Raises:
+        StrategyError: If the number of micro-batches is not a multiple of N.
+    """
+    if num_microbatches % num_stages:
+        raise StrategyError(
+            f"an interleaved schedule takes micro-batches by as many as there are stages: {num_microbatches} is no "
+            f"multiple of {num_stages}.\n  give num_microbatches={num_stages * -(-num_microbatches // num_stages)}"
+        )
+    rows = []
+    for stage in range(num_stages):
+        units = [_chunk_and_microbatch(k, num_stages, chunks) for k in range(num_microbatches * chunks)]
+        forward = [ScheduleOp("F", chunk * num_stages + stage, m) for chunk, m in units]
+        backward = [ScheduleOp("B", (chunks - 1 - chunk) * num_stages + stage, m) for chunk, m in units]
+        rows.append(_one_f_one_b_order(forward, backward, 2 * (num_stages - stage - 1) + (chunks - 1) * num_stages))
+    return ScheduleTable(tuple(rows), num_stages * chunks, num_microbatches)
+
+
+def _chunk_and_microbatch(k: int, num_stages: int, chunks: int) -> tuple[int, int]:
+    """Return the model chunk and micro-batch of a stage's `k`-th forward pass in interleaved 1F1B."""
+    group, within = divmod(k, num_stages * chunks)
+    return within // num_stages, group * num_stages + within % num_stages
+
+
+def _one_f_one_b_order(
+    forward: Sequence[ScheduleOp], backward: Sequence[ScheduleOp], num_warmup: int
+) -> tuple[ScheduleOp, ...]:
+    """Return `num_warmup` forwards, alternating forwards and backwards, then the remaining backwards."""
+    num_warmup = min(num_warmup, len(forward))
+    row = list(forward[:num_warmup])
+    for index, op in enumerate(forward[num_warmup:]):
+        row += [op, backward[index]]
+    return (*row, *backward[len(forward) - num_warmup :])

@@ -1,0 +1,108 @@
+"""The mean time breakdown and traffic of a run's steps.
+
+    step_time: mean over steps of the time of each step's slowest worker
+    compute, exposed communication, wait, hidden communication: from the same worker and step, so they add up
+    codec, wire: also from that worker; codec is part of compute, and wire is exposed plus hidden communication
+    bytes, messages: mean over workers and steps
+
+The first step is excluded as warmup (allocations, connections, first batches) unless it is the only one. Services count
+only in `busiest_rank_bytes`. A worker is excluded from steps taken without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.time_breakdown import RunBreakdown, TimeBreakdown
+
+WARMUP_STEPS = 1
+"""Number of initial steps excluded from means."""
+
+_TIE_TOLERANCE = 1e-9  # relative: times this close differ by rounding only
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeanStep:
+    """Mean step times in seconds, and traffic per worker and step (an integer if all are equal)."""
+
+    steps: int
+    step_time: float
+    compute: float
+    exposed_communication: float
+    wait: float
+    hidden_communication: float
+    bytes_sent: float
+    messages: float
+    codec: float = 0.0
+    wire: float = 0.0
+
+
+def mean_step(breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS, period: int = 1) -> MeanStep | None:
+    """Return the mean of the steps finished by all workers after `warm_up`, or None without steps.
+
+    If the run is too short, fewer warmup steps are excluded. If the steps hold at least one `period` of a periodic
+    strategy, only whole periods count.
+    """
+    by_step = breakdown.finished_steps()
+    counted = _timed_steps(by_step, warm_up, period)
+    if not counted:
+        return None
+    slowest = [_slowest_worker_step(by_step[step]) for step in counted]
+    all_times = [times for step in counted for times in by_step[step]]
+    return MeanStep(
+        steps=len(counted),
+        step_time=_mean(times.time for times in slowest),
+        compute=_mean(times.compute for times in slowest),
+        exposed_communication=_mean(times.exposed_communication for times in slowest),
+        wait=_mean(times.wait for times in slowest),
+        hidden_communication=_mean(times.hidden_communication for times in slowest),
+        bytes_sent=_mean(times.bytes_sent for times in all_times),
+        messages=_mean(times.messages for times in all_times),
+        codec=_mean(times.codec for times in slowest),
+        wire=_mean(times.wire for times in slowest),
+    )
+
+
+def busiest_rank_bytes(
+    record: RunRecord, breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS, period: int = 1
+) -> float:
+    """Return the most bytes per step sent by any worker or service, or 0 without a finished step.
+
+    The steps are those of `mean_step`. Worker traffic outside them is excluded, such as the initial weights or a final
+    average that a fast worker starts early. A service has no steps, so everything it sends during the workers' steps
+    counts.
+    """
+    counted = frozenset(_timed_steps(breakdown.finished_steps(), warm_up, period))
+    if not counted:
+        return 0.0
+    workers = [rank for rank in breakdown.ranks if rank.role == "worker"]
+    steps = [[entry.times for entry in rank.steps if entry.step in counted] for rank in workers]
+    begin = min(entry.begin for rank_steps in steps for entry in rank_steps)
+    end = max(entry.end for rank_steps in steps for entry in rank_steps)
+    sent = [_mean(entry.bytes_sent for entry in rank_steps) for rank_steps in steps if rank_steps]
+    services = [log for log in record.logs if log.role != "worker"]
+    sent += [sum(op.nbytes for op in log.ops if begin <= op.posted < end) / len(counted) for log in services]
+    return max(sent)
+
+
+def _timed_steps(finished: Iterable[int], warm_up: int, period: int) -> list[int]:
+    """Return the finished steps after warmup, trimmed at the start to whole periods."""
+    steps = list(finished)
+    steps = steps[warm_up:] or steps[WARMUP_STEPS:] or steps
+    return steps[len(steps) % period :] or steps
+
+
+def _slowest_worker_step(times: list[TimeBreakdown]) -> TimeBreakdown:
+    """Return the longest of the workers' steps, breaking ties by the least wait time."""
+    longest = max(entry.time for entry in times)
+    return min((entry for entry in times if entry.time >= longest * (1 - _TIE_TOLERANCE)), key=lambda entry: entry.wait)
+
+
+def _mean(values: Iterable[float]) -> float:
+    """Return the mean, or the common value with its original type if all values are equal."""
+    numbers = list(values)
+    if all(number == numbers[0] for number in numbers):
+        return numbers[0]
+    return sum(numbers) / len(numbers)

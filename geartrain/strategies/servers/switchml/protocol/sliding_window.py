@@ -1,0 +1,228 @@
+"""Worker side of SwitchML: streams a tensor through the switch's slots, with retransmission.
+
+    packets 0 .. min(s, P) - 1 at once                 P chunks; at most s packets are in flight
+    on the result of packet j:   keep it;  send packet j + s      the result proves that all workers have used the slot
+    on a timeout:                send the same packet again
+    on a duplicate result:       ignore it
+
+With block floating point, a chunk's exponent is sent one window ahead, so that all workers know E in time:
+
+    w = min(s, P)
+    packet j, of P + w:   the exponent of chunk j  (j < P),  the integers of chunk j - w  (j >= w; else none)
+    packet j + w needs the result of packet j, too
+
+Sequence numbers, and thus slots and versions, continue from one tensor to the next.
+
+Paper: SwitchML, algorithm 4, recalled; the authors' code agrees, also on the extra batch of w packets.
+
+The retransmission timeout is adaptive, and shared by all packets that a worker has in flight.
+
+    r        the longest round trip in a batch of results, ignoring retransmitted packets (Karn's rule)
+    srtt    += (r - srtt) / 8,   rttvar += (|r - srtt| - rttvar) / 4
+    timeout  = max(min_timeout, srtt + 4 * rttvar),   doubled on each expiry, up to max_timeout
+
+The backoff lasts until a packet is answered without retransmission. A round trip includes waiting for the slowest
+worker and, on a busy host, for all queued packets. Without backoff or Karn's rule, needless retransmissions flood the
+switch (measured: six packets for one).
+
+Source: the estimate is TCP's (RFC 6298); the doubling is in SwitchML's code, too, after 100 timeouts.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from geartrain.strategies.servers.switchml.protocol.packets import (
+    EXPONENT_HEADER_INDEX,
+    HEADER_WORDS,
+    WORKER_HEADER_INDEX,
+    Indices,
+    PacketRows,
+    first_occurrences,
+    select_rows,
+    sequence_numbers,
+)
+from geartrain.strategies.servers.switchml.protocol.quantization import NO_EXPONENT, ChunkQuantizer, PacketPayloadArray
+
+
+class RetransmissionTimer:
+    """Estimates the retransmission timeout from round-trip times, with exponential backoff.
+
+    Args:
+        min_timeout: Lower bound and initial value, in seconds.
+        max_timeout: Upper bound in seconds.
+    """
+
+    def __init__(self, min_timeout: float, max_timeout: float) -> None:
+        self._min_timeout, self._max_timeout = min_timeout, max(min_timeout, max_timeout)
+        self._srtt: float | None = None
+        self._rttvar, self._backoff = 0.0, 1.0
+
+    @property
+    def timeout(self) -> float:
+        """Seconds after which a packet without an answer is sent again."""
+        estimate = 0.0 if self._srtt is None else self._srtt + 4 * self._rttvar
+        return min(max(estimate, self._min_timeout) * self._backoff, self._max_timeout)
+
+    def record_round_trip(self, seconds: float) -> None:
+        """Update the estimate with the longest round trip among packets that were sent only once."""
+        self._backoff = 1.0
+        if self._srtt is None:
+            self._srtt, self._rttvar = seconds, seconds / 2
+            return
+        self._rttvar += (abs(seconds - self._srtt) - self._rttvar) / 4
+        self._srtt += (seconds - self._srtt) / 8
+
+    def back_off(self) -> None:
+        """Double the timeout after it has expired."""
+        if self.timeout < self._max_timeout:
+            self._backoff *= 2
+
+
+def num_header_only_packets(num_chunks: int, slots: int, *, exponents_ahead: bool) -> int:
+    """Return the number of header-only packets for a tensor of `num_chunks` chunks."""
+    return min(slots, num_chunks) if exponents_ahead else 0
+
+
+def burst_size(num_chunks: int, burst: int) -> int:
+    """Return the packets per burst: at most an eighth of the tensor, so that both directions overlap."""
+    return max(1, min(burst, -(-num_chunks // 8)))
+
+
+class SlidingWindowSender:
+    """Sliding-window state machine that aggregates one tensor on one worker.
+
+    Args:
+        worker: This worker's rank.
+        chunks: The padded tensor, of shape `(num_chunks, k)`. It is overwritten with the sums, which are discarded if
+            it is read-only.
+        quantizer: Converts chunks to integers and back.
+        slots: Window size s.
+        first: First sequence number, which is the packet count of all earlier tensors.
+        timer: The worker's retransmission timer, shared by all tensors.
+    """
+
+    def __init__(
+        self,
+        worker: int,
+        chunks: PacketPayloadArray,
+        quantizer: ChunkQuantizer,
+        slots: int,
+        first: int,
+        timer: RetransmissionTimer,
+    ) -> None:
+        self._worker, self._chunks, self._quantizer = worker, chunks, quantizer
+        self._slots, self._first, self._timer = slots, first, timer
+        self._num_chunks = len(chunks)
+        self._extra = num_header_only_packets(len(chunks), slots, exponents_ahead=quantizer.sends_exponents_first)
+        self.num_packets = len(chunks) + self._extra
+        self._remaining = self.num_packets
+        self._global_exponents = np.full(len(chunks), NO_EXPONENT, np.int32)
+        self._issued = np.zeros(self.num_packets, np.bool_)
+        self._received = np.zeros(self.num_packets, np.bool_)
+        # Per slot: the packet in flight, its send time, and whether it was retransmitted.
+        self._in_flight = np.empty((slots, HEADER_WORDS + chunks.shape[1]), np.int32)
+        self._header_only = np.zeros(slots, np.bool_)
+        self._sent_at = np.full(slots, math.inf)
+        self._retransmitted = np.zeros(slots, np.bool_)
+
+    @property
+    def done(self) -> bool:
+        """Whether all sums have been received."""
+        return self._remaining == 0
+
+    @property
+    def num_packets_in_flight(self) -> int:
+        """The number of packets in flight."""
+        return int(np.isfinite(self._sent_at).sum())
+
+    @property
+    def deadline(self) -> float:
+        """The time at which the oldest packet in flight times out."""
+        return float(self._sent_at.min()) + self._timer.timeout
+
+    def start(self, now: float) -> list[PacketRows]:
+        """Return the first window of packets to send."""
+        return self._send(np.arange(min(self._extra or self._slots, self.num_packets)), now)
+
+    def on_packets(self, rows: PacketRows, now: float) -> list[PacketRows]:
+        """Process result packets of equal length, and return the packets to send next."""
+        where = first_occurrences(sequence_numbers(rows))
+        rows = rows if where is None else rows[where]
+        index = sequence_numbers(rows) - self._first
+        fresh = (index >= 0) & (index < self.num_packets)
+        fresh[fresh] = ~self._received[index[fresh]]
+        if not fresh.all():
+            index, rows = index[fresh], rows[fresh]
+        if not len(index):
+            return []
+        self._acknowledge(index, now)
+        has_exponent = index < self._num_chunks
+        self._global_exponents[index[has_exponent]] = rows[has_exponent, EXPONENT_HEADER_INDEX]
+        if rows.shape[1] > HEADER_WORDS and self._chunks.flags.writeable:
+            chunk = index - self._extra
+            exponents = (
+                self._global_exponents[chunk]
+                if self._quantizer.sends_exponents_first
+                else rows[:, EXPONENT_HEADER_INDEX]
+            )
+            self._chunks[chunk] = self._quantizer.dequantize(rows[:, HEADER_WORDS:], exponents)
+        return self._send(self._unblocked_packets(index), now)
+
+    def on_timeout(self, now: float) -> list[PacketRows]:
+        """Return the timed-out packets for retransmission."""
+        expired = np.flatnonzero(self._sent_at + self._timer.timeout <= now)
+        if not len(expired):
+            return []
+        self._timer.back_off()
+        self._sent_at[expired], self._retransmitted[expired] = now, True
+        return self._outgoing_packets(expired)
+
+    def _acknowledge(self, index: Indices, now: float) -> None:
+        slot = (self._first + index) % self._slots
+        once = ~self._retransmitted[slot]
+        if once.any():
+            self._timer.record_round_trip(float(now - self._sent_at[slot[once]].min()))
+        self._sent_at[slot] = math.inf
+        self._received[index] = True
+        self._remaining -= len(index)
+
+    def _unblocked_packets(self, index: Indices) -> Indices:
+        """Return the packets that may be sent now that the results for `index` have arrived."""
+        extra, slots = self._extra, self._slots
+        steps = {slots, extra} - {0}
+        following = index + slots
+        if len(steps) > 1:
+            following = np.unique(np.concatenate([following, index + extra]))
+        following = following[following < self.num_packets]
+        free = ~self._issued[following]
+        for step in steps:
+            free &= (following < step) | self._received[np.maximum(following - step, 0)]
+        return following[free]
+
+    def _send(self, index: Indices, now: float) -> list[PacketRows]:
+        """Build the packets `index` in order, and mark them as in flight."""
+        if not len(index):
+            return []
+        self._issued[index] = True
+        slot = (self._first + index) % self._slots
+        self._sent_at[slot], self._retransmitted[slot], self._header_only[slot] = now, False, index < self._extra
+        rows = np.empty((len(index), self._in_flight.shape[1]), np.int32)
+        sequence_numbers(rows)[:] = self._first + index
+        rows[:, WORKER_HEADER_INDEX], rows[:, EXPONENT_HEADER_INDEX] = self._worker, NO_EXPONENT
+        known = int(np.searchsorted(index, self._num_chunks))
+        rows[:known, EXPONENT_HEADER_INDEX] = own = self._quantizer.exponents(select_rows(self._chunks, index[:known]))
+        begin = int(np.searchsorted(index, self._extra))
+        chunk = index[begin:] - self._extra
+        if len(chunk):
+            exponents = self._global_exponents[chunk] if self._quantizer.sends_exponents_first else own
+            rows[begin:, HEADER_WORDS:] = self._quantizer.quantize(select_rows(self._chunks, chunk), exponents)
+        self._in_flight[slot] = rows
+        return [part for part in (rows[:begin, :HEADER_WORDS], rows[begin:]) if len(part)]
+
+    def _outgoing_packets(self, slot: Indices) -> list[PacketRows]:
+        header_only = self._header_only[slot]
+        parts = self._in_flight[slot[header_only], :HEADER_WORDS], self._in_flight[slot[~header_only]]
+        return [part for part in parts if len(part)]

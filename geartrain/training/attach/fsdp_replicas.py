@@ -1,0 +1,96 @@
+"""Attaches a strategy across the replicas of a model that `fully_shard` has sharded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MutableMapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from geartrain.common.errors import StrategyError
+from geartrain.training.attach.optimizer_wrapper import OptimizerWrapper
+from geartrain.training.core.context import Context
+from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.local_shards import LocalShards, is_dtensor
+from geartrain.training.core.sharded_replicas import ShardHooks, check_runs_on_shards, is_elementwise, replica_context
+from geartrain.training.core.strategy import Strategy
+
+
+def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) -> Context | None:
+    """Return the context of the ranks that hold this rank's shards, or None unless there are sharded replicas.
+
+    A replica is the device mesh of the model's parameters. Ranks at the same position of their meshes are peers.
+    """
+    parameters: list[Any] = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    meshes = {parameter.device_mesh for parameter in parameters if is_dtensor(parameter)}
+    ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len, default=None)
+    if ranks is None or len(ranks) >= ctx.num_workers:
+        return None
+    check_runs_on_shards(strategy)
+    if not is_elementwise(strategy) and not all(_is_fully_sharded(parameter, len(ranks)) for parameter in parameters):
+        raise StrategyError(
+            f"some parameters are replicated within a sharded replica, and {strategy.name} would make their copies "
+            "differ.\n  shard all parameters over the whole mesh, or use diloco or local_sgd"
+        )
+    gathered = [torch.empty_like(ranks, device=ctx.device) for _ in range(ctx.num_workers)]
+    dist.all_gather(gathered, ranks.to(ctx.device).contiguous(), group=ctx.workers)
+    replicas = sorted({tuple(replica.tolist()) for replica in gathered})
+    return replica_context(ctx, list(zip(*replicas, strict=True)))
+
+
+def _is_fully_sharded(parameter: Any, replica_size: int) -> bool:
+    spans_replica = is_dtensor(parameter) and parameter.device_mesh.size() == replica_size
+    return spans_replica and not any(placement.is_replicate() for placement in parameter.placements)
+
+
+def attach_to_shards(strategy: Strategy, ctx: Context, loop: TrainingLoop) -> StepHooks:
+    """Like `strategy.attach`, but show the strategy this rank's shards in place of the loop's DTensors."""
+    shards = LocalShards(dict(loop.model.named_parameters()))
+    model = shards.as_module(dict(loop.model.named_buffers()), ctx.device)
+    local_loop = replace(loop, model=model, optimizer=_ShardOptimizerView(loop.optimizer, shards))
+    return ShardHooks(strategy.attach(ctx, local_loop), local_loop, shards)
+
+
+class _ShardOptimizerView(OptimizerWrapper):
+    def __init__(self, wrapped: Optimizer, shards: LocalShards) -> None:
+        def step(closure: Callable[[], Any] | None) -> Any:
+            shards.push_gradients()
+            return wrapped.step(closure)
+
+        super().__init__(wrapped, step)
+        self._shards = shards
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return self.wrapped.__class__
+
+    @property
+    def param_groups(self) -> list[Any]:  # type: ignore[override]
+        groups = self.wrapped.param_groups
+        return [_ParamGroupView(group, [self._shards.local[p] for p in group["params"]]) for group in groups]
+
+
+class _ParamGroupView(MutableMapping[str, Any]):
+    """A parameter group that lists other parameters. Its hyperparameters are those of the original."""
+
+    def __init__(self, group: dict[str, Any], parameters: list[Tensor]) -> None:
+        self._group, self._parameters = group, parameters
+
+    def __getitem__(self, key: str) -> Any:
+        return self._parameters if key == "params" else self._group[key]
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._group[key] = value
+
+    def __delitem__(self, key: str) -> None:
+        del self._group[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._group)
+
+    def __len__(self) -> int:
+        return len(self._group)

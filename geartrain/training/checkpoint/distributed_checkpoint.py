@@ -1,0 +1,301 @@
+"""The model and optimizer of all workers as one PyTorch distributed checkpoint (DCP).
+
+The files are those of `dcp.save({"model": ..., "optimizer": ...})` and are written by PyTorch's planner and writer. The
+workers coordinate through the checkpoint folder instead of collectives, so saving adds no traffic to a run and works
+after a worker was lost. Each shard is written by the lowest rank that has it. Other ranks compare digests, and keep a
+copy in their own state only if theirs differs, as under local SGD.
+
+DCP pickles values that are not tensors. They are written for PyTorch's tools and never read here: `structure/` holds
+the same values as JSON.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.checkpoint.default_planner import (
+    DefaultLoadPlanner,
+    DefaultSavePlanner,
+    create_default_global_save_plan,
+    create_default_local_save_plan,
+)
+from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
+from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+from torch.distributed.checkpoint.planner import SavePlan
+from torch.distributed.checkpoint.storage import WriteResult
+from torch.distributed.tensor import DTensor
+
+from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.output_files import report_write_errors
+from geartrain.training.checkpoint.dcp_metadata import check_complete, read_dcp_metadata
+from geartrain.training.checkpoint.files import STAGING_DIR, rank_folder
+from geartrain.training.checkpoint.serialization import SharedTensor, read_state, report_invalid_state, write_state
+
+_STRUCTURE_DIR = "structure"
+_DIGEST_CHUNK = 2**20  # elements
+
+
+def _model_and_optimizer_entries(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the model and, if it is keyed by parameter name, the optimizer of a worker's state."""
+    entries = {"model": state["model"]} if isinstance(state.get("model"), Mapping) else {}
+    optimizer = state.get("optimizer")
+    groups = optimizer.get("param_groups") if isinstance(optimizer, Mapping) else None
+    if groups and all(isinstance(name, str) for group in groups for name in group["params"]):
+        entries["optimizer"] = {"state": state["optimizer"]["state"], "param_groups": groups}
+    return entries
+
+
+def _map_tensors(state: Mapping[str, Any], convert: Callable[[str, str, Any], Any]) -> dict[str, Any]:
+    """Replace each model and optimizer tensor by `convert(DCP key, parameter name, tensor)`, or drop it for None."""
+
+    def convert_all(prefix: str, values: Mapping[str, Any], name: str | None = None) -> dict[str, Any]:
+        converted = dict(values)
+        for key, value in values.items():
+            if isinstance(value, SharedTensor) or (isinstance(value, Tensor) and not value.is_sparse):
+                converted[key] = convert(f"{prefix}.{key}", name or key, value)
+                if converted[key] is None:
+                    del converted[key]
+        return converted
+
+    result, entries = dict(state), _model_and_optimizer_entries(state)
+    if "model" in entries:
+        result["model"] = convert_all("model", entries["model"])
+    if "optimizer" in entries:
+        by_name = entries["optimizer"]["state"].items()
+        converted = {name: convert_all(f"optimizer.state.{name}", values, name) for name, values in by_name}
+        result["optimizer"] = {**state["optimizer"], "state": converted}
+    return result
+
+
+def _local_shard(tensor: Tensor) -> Tensor:
+    return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
+
+
+def _num_shards(tensor: Tensor) -> int:
+    if not isinstance(tensor, DTensor):
+        return 1
+    return math.prod(tensor.device_mesh.size(dim) for dim, place in enumerate(tensor.placements) if place.is_shard())
+
+
+def _digest(tensor: Tensor) -> str:
+    """Return a hash of the values. They pass through a buffer, because `numpy()` makes a storage non-resizable."""
+    digest = hashlib.sha256(f"{tensor.dtype}{tensor.shape}".encode())
+    buffer = torch.empty(min(tensor.numel(), _DIGEST_CHUNK), dtype=tensor.dtype, device="cpu")
+    for chunk in tensor.reshape(-1).split(_DIGEST_CHUNK):
+        digest.update(buffer[: len(chunk)].copy_(chunk).view(torch.uint8).numpy().data)
+    return digest.hexdigest()
+
+
+class DistributedCheckpointWriter:
+    """One worker's part in writing a distributed checkpoint.
+
+    All workers call `announce_shards` and `write`, then one calls `merge`, with a barrier after each of the first
+    two calls.
+
+    Args:
+        folder: The checkpoint folder, which all workers can access.
+        state: This worker's `Worker.state_dict()`.
+    """
+
+    def __init__(self, folder: Path, rank: int, num_workers: int, state: Mapping[str, Any]) -> None:
+        self._folder, self._rank, self._num_workers, self._state = folder, rank, num_workers, state
+        self._shards: dict[str, tuple[tuple[int, ...], str]] = {}  # offsets and digest, by key
+
+    def _staging_folder(self, rank: int) -> Path:
+        return rank_folder(self._folder / STAGING_DIR, rank)
+
+    def announce_shards(self) -> None:
+        """Publish which shards this worker has."""
+        structure = _map_tensors(_model_and_optimizer_entries(self._state), self._record_shard)
+        write_state(self._staging_folder(self._rank), {"shards": self._shards, "structure": structure})
+
+    def _record_shard(self, key: str, name: str, tensor: Tensor) -> SharedTensor:
+        local = _local_shard(tensor)
+        if local.numel() or not tensor.numel():  # uneven sharding leaves some ranks without elements
+            (item,) = create_default_local_save_plan({key: tensor}, is_coordinator=True).items
+            digest = _digest(local) if _num_shards(tensor) < self._num_workers else ""  # only replicas are compared
+            self._shards[key] = (tuple(item.index.offset or ()), digest)
+        return SharedTensor()
+
+    def write(self, workers: Sequence[int]) -> dict[str, Any]:
+        """Write the shards that no lower rank has, and return the state with placeholders for the shared tensors."""
+        stored: dict[str, str] = {}
+        for rank in (rank for rank in workers if rank < self._rank):
+            for key, (offsets, digest) in _read_staged(read_state, self._staging_folder(rank))["shards"].items():
+                if key in self._shards and self._shards[key][0] == offsets:
+                    stored.setdefault(key, digest)
+        owned = self._shards.keys() - stored.keys()
+        _write_rank_shards(
+            self._staging_folder(self._rank), self._rank, _model_and_optimizer_entries(self._state), owned.__contains__
+        )
+        diverged = {key for key, digest in stored.items() if digest != self._shards[key][1]}
+        return _map_tensors(
+            self._state, lambda key, _, tensor: SharedTensor(_local_shard(tensor) if key in diverged else None)
+        )
+
+    def data_files(self) -> list[Path]:
+        """Return the files that `write` created, which `merge` moves to the checkpoint folder."""
+        return sorted(self._staging_folder(self._rank).glob("*.distcp"))
+
+    def merge(self, workers: Sequence[int]) -> None:
+        """Combine the parts of all workers into one checkpoint."""
+        parts = [self._staging_folder(rank) for rank in workers]
+        structure = _merge_structures([_read_staged(read_state, part)["structure"] for part in parts])
+        write_state(self._folder / _STRUCTURE_DIR, structure)
+        parts.append(self._folder / STAGING_DIR / "values")
+        _write_rank_shards(parts[-1], max(workers) + 1, _map_tensors(structure, lambda *_: None), lambda _: True)
+        metadata = _merge_metadata([_read_staged(read_dcp_metadata, part) for part in parts])
+        with report_write_errors(self._folder):
+            for file in [file for part in parts for file in part.glob("*.distcp")]:
+                file.rename(self._folder / file.name)
+            check_complete(metadata, self._folder)
+            results = [WriteResult(index, info.length, info) for index, info in metadata.storage_data.items()]
+            FileSystemWriter(self._folder).finish(metadata, [results])
+            shutil.rmtree(self._folder / STAGING_DIR)
+
+
+def _read_staged(read: Callable[[Path], Any], folder: Path) -> Any:
+    """Read what a worker has just written. If that fails, the run's output is at fault and not the user's request."""
+    try:
+        return read(folder)
+    except ConfigurationError as error:
+        reason = str(error).splitlines()[0]
+        raise OutputError(f"{reason}\n  do not move, change or delete the output folder during a run") from error
+
+
+def _write_rank_shards(folder: Path, file_index: int, entries: dict[str, Any], include: Callable[[str], bool]) -> None:
+    """Write the entries whose DCP key is selected by `include`, with metadata that describes only them."""
+    planner, writer = DefaultSavePlanner(flatten_sharded_tensors=False), FileSystemWriter(folder)
+    planner.set_up_planner(entries, is_coordinator=True)
+    items = [item for item in planner.create_local_plan().items if include(item.index.fqn)]
+    (plan,), metadata = create_default_global_save_plan([SavePlan(items)])
+    paths = {key: planner.mappings[key] for key in metadata.state_dict_metadata}
+    with report_write_errors(folder):
+        # The writer names a file after the position of its plan.
+        plan = writer.prepare_global_plan([writer.prepare_local_plan(plan)] * (file_index + 1))[-1]
+        try:
+            results = writer.write_data(plan, planner).wait() if items else []
+        except RuntimeError as error:  # `torch.save` reports a full disk as a RuntimeError
+            if isinstance(error.__context__, OSError):
+                raise error.__context__ from None
+            raise
+        writer.finish(replace(metadata, planner_data=paths), [results])
+
+
+def _merge_metadata(parts: Sequence[Metadata]) -> Metadata:
+    merged = Metadata({}, planner_data={}, storage_data={})
+    for part in parts:
+        merged.planner_data.update(part.planner_data)
+        merged.storage_data.update(part.storage_data)
+        for key, entry in part.state_dict_metadata.items():
+            known = merged.state_dict_metadata.get(key)
+            if isinstance(known, TensorStorageMetadata) and isinstance(entry, TensorStorageMetadata):
+                known.chunks += entry.chunks
+            else:
+                merged.state_dict_metadata[key] = entry
+    return merged
+
+
+def _merge_structures(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the union of the workers' model and optimizer entries. The lowest rank's value takes precedence."""
+    model: dict[str, Any] = {}
+    state: dict[str, Any] = {}
+    groups: list[dict[str, Any]] = []
+    for part in parts:
+        model = model | part.get("model", {}) | model
+        if "optimizer" in part:
+            state = state | part["optimizer"]["state"] | state
+            _merge_param_groups(groups, part["optimizer"]["param_groups"])
+    return {"model": model, "optimizer": {"state": state, "param_groups": groups}} if groups else {"model": model}
+
+
+def _merge_param_groups(merged: list[dict[str, Any]], groups: Sequence[dict[str, Any]]) -> None:
+    """Add the parameters of another pipeline stage to the groups that have the same hyperparameters."""
+
+    def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+
+    earlier = list(merged)
+    known = {name for group in earlier for name in group["params"]}
+    for index, group in enumerate(groups):
+        names = [name for name in group["params"] if name not in known]
+        candidates = earlier[index:] + earlier[:index]
+        match = next((other for other in candidates if hyperparameters(other) == hyperparameters(group)), None)
+        if match is not None:
+            match["params"] += names
+        elif names or not earlier:
+            merged.append({**hyperparameters(group), "params": names})
+
+
+def read_state_dict_structure(folder: Path) -> dict[str, Any]:
+    """Return the model and optimizer entries of all workers, with placeholders for their tensors."""
+    return read_state(folder / _STRUCTURE_DIR)
+
+
+def select_parameters(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a saved worker `state` with the model and optimizer entries that a worker of another layout needs."""
+    structure = read_state_dict_structure(folder)
+    optimizer = structure["optimizer"]
+    groups = [
+        {**group, "params": [name for name in group["params"] if name in template]}
+        for group in optimizer["param_groups"]
+    ]
+    by_name = {name: values for name, values in optimizer["state"].items() if name in template}
+    return {
+        **state,
+        "model": {name: structure["model"][name] for name in template},
+        "optimizer": {**state["optimizer"], "state": by_name, "param_groups": groups},
+    }
+
+
+def load_shared_tensors(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a worker's saved state with its placeholders replaced by tensors from the checkpoint in `folder`.
+
+    Args:
+        template: The worker's `model_state_dict()`. Where it has a DTensor, only this rank's shard of the parameter and
+            of optimizer state of the same shape is read. Other tensors are read in full, onto the CPU.
+
+    Raises:
+        ConfigurationError: If the checkpoint is invalid.
+    """
+    metadata = read_dcp_metadata(folder)
+    targets: dict[str, Any] = {}
+
+    def allocate(key: str, name: str, saved: SharedTensor) -> Tensor:
+        entry, like = metadata.state_dict_metadata[key], template.get(name)
+        if not isinstance(entry, TensorStorageMetadata):
+            raise ValueError(f"{key} is not a tensor")
+        dtype, tensor = entry.properties.dtype, saved.local
+        if isinstance(like, DTensor) and like.shape == entry.size:
+            tensor = torch.zeros_like(like, dtype=dtype)
+            if saved.local is not None:
+                _local_shard(tensor).copy_(saved.local)
+        elif tensor is None:
+            tensor = torch.zeros(entry.size, dtype=dtype, device="cpu")
+        if saved.local is None:
+            targets[key] = tensor
+        return tensor
+
+    with report_invalid_state(folder), torch.no_grad():
+        check_complete(metadata, folder)
+        loaded = _map_tensors(state, allocate)
+        planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
+        planner.set_up_planner(targets, metadata)
+        reader = FileSystemReader(folder)
+        reader.set_up_storage_reader(metadata, is_coordinator=False)
+        reader.read_data(planner.create_local_plan(), planner).wait()
+    return loaded
+
+
+def read_model_state(folder: Path) -> dict[str, Any]:
+    """Return the unsharded `state_dict` of the model in a checkpoint, on the CPU."""
+    with report_invalid_state(folder):
+        return dict(load_shared_tensors(folder, {"model": read_state_dict_structure(folder)["model"]}, {})["model"])

@@ -1,0 +1,129 @@
+"""Runs a hook-based strategy across the replicas of a sharded model.
+
+The ranks that hold the same shard form a world of their own, in which the strategy sees that shard as the model.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, cast
+
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.common.errors import StrategyError
+from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.context import Context
+from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.local_shards import LocalShards
+from geartrain.training.core.strategy import Strategy
+
+
+def check_runs_on_shards(strategy: Strategy) -> None:
+    """Raise `StrategyError` unless `strategy` can synchronize the replicas of a sharded model."""
+    needs = strategy.requirements
+    if not needs.attachable or needs.closure or needs.whole_model or getattr(strategy, "num_microbatches", 1) != 1:
+        raise StrategyError(
+            f"{strategy} needs the whole model or its own training step, so it cannot run on shards.\n"
+            "  synchronize sharded replicas with diloco, local_sgd, dpsgd, powersgd, top_k or a similar strategy"
+        )
+
+
+def is_elementwise(strategy: Strategy) -> bool:
+    """Return whether the result of `strategy` is independent of how the model is sharded."""
+    return strategy.effect in ("exact", "late", "local") and not strategy.requirements.timing_dependent
+
+
+def replica_context(ctx: Context, peers: Sequence[Sequence[int]]) -> Context:
+    """Return a context whose workers are the ranks that hold this rank's shard. All workers must call this.
+
+    Args:
+        peers: For each shard, the ranks that hold it, in replica order.
+    """
+    return cast("Context", _ReplicaContext(ctx, peers))
+
+
+class _ReplicaContext:
+    """Renumbers ranks and groups, and forwards the clock, queues and tasks to the parent context."""
+
+    def __init__(self, parent: Context, peers: Sequence[Sequence[int]]) -> None:
+        self._parent, self._peers = parent, peers
+        own = next(ranks for ranks in peers if parent.rank in ranks)
+        self.rank, self.nodes = own.index(parent.rank), tuple(parent.nodes[rank] for rank in own)
+        self.num_workers = self.world_size = len(own)
+        self.workers = self.everyone = self.group(range(len(own)))
+        self.control_plane = copy.copy(parent.control_plane)
+        self.control_plane.elastic = False  # a replica cannot continue without one of its shards
+
+    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+        groups = [self._parent.group([row[rank] for rank in ranks]) for row in self._peers]
+        return next((group for group in groups if group is not None), None)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("mesh", "datagrams", "node_shared_tensor"):
+            raise StrategyError(f"a strategy that runs on shards cannot use Context.{name}")
+        return getattr(self._parent, name)
+
+
+class ShardHooks(StepHooks):
+    """Forwards to the hooks of a strategy that was attached to local shards, passing gradients back and forth.
+
+    The strategy sees gradients only after backward, once they have been reduced within the replica.
+
+    Args:
+        inner: The strategy's hooks.
+        loop: The loop that it was attached to.
+    """
+
+    def __init__(self, inner: StepHooks, loop: TrainingLoop, shards: LocalShards) -> None:
+        self._inner, self._shards, self._parameters = inner, shards, trainable_parameters(loop.model)
+        vars(self).update(owns_step=inner.owns_step, sums_gradients=inner.sums_gradients)
+
+    def before_forward(self) -> None:
+        self._inner.before_forward()
+
+    def observe(self, loss: Tensor) -> None:
+        self._inner.observe(loss)
+
+    def after_backward(self) -> None:
+        self._shards.refresh_views()
+        for parameter in reversed(self._parameters):
+            if parameter.grad is not None:
+                self._inner.on_grad_ready(parameter, last=True)
+        self._inner.after_backward()
+        self._shards.push_gradients()
+
+    def before_step(self) -> None:
+        self._shards.refresh_views()
+        self._inner.before_step()
+        self._shards.push_gradients()
+
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        def push_and_step() -> Any:
+            self._shards.push_gradients()
+            return optimizer_step()
+
+        self._inner.step(push_and_step)
+
+    def after_step(self) -> None:
+        self._inner.after_step()
+        self._shards.release_gradients()
+
+    def step_metrics(self) -> Mapping[str, float]:
+        return self._inner.step_metrics()
+
+    def apply_pending_updates(self) -> None:
+        self._inner.apply_pending_updates()
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._inner.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._inner.load_state_dict(state)
+
+    def finish(self) -> None:
+        self._inner.finish()
+
+    def close(self) -> None:
+        self._inner.close()

@@ -1,0 +1,169 @@
+"""Types and validation for strategy options, which are the fields of a frozen dataclass.
+
+period: Count = 4                            an integer >= 1
+density: Proportion = 0.01                   in (0, 1]
+bucket_size: Size | None = 25 * 2**20        bytes, written with a unit, or none
+levels: Annotated[int, Range(1, 127)] = 7
+delay: int = 0                               numbers without a range must be >= 0
+order: Literal["first", "last"] = "first"
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import types
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import Field, dataclass, fields
+from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, get_type_hints
+
+import pydantic
+
+from geartrain.common.errors import StrategyError
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
+from geartrain.common.spec_string import MAX_FLOAT_OPTION
+
+
+@dataclass(frozen=True)
+class Range:
+    """Bounds for a numeric option. `min` and `max` are inclusive; `above` and `below` are exclusive."""
+
+    min: float | None = None
+    max: float | None = None
+    above: float | None = None
+    below: float | None = None
+
+    def __str__(self) -> str:
+        if self.min is not None and self.max is not None:
+            return f"{self.min} to {self.max}"
+        bounds = {
+            "{} or more": self.min,
+            "a number above {}": self.above,
+            "at most {}": self.max,
+            "below {}": self.below,
+        }
+        return " and ".join(template.format(bound) for template, bound in bounds.items() if bound is not None)
+
+
+Count = Annotated[int, Range(1)]
+"""An integer option that must be at least 1."""
+RankCount = Annotated[int, Range(1, MAX_RANKS)]
+"""A number of processes or nodes, at least 1."""
+Positive = Annotated[float, Range(above=0)]
+"""A number above 0."""
+Momentum = Annotated[float, Range(0, below=1)]
+"""The decay factor of a moving average, in [0, 1)."""
+Proportion = Annotated[float, Range(above=0, max=1)]
+"""A fraction in (0, 1]."""
+Size = Annotated[int, "size", Range(1)]
+"""A size of at least 1 byte. In strategy strings it is written with a unit, e.g. `25MiB`."""
+
+
+@dataclass(frozen=True)
+class OptionType:
+    """The values that an option of a strategy or workload accepts.
+
+    Attributes:
+        type: `int`, `float`, `bool`, `str`, or a `Literal` of strings.
+        optional: Whether None is allowed.
+        is_size: Whether the option is a size in bytes.
+        range: Bounds for numeric values.
+    """
+
+    type: Any
+    optional: bool = False
+    is_size: bool = False
+    range: Range = Range(0)
+
+    def __str__(self) -> str:
+        if self.is_size:
+            text = "a size in bytes, as text with its unit (like 25MiB)"
+        elif self.choices:
+            text = " or ".join(str(choice) for choice in self.choices)
+        else:
+            descriptions = {bool: "true or false", int: "an integer", float: "a number", str: "a string"}
+            text = descriptions.get(self.type, f"a {getattr(self.type, '__name__', self.type)}")
+        return f"{text}, or none" if self.optional else text
+
+    @property
+    def choices(self) -> tuple[Any, ...]:
+        """The allowed values of a `Literal` option. Empty for other types."""
+        return get_args(self.type) if get_origin(self.type) is Literal else ()
+
+    def validation_error(self, value: Any) -> str:
+        """Return what is wrong with `value`, as in "is too small; give 1 or more", or "" if it is valid.
+
+        Options of other types than those listed for `type` are left to their owner to check.
+        """
+        if value is None:
+            return "" if self.optional else f"does not fit; give {self}"
+        if not self.choices and self.type not in (int, float, bool, str):
+            return ""
+        try:
+            _validator(self).validate_python(value, strict=True)
+        except pydantic.ValidationError as error:
+            return self._format_validation_error(error.errors()[0]["type"], value)
+        return ""
+
+    @property
+    def max_magnitude(self) -> float:
+        """The largest magnitude of a number, whatever `range` allows."""
+        return MAX_INT_OPTION if self.type is int and not self.is_size else MAX_FLOAT_OPTION
+
+    def _format_validation_error(self, error_type: str, value: Any) -> str:
+        if "_than" not in error_type:
+            return f"does not fit; give {self}"
+        if abs(value) > self.max_magnitude:
+            return "is too large; give a smaller number"
+        if math.isnan(value):
+            return "is not a finite number; give one"
+        return f"is too {'small' if error_type.startswith('greater') else 'large'}; give {self.range}"
+
+
+@functools.cache
+def _validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
+    if option.type not in (int, float):
+        return pydantic.TypeAdapter(option.type)
+    bounds, limit = option.range, option.type(option.max_magnitude)
+    lowest = -limit if bounds.min is None else max(bounds.min, -limit)
+    highest = limit if bounds.max is None else min(bounds.max, limit)
+    bounded: Any = Annotated[option.type, pydantic.Field(ge=lowest, le=highest, gt=bounds.above, lt=bounds.below)]
+    return pydantic.TypeAdapter(bounded)
+
+
+def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:
+    """Return the dataclass fields of a strategy class."""
+    return fields(strategy_cls)
+
+
+def option_types(strategy_cls: type) -> Mapping[str, OptionType]:
+    """Return the `OptionType` of each option of a strategy class, by name."""
+    return _cached_option_types(cast("Hashable", strategy_cls))
+
+
+@functools.cache
+def _cached_option_types(strategy_cls: Any) -> Mapping[str, OptionType]:
+    hints = get_type_hints(strategy_cls, include_extras=True)
+    return {field.name: _parse_annotation(hints[field.name]) for field in option_fields(strategy_cls)}
+
+
+def _parse_annotation(hint: Any) -> OptionType:
+    alternatives = get_args(hint) if get_origin(hint) in (Union, types.UnionType) else (hint,)
+    base_type, *annotations = next(
+        get_args(p) if get_origin(p) is Annotated else (p,) for p in alternatives if p is not type(None)
+    )
+    ranges = [annotation for annotation in annotations if isinstance(annotation, Range)]
+    return OptionType(base_type, type(None) in alternatives, "size" in annotations, ranges[-1] if ranges else Range(0))
+
+
+def validate_options(strategy: Any) -> None:
+    """Raise `StrategyError` if an option has the wrong type, is not a valid choice, or is out of range."""
+    for key, option_type in option_types(type(strategy)).items():
+        value = getattr(strategy, key)
+        if problem := option_type.validation_error(value):
+            raise StrategyError(f"{strategy.name}: {key}={value!r} {problem}")
+
+
+def invalid_option_error(name: str, key: str, value: Any, option_type: OptionType) -> StrategyError:
+    """Return the error for an invalid `value` of option `key` of strategy `name`."""
+    return StrategyError(f"{name}: {key}={value!r} does not fit; give {option_type}")

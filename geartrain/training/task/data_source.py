@@ -1,0 +1,132 @@
+"""`DataSource`, a dataset together with the options for turning it into batches."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
+
+from geartrain.common.errors import TaskError
+from geartrain.training.task.batch import Batch, SplitFn
+from geartrain.training.task.rng import fork_rng
+
+
+@dataclass(frozen=True, eq=False)
+class DataSource:
+    """A dataset and how to load it. See `Task` for the options.
+
+    Args:
+        data: A map-style or iterable dataset, or a function that returns one.
+        task_argument_name: The name of the dataset in error messages.
+    """
+
+    data: Any
+    collate_fn: Callable[[list[Any]], Any] | None = None
+    split_batch: SplitFn | None = None
+    shuffle: bool = True
+    loader_workers: int = 0
+    task_argument_name: str = "train_data"
+
+    def __post_init__(self) -> None:
+        if not self._is_lazy:
+            _check_dataset(self.task_argument_name, self.data)
+
+    @classmethod
+    def from_tensors(cls, *tensors: Tensor) -> DataSource:
+        """Return a source of in-memory tensors with samples along dim 0."""
+        return cls(TensorDataset(*tensors))
+
+    @property
+    def _is_lazy(self) -> bool:
+        return isinstance(self.data, type) or (callable(self.data) and not hasattr(self.data, "__getitem__"))
+
+    @cached_property
+    def dataset(self) -> Any:
+        """The dataset. A function that creates it is called once per process, with the same seed in each."""
+        if not self._is_lazy:
+            return self.data
+        with fork_rng(0):
+            return _check_dataset(self.task_argument_name, self.data())
+
+    @cached_property
+    def size(self) -> int | None:
+        """The number of samples, or None for an iterable dataset."""
+        return len(self.dataset) if _is_map_style(self.dataset) else None
+
+    @property
+    def is_plain_tensors(self) -> bool:
+        """Whether a batch can be loaded by indexing tensors, without running user code."""
+        return type(self.dataset) is TensorDataset and self.collate_fn is None
+
+    def copy_dataset(self) -> Any:
+        """Return a deep copy of the dataset. Raises `TaskError` if it cannot be copied."""
+        dataset = self.dataset
+        # Hugging Face streams refer to a global cache, which grows while it is copied in a new thread or process.
+        hub = sys.modules.get("huggingface_hub.hf_file_system")
+        cache = getattr(getattr(hub, "HfFileSystem", None), "_cache", None)
+        try:
+            return copy.deepcopy(dataset, {id(cache): cache})
+        except TypeError as error:
+            if not self._is_lazy:
+                raise TaskError(
+                    f"{self.task_argument_name} cannot be copied: {error}; pass a function that creates it"
+                ) from error
+        with fork_rng(0):
+            return self.data()
+
+    def load(self, indices: Tensor) -> Any:
+        """Return the collated samples of a map-style dataset at the given 1D `indices`."""
+        dataset = self.dataset
+        if self.is_plain_tensors:
+            return dataset[indices]
+        if get_many := getattr(dataset, "__getitems__", None):
+            return self.collate(get_many(indices.tolist()))
+        return self.collate([dataset[index] for index in indices.tolist()])
+
+    def collate(self, samples: list[Any]) -> Any:
+        """Merge samples into a batch."""
+        return (self.collate_fn or default_collate)(samples)
+
+    def unshuffled_batches(self, batch_size: int) -> Iterator[Batch]:
+        """Yield every sample once, without shuffling. The last batch may be smaller."""
+        if self.size is not None:
+            for indices in torch.arange(self.size).split(batch_size):
+                yield Batch(self.load(indices), len(indices))
+            return
+        stream = (sample for sample in self.copy_dataset())  # iterating may change the dataset's state
+        while samples := list(itertools.islice(stream, batch_size)):
+            yield Batch(self.collate(samples), len(samples))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {field.name: getattr(self, field.name) for field in fields(self)}  # without a lazily created dataset
+
+
+def _is_map_style(dataset: Any) -> bool:
+    return not isinstance(dataset, IterableDataset) and hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+
+
+def _check_dataset(argument: str, dataset: Any) -> Any:
+    """Return `dataset`, or raise `TaskError` if it is not usable as one."""
+    if isinstance(dataset, DataLoader):
+        fix = "pass its dataset and collate_fn, since geartrain makes the batches"
+    elif isinstance(dataset, Mapping):
+        fix = "pass one dataset, such as data['train']"
+    elif isinstance(dataset, tuple) and all(isinstance(item, Tensor) for item in dataset):
+        fix = "wrap the tensors in a torch.utils.data.TensorDataset"
+    elif isinstance(dataset, Iterator) and not isinstance(dataset, IterableDataset):
+        fix = "it can be read only once, so wrap it in a torch.utils.data.IterableDataset"
+    elif isinstance(dataset, str | bytes) or not (_is_map_style(dataset) or isinstance(dataset, Iterable)):
+        fix = "pass a Dataset with __getitem__ and __len__, or an IterableDataset"
+    elif _is_map_style(dataset) and len(dataset) == 0:
+        fix = "it is empty and needs at least one sample"
+    else:
+        return dataset
+    raise TaskError(f"{argument} is a {type(dataset).__name__}; {fix}")

@@ -1,0 +1,54 @@
+"""Tests that every file reading problem raises the caller's error class and names the file."""
+
+import os
+
+import pytest
+
+from geartrain.common.errors import ClusterError, ConfigurationError
+from geartrain.common.input_files import read_json, read_text, read_toml, record_input_file, track_input_files
+
+
+@pytest.mark.parametrize(
+    ("content", "words"),
+    [
+        (b"\xff\xfe", r"not UTF-8 text: .* at byte 0"),
+        (b"a = ", "is not valid TOML"),
+        (b"a = " + b"[" * 5000, "nested too deeply|is not valid TOML"),
+        (b"#" * (2**22 + 1), "such a file has at most 4,194,304"),
+    ],
+)
+def test_invalid_toml_raises(content, words, tmp_path):
+    (tmp_path / "a.toml").write_bytes(content)
+    with pytest.raises(ClusterError, match=words) as caught:
+        read_toml(tmp_path / "a.toml", "cluster file", ClusterError)
+    assert "a.toml" in str(caught.value)
+
+
+@pytest.mark.parametrize("text", ["{", "[" * 100_000, '{"a": NaN}', '{"a": 1e999}', '{"a": Infinity}', "9" * 6000])
+def test_invalid_json_or_number_raises(text, tmp_path):
+    (tmp_path / "a.json").write_text(text)
+    with pytest.raises(ConfigurationError, match=r"a.json' is not a valid table of times"):
+        read_json(tmp_path / "a.json", "table of times", ConfigurationError)
+
+
+def test_unreadable_path_raises(tmp_path):
+    os.mkfifo(tmp_path / "pipe")  # reading it would block
+    for path, words in ((tmp_path / "none", "No such file"), (tmp_path, "it is a folder"), ("a\0b", "null byte")):
+        with pytest.raises(ConfigurationError, match=f"cannot read cluster file .*{words}"):
+            read_text(path, "cluster file", ConfigurationError)
+    for path in (tmp_path / "pipe", "/dev/zero"):
+        with pytest.raises(ConfigurationError, match="it is no regular file"):
+            read_text(path, "cluster file", ConfigurationError)
+
+
+def test_input_files_are_fingerprinted_by_content(tmp_path):
+    path = tmp_path / "a.py"
+    found = []
+    for text in ("one", "two", "one"):
+        path.write_text(text)
+        with track_input_files() as files:
+            record_input_file(path)
+        found.append(files[str(path)])
+    assert found[0] == found[2] != found[1]
+    record_input_file(path)  # not recorded outside the block
+    assert len(files) == 1

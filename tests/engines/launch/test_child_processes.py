@@ -1,0 +1,119 @@
+"""Child processes end with their parent, leave nothing behind and start as they would under torchrun."""
+
+import multiprocessing
+import os
+import signal
+import time
+from pathlib import Path
+
+import altair as alt
+import pytest
+
+from geartrain.analysis.report.rendering import render_svg
+from geartrain.common.errors import RankFailed
+from geartrain.engines.launch import child_processes
+from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
+from geartrain.engines.launch.cleanup import ProcessIdentity
+from geartrain.engines.launch.local_launcher import launch, start_fork_server
+from geartrain.engines.launch.restart_tracker import exited_for_restart
+from geartrain.engines.real.engine import launch_script
+from geartrain.engines.simulated.script import rank_processes
+from geartrain.engines.simulated.script.run import simulate_script
+from geartrain.perf.cluster.load import load_cluster
+
+pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
+
+START_WORKER = """
+import os, pathlib, signal, subprocess
+worker = subprocess.Popen(["sleep", "60"])
+pathlib.Path("pids").write_text(f"{os.getpid()} {worker.pid}")
+"""
+
+
+def simulate(source):
+    Path("script.py").write_text(source)
+    return simulate_script("script.py", [], load_cluster("ethernet-1g"), 1)
+
+
+def assert_all_exit():
+    pids, deadline = [int(pid) for pid in Path("pids").read_text().split()], time.monotonic() + 10
+    while (alive := list(filter(ProcessIdentity.from_pid, pids))) and time.monotonic() < deadline:
+        time.sleep(0.02)
+    for pid in alive:
+        os.kill(pid, signal.SIGKILL)
+    assert not alive
+
+
+@pytest.mark.parametrize("portable", [False, True])
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGKILL"])
+def test_simulated_rank_and_its_workers_end_with_the_parent(workdir, monkeypatch, name, portable):
+    if portable:
+        monkeypatch.setattr(child_processes, "IS_LINUX", False)
+    source = f"{START_WORKER}os.kill(os.getppid(), signal.{name})\nsum(range(10**10))"  # holds the GIL
+    assert ChildProcess("fork", lambda: simulate(source)).wait(60)
+    assert_all_exit()
+
+
+def test_workers_end_with_a_simulated_rank_that_exits(workdir):
+    simulate(f"{START_WORKER}os._exit(0)")
+    assert_all_exit()
+
+
+def test_stopped_simulated_rank_is_reported_as_stopped(workdir, monkeypatch):
+    monkeypatch.setattr(rank_processes, "IDLE_TIMEOUT", 0.5)
+    with pytest.raises(RankFailed, match="rank 0 was stopped by a signal"):
+        simulate(f"{START_WORKER}os.kill(os.getpid(), signal.SIGSTOP)")
+    assert_all_exit()
+
+
+def test_child_that_ignores_sigterm_is_killed():
+    def ignore_and_sleep(ready):
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        ready.send(True)
+        time.sleep(60)
+
+    reader, writer = multiprocessing.Pipe()
+    child = ChildProcess("fork", ignore_and_sleep, writer)
+    assert reader.recv()
+    stop_processes([child], grace=0.1)
+    assert child.wait(0) == -signal.SIGKILL
+
+
+LIKE_A_NEW_INTERPRETER = """
+import multiprocessing, os, pathlib, numpy, torch
+assert multiprocessing.get_start_method(allow_none=True) is None
+assert torch.get_num_threads() == 2
+pathlib.Path("random" + os.environ["RANK"]).write_text(f"{torch.initial_seed()} {numpy.random.rand()}")
+if multiprocessing.get_start_method() == "fork":
+    assert list(torch.utils.data.DataLoader(range(2), num_workers=1, collate_fn=lambda rows: rows[0])) == [0, 1]
+"""
+
+
+def test_script_has_default_start_method_own_seeds_and_requested_threads(workdir, monkeypatch):
+    start_fork_server()
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    Path("script.py").write_text(LIKE_A_NEW_INTERPRETER)
+    launch_script("script.py", ranks=2)
+    assert len({value for path in workdir.glob("random*") for value in path.read_text().split()}) == 4
+
+
+def test_run_folder_is_private_and_removed():
+    class InspectFolder:
+        def run(self, rank):
+            return rank.job.folder, os.stat(rank.job.folder).st_mode & 0o777
+
+    ((folder, mode),) = launch(InspectFolder(), ["worker"]).results
+    assert mode == 0o700 and not os.path.exists(folder)
+
+
+def test_exit_for_restart_at_step_zero_counts():
+    assert exited_for_restart([None, {"left": 0}])
+    assert not exited_for_restart([None, {"left": None}])
+
+
+@pytest.mark.extended
+def test_forked_child_renders_a_chart_after_its_parent_did(workdir):
+    chart = alt.layer(alt.Chart(alt.Data(values=[{}])).mark_point())
+    expected = render_svg(chart)
+    assert ChildProcess("fork", lambda: Path("chart.svg").write_text(render_svg(chart))).wait(60) == 0
+    assert Path("chart.svg").read_text() == expected

@@ -1,0 +1,93 @@
+"""Tests the detection of ranks whose collectives match but come from different steps or lines."""
+
+import pytest
+
+from geartrain.common.errors import RankFailed
+from geartrain.engines.simulated.desync_detector import CollectiveCallSite, DesyncDetector
+
+PREAMBLE = """
+import torch, torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+model = DistributedDataParallel(torch.nn.Linear(4, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+"""
+
+
+def test_skipped_backward_is_reported_without_failing_run(simulate):
+    record = simulate(f"""{PREAMBLE}
+for step in range(6):
+    if rank == 1 and step == 3:
+        continue
+    model(torch.ones(2, 4)).sum().backward()
+    optimizer.step()
+if rank == 1:
+    model(torch.ones(2, 4)).sum().backward()
+""")
+    (finding,) = record.findings
+    assert "ranks were in different steps when they met in all_reduce" in finding
+    assert "rank 0  step = 3" in finding and "rank 1  step = 4" in finding and "skipped a backward" in finding
+
+
+def test_extra_optimizer_step_is_reported_with_later_failure(simulate):
+    with pytest.raises(RankFailed, match=r"(?s)ended while others wait.*noticed before: .*after 1 optimizer steps"):
+        simulate(f"""{PREAMBLE}
+def train(skip):
+    model(torch.ones(2, 4)).sum().backward()
+    if not skip:
+        optimizer.step()
+for _ in range(3):
+    train(skip=rank == 1)
+if rank == 0:
+    dist.barrier()
+""")
+
+
+def test_constant_rank_differences_are_not_reported(simulate):
+    record = simulate(f"""{PREAMBLE}
+share = 10 * rank
+for step in range(4):
+    share += 1 + rank
+    if rank == 0:
+        dist.broadcast(torch.ones(2), src=0)
+    else:
+        dist.broadcast(torch.zeros(2), src=0)
+    model(torch.ones(2, 4)).sum().backward()
+    optimizer.step()
+""")
+    assert record.findings == []
+
+
+def test_collectives_from_mismatched_lines_are_reported():
+    alignment, group = DesyncDetector(), object()
+
+    def meet(sequence: int, *lines: int) -> None:
+        for rank, line in enumerate(lines):
+            alignment.record_collective(
+                group, 2, sequence, f"all_reduce #{sequence}", rank, CollectiveCallSite(0, (("train.py", line, "f"),))
+            )
+
+    meet(0, 10, 10)
+    meet(1, 11, 11)
+    assert alignment.findings() == []
+    meet(2, 10, 11)
+    meet(3, 11, 10)
+    (finding,) = alignment.findings()
+    assert "different calls of the program when they met in all_reduce #2" in finding and finding.endswith("2 times")
+
+
+def test_group_indices_are_not_treated_as_counters():
+    """In a mesh, the ranks of one group share an index that differs between groups."""
+    alignment, place = DesyncDetector(), (("train.py", 10, "f"),)
+    for sequence in range(3):
+        for group, ranks in enumerate(((0, 1), (2, 3))):
+            for rank in ranks:
+                alignment.record_collective(
+                    group, 2, sequence, "all_reduce", rank, CollectiveCallSite(0, place, {"group": group})
+                )
+        for rank in range(4):
+            alignment.record_collective(
+                "all", 4, sequence, "all_reduce", rank, CollectiveCallSite(0, place, {"group": rank // 2})
+            )
+    assert alignment.findings() == []
