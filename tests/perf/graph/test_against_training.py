@@ -1,5 +1,6 @@
 """Compares step graphs with the collectives and allocations of PyTorch while it trains Transformers models."""
 
+import time
 from collections import Counter
 from contextlib import nullcontext
 from functools import cache, partial
@@ -138,12 +139,18 @@ class LiveStorages(DispatchMode):
         if not func.is_view:
             tensors = tensors_in((args, kwargs, output))
             self.storages.update(t.untyped_storage() for t in tensors if type(t) is torch.Tensor and not t.is_meta)
-            self.peak = max(self.peak, sum(storage.nbytes() for storage in self.storages))
+            if self.live_bytes() > self.peak:
+                time.sleep(0.002)  # Gloo's threads free the buffers of finished collectives when they next run
+                self.peak = max(self.peak, self.live_bytes())
         return output
+
+    def live_bytes(self):
+        return sum(storage.nbytes() for storage in self.storages)
 
 
 def measure_peaks(runs, ctx):
-    return [second_step(strategy, task, ctx, LiveStorages).peak for strategy, task in runs]
+    """Return the lower of two peaks for each run, because a buffer that is freed late can only raise one."""
+    return [min(second_step(strategy, task, ctx, LiveStorages).peak for _ in range(2)) for strategy, task in runs]
 
 
 MEMORY_CASES = [
@@ -167,6 +174,7 @@ KNOWN_MISSES = [
 
 @pytest.mark.multi
 @pytest.mark.extended
+@pytest.mark.timeout(400)
 def test_peak_memory_is_within_five_percent_of_real_processes():
     """Model state dominates with short sequences, and activations with long ones."""
     cases = [(model, 2, options, seq_len) for model, options in MEMORY_CASES for seq_len in (4, 48)]
