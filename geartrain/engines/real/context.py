@@ -124,7 +124,7 @@ class RealBackgroundTask(BackgroundTask):
 
 
 def _raise_store_unavailable(name: str) -> Any:
-    raise ConfigurationError("a script's own loop has no store for ledgers and datagrams; only a `Training` has one")
+    raise ConfigurationError("a script's own loop has no store for control logs and datagrams; only a `Trainer` does")
 
 
 @dataclass(frozen=True, kw_only=True)

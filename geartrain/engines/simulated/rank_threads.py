@@ -196,7 +196,7 @@ class RankThreads:
         """Resample a rank's compute jitter at the start of a step."""
         self._speed_samplers[rank].resample()
 
-    def switch_links(self, thread: SimThread) -> None:
+    def on_thread_switch(self, thread: SimThread) -> None:
         previous = self._running
         if previous is thread:
             return

@@ -47,7 +47,7 @@ class RankState:
 
     rank: int
     log: RankLog
-    table: ProcessGroupTable = field(default_factory=ProcessGroupTable)
+    process_group_table: ProcessGroupTable = field(default_factory=ProcessGroupTable)
     step: int | None = None
     resample_speed: Callable[[], None] | None = None  # set if the speed varies; for programs that mark no steps
     context: Any = None  # the rank's `Context`, once created

@@ -54,7 +54,7 @@ class _BlockCall:
         hidden_states: Input hidden states.
         producer: Block that produced `hidden_states`.
         dependent_storages: Storages that depend position-wise on `hidden_states`.
-        colwise_layers, rowwise_layers: Linear layers that enter and leave a tensor-parallel region.
+        columns, rows: Linear layers that enter and leave a tensor-parallel region.
         parameters: Parameters applied to the hidden states.
         is_positionwise: Whether all operators so far were position-wise.
         needs_full_output: Whether anything but a later sequence-parallel block reads the output.

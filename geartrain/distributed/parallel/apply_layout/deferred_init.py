@@ -130,7 +130,7 @@ def _tensor_checksum(tensor: Tensor) -> int:
 
 @dataclass(frozen=True)
 class _RecordedView:
-    """A tensor, as a view of the storage that `producer_op` produces."""
+    """A tensor, as a view of the storage that `source` produces."""
 
     source: _RecordedOp
     dtype: torch.dtype

@@ -62,7 +62,7 @@ class SimulationStopped(BaseException):
 class ThreadSwitchListener(Protocol):
     """Receives a callback on every thread switch, in order to swap per-rank state."""
 
-    def switch_links(self, thread: SimThread) -> None: ...
+    def on_thread_switch(self, thread: SimThread) -> None: ...
 
 
 class SimEvent:
@@ -598,7 +598,7 @@ class Scheduler:
 
     def _notify_switch(self, thread: SimThread) -> None:
         if self.listener is not None:
-            self.listener.switch_links(thread)
+            self.listener.on_thread_switch(thread)
 
 
 def _clock_read_seconds(reads: int) -> float:
