@@ -1,4 +1,4 @@
-"""Builds the grid of runs that `compare` executes."""
+"""Builds the runs that `geartrain.compare` executes: one per strategy, cluster and worker count."""
 
 from __future__ import annotations
 
@@ -30,18 +30,21 @@ from geartrain.training.task.preflight import validate_task
 _Value = TypeVar("_Value")
 
 DEFAULT_TASK_STEPS, DEFAULT_STEPS_WITH_TARGET = 50, 500
-"""Default number of steps for a task, without and with a target."""
+"""Default training steps per compared run, and the default limit when training to a target loss or metric."""
 
 MIN_WORKLOAD_STEPS, MAX_WORKLOAD_STEPS = 2, 200
-"""Bounds on a workload's default steps after warm-up, which cover full cycles of all strategies if possible."""
+"""Bounds on the default number of timed steps when a model is simulated without training it.
+
+Within them, the number covers whole synchronization periods of all compared strategies if possible.
+"""
 
 MAX_PERIOD_COVERED_BY_DEFAULT = 1000
-"""The default number of steps grows to cover a strategy's period if it is at most this long."""
+"""Longest synchronization period, in steps, that a comparison's default length is extended to cover."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ComparisonGridOptions:
-    """Options shared by all runs of a grid: length, targets and outputs. See `geartrain.compare`.
+    """Options shared by all runs of a comparison: steps, stopping criteria and outputs. See `geartrain.compare`.
 
     Args:
         resized_from: The previous worker counts, when resuming with different ones.
@@ -88,7 +91,7 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGridOptions) -
     # Keep duplicates, so that the grid can reject them.
     strategies = [run.strategy for run in runs if (run.cluster, run.workers) == (first.cluster, first.workers)]
     batches = {run.workers: run.batch for run in runs}
-    model_bytes = _validate_and_size_models(first, task, batches, options)
+    model_bytes = _validate_and_estimate_model_bytes(first, task, batches, options)
     task_notes = validate_task(task, max(batches.values()), options.seed)
     engine_factory = _make_engine_factory(runs, options)
     return ComparisonGrid(
@@ -143,7 +146,7 @@ def _parse_list(
 
 
 def _as_meta_tensor_task(run: RunConfig) -> Task:
-    """Wrap the run's workload as a task that runs on meta tensors."""
+    """Wrap the run's timing-only model description as a `Task`, so that the trainer can run it on meta tensors."""
     assert run.workload is not None, "a run has a workload or a task"
     return WorkloadTask(run.workload)
 
@@ -164,7 +167,7 @@ def _num_parallel_jobs(run: RunConfig, options: ComparisonGridOptions, model_byt
     return max_parallel_runs(2 * model_bytes) if run.engine == "simulated" and IS_POSIX else 1
 
 
-def _validate_and_size_models(
+def _validate_and_estimate_model_bytes(
     run: RunConfig, task: Task, batches: Mapping[int, int], options: ComparisonGridOptions
 ) -> int:
     """Validate the options and return the bytes that the model replicas of one run need.
@@ -223,7 +226,11 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
         if options.charge_evaluation:
             raise ConfigurationError("--charge-evaluation has no effect without --target-metric or --evaluate-every")
         return None
-    if options.target_metric is not None and not isinstance(task, WorkloadTask) and not _has_metric(task, options.seed):
+    if (
+        options.target_metric is not None
+        and not isinstance(task, WorkloadTask)
+        and not _task_has_eval_metric(task, options.seed)
+    ):
         raise ConfigurationError(f"task {task.name!r} has no metric; give --target-loss instead")
     return StoppingTargets(
         loss=options.target_loss,
@@ -233,7 +240,7 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
     )
 
 
-def _has_metric(task: Task, seed: int) -> bool:
+def _task_has_eval_metric(task: Task, seed: int) -> bool:
     try:
         return bool(evaluate_metrics(task, task.build_model(seed)))
     except RunError as error:  # nothing runs yet

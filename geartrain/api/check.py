@@ -1,4 +1,4 @@
-"""`check`, which verifies that strategies train a task as they claim to."""
+"""Implements `geartrain.check`, which tests in simulation that distributed strategies train correctly."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def check(
     cluster: ClusterLike = "ethernet-10g",
     progress: ProgressOption = None,
 ) -> CheckReport:
-    """Check equality with a single process, resuming, bytes sent and declared equivalences, in simulation.
+    """Test in simulation that distributed strategies train a task correctly.
+
+    Training is compared with a single process, with a run resumed from a checkpoint, and with the strategies that are
+    declared equivalent. The bytes sent are compared with the prediction.
 
     Args:
         task: A task's name, "FILE.py:NAME" or a `Task`.

@@ -1,4 +1,4 @@
-"""Factories that create the engine for each cluster of a comparison and describe its compute model."""
+"""Factories for the real, simulated and emulated engines that execute the runs of a strategy comparison."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class RealEngineFactory:
         return RealEngine(None if has_gpu_per_worker(self._max_workers) else "cpu", self._timeout, self._max_restarts)
 
     def report(self) -> list[str]:
-        """Return a note for the user if there are GPUs, but too few."""
+        """Return a note for the user if the runs use the CPU because there are fewer GPUs than workers."""
         from geartrain.engines.real.engine import has_gpu_per_worker
 
         if has_gpu_per_worker(self._max_workers) or not has_gpu_per_worker(1):
@@ -111,7 +111,7 @@ class SimulatedEngineFactory:
         return self.compute_model_name(cluster) == ROOFLINE_COMPUTE_MODEL
 
     def report(self) -> list[str]:
-        """Return notes for the user on the simulation mode and the compute models."""
+        """Return notes for the user on how the runs were simulated and how compute time was estimated."""
         mode_notes = [] if self._task else [META_EXECUTION_NOTE]
         return mode_notes + [line for model in self._compute_models.values() for line in model.report()]
 
@@ -138,7 +138,7 @@ def _load_saved_timings(path: Path) -> TimingTable:
 
 
 class EmulatedEngineFactory(Engine):
-    """Shares one emulated engine among all runs of a grid, so that each network is built once.
+    """Shares one network-emulating engine among all runs of a comparison, so that each network is built once.
 
     Args:
         compute: Compute model whose estimates the ranks sleep for. None uses the real compute time.

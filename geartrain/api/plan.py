@@ -30,7 +30,7 @@ from geartrain.perf.compute.compute import ComputeModel
 from geartrain.perf.trace.run_files import pretty_json
 
 _MAX_REJECTIONS_SHOWN = 16
-"""Maximum number of rejection reasons to print. plan.json lists all of them."""
+"""Maximum number of reasons to print for why the planner rejected strategies. plan.json lists all of them."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -47,7 +47,7 @@ class PlanResult(Result):
 
     @property
     def run(self) -> Run:
-        """The best candidate as a `Run`, which can be predicted, modified or trained."""
+        """The best training configuration found, as a `Run` that can be predicted, modified or trained."""
         request, best = self.plan.request, self.plan.best
         is_task = self.names.kind == "task"
         return Run(
@@ -88,7 +88,7 @@ class PlanResult(Result):
         yield Paragraph(f"\n{TABLE_LEGEND}", "dim")
 
     def records(self) -> list[dict[str, Any]]:
-        """Return one dict for the best candidate and for each runner-up; see `Prediction.records`."""
+        """Return the predicted metrics of the best configuration and of each runner-up, as one dict each."""
         return [
             _most_accurate_prediction(candidate).records()[0] for candidate in (self.plan.best, *self.plan.runners_up)
         ]
@@ -224,12 +224,15 @@ def _status_reporter(progress: ProgressOption) -> Iterator[ProgressFn]:
 
 
 def _most_accurate_prediction(candidate: PlanCandidate) -> Prediction:
-    """Return the candidate's full-scale simulation if it has one, otherwise its analytical prediction."""
+    """Return a configuration's simulated performance if all its ranks were simulated, else the analytical one."""
     return candidate.simulated if candidate.simulated and candidate.fully_simulated else candidate.analytical
 
 
 def _comparable_predictions(candidates: Sequence[PlanCandidate]) -> list[Prediction]:
-    """Return the candidates' predictions that use the same estimator as the first candidate's."""
+    """Return performance predictions that can be compared fairly: either all simulated or all analytical.
+
+    If the first candidate configuration was simulated at full scale, those that were not are left out.
+    """
     if not candidates[0].fully_simulated:
         return [candidate.analytical for candidate in candidates]
     return [_most_accurate_prediction(candidate) for candidate in candidates if candidate.fully_simulated]
@@ -268,7 +271,7 @@ def _describe_faster_strategies(plan: Plan) -> list[str]:
 
 
 def _describe_slower_strategies(plan: Plan) -> list[str]:
-    """Return a single line that lists the convergence-changing strategies whose steps are not faster."""
+    """Return a report line naming the strategies that would affect convergence without making steps faster."""
     descriptions = ", ".join(
         f"{candidate.strategy} {format_time(candidate.score * plan.best.batch)}"
         for candidate in plan.slower_inexact_candidates

@@ -55,7 +55,7 @@ class CallbackProgress:
 
 
 class BarProgress:
-    """Shows a progress bar over the runs of a grid, with the estimated time remaining."""
+    """Shows a progress bar over the runs of a comparison, with the estimated time remaining."""
 
     def __init__(self, progress: RichProgress, task: TaskID) -> None:
         self._progress, self._task = progress, task

@@ -65,7 +65,7 @@ class Run(RunConfig):
     """
 
     def to_spec(self) -> RunSpec:
-        """Return the `RunSpec` used by `predict`, `sweep` and `plan`, with workload and compute model resolved."""
+        """Convert this run to a `RunSpec`, the input of performance prediction, tracing its model if needed."""
         return to_run_specs([self])[0]
 
     def train(
@@ -77,7 +77,7 @@ class Run(RunConfig):
         overwrite: bool = False,
         progress: ProgressOption = None,
     ) -> Comparison:
-        """Execute the run on its engine. A workload is simulated on meta tensors.
+        """Train with this run's strategy and cluster. A timing-only workload is simulated on meta tensors.
 
         Args:
             steps, seed, out, overwrite, progress: See `geartrain.compare`.

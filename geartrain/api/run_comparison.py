@@ -1,4 +1,4 @@
-"""Executes grids of runs for `geartrain.compare` and `Run.train`."""
+"""Executes the training runs of `geartrain.compare` and `Run.train`."""
 
 from __future__ import annotations
 

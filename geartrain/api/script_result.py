@@ -38,7 +38,7 @@ class ScriptRun(Result):
 
     @cached_property
     def summary(self) -> dict[str, Any]:
-        """Summary values with the keys of `geartrain simulate --json`. `time` is that of the slowest rank."""
+        """The run's summary statistics, as `geartrain simulate --json` prints them. `time` is the slowest rank's."""
         return summarise(self.record, self.time_breakdown)
 
     @property

@@ -28,7 +28,7 @@ DEFAULT_STRATEGIES = "synchronous,parameter_server,dear"
 MAX_POINTS = 20_000
 """Maximum points in a sweep, chosen as about what a plot can show and half an hour can compute."""
 
-_AXIS_KEY_BY_ARGUMENT = {"workers": "ranks"}
+_SWEEP_KEY_BY_ARGUMENT = {"workers": "ranks"}
 
 
 def sweep(
@@ -46,7 +46,7 @@ def sweep(
     simulate: bool = False,
     progress: ProgressOption = None,
 ) -> Sweep:
-    """Predict each strategy while varying one or two parameters, to see which wins where and when scaling pays.
+    """Predict the performance of each strategy while varying one or two parameters, such as the bandwidth.
 
     Args:
         vary: Maps one or two parameters to their values, e.g. `{"links.bandwidth": "1Gbit/s..100Gbit/s", "workers": [2,
@@ -67,7 +67,7 @@ def sweep(
     """
     with use_argument_names_in_errors():
         prepared_sweep = prepare_sweep(
-            _axis_strings(vary),
+            _format_sweep_axes(vary),
             workload=workload,
             task=task,
             cluster=user_args.resolve_cluster(cluster),
@@ -166,11 +166,11 @@ def prepare_sweep(
         raise ConfigurationError("a sweep takes one --cluster; vary its values with --vary")
     for axis in axes:
         check_axis(axis, base_specs[0].cluster)
-        _check_option_axis(axis, base_specs)
+        _check_swept_option_exists(axis, base_specs)
     return PreparedSweep(base_specs=base_specs, axes=axes, batch=batch, simulated=simulated)
 
 
-def _axis_strings(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
+def _format_sweep_axes(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
     """Convert `vary` to the `KEY=VALUES` strings that `parse_sweep_axis` accepts."""
     if isinstance(vary, str):
         return [vary]
@@ -179,7 +179,7 @@ def _axis_strings(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[s
             "vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}'
         )
     return [
-        f"{_AXIS_KEY_BY_ARGUMENT.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
+        f"{_SWEEP_KEY_BY_ARGUMENT.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
         for key, values in vary.items()
     ]
 
@@ -189,7 +189,10 @@ def _num_points(axes: Sequence[SweepAxis]) -> int:
 
 
 def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: int | None) -> None:
-    """Raise `ConfigurationError` if the axes are too many, too large, or conflict with each other or the batch."""
+    """Raise `ConfigurationError` if a sweep has too many parameters or points, or conflicting ones.
+
+    Swept parameters may conflict with each other or with a fixed batch size.
+    """
     keys = [axis.key for axis in axes]
     if not 1 <= len(axes) <= 2 or len(set(keys)) < len(keys):
         raise ConfigurationError(f"give --vary once or twice, each with another key, not {', '.join(keys)}")
@@ -205,7 +208,7 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
         raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
 
 
-def _check_option_axis(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
+def _check_swept_option_exists(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
     """Raise `ConfigurationError` if the axis varies an option that none of the strategies has."""
     name = axis.key.removeprefix(STRATEGY_OPTION_PREFIX)
     if axis.key.startswith(STRATEGY_OPTION_PREFIX) and not any(

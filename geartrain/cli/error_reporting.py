@@ -18,11 +18,14 @@ from geartrain.common.flag_names import keep_flag_names_in_errors
 from geartrain.common.usercode.exit_guard import intercept_os_exit
 
 _SCRIPT_ARGS_PARAM = "args"
-"""The parameter that collects a script's own arguments, which may be empty."""
+"""Name of the CLI parameter that holds the arguments for a user's script, where empty strings are allowed."""
 
 
 class CommandGroup(TyperGroup):
-    """The group of all commands. They exit through `typer.Exit`, so any `SystemExit` comes from user code."""
+    """The top-level Typer command group, which handles Ctrl-C, empty arguments and exits in user code.
+
+    Commands exit through `typer.Exit`, so any `SystemExit` comes from user code.
+    """
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
         """Parse the command line, exiting with code 130 on Ctrl-C."""

@@ -10,7 +10,9 @@ from geartrain.engines.launch.multinode.run_command import is_multiprocess_launc
 
 
 def run_on_rank_zero(command: Callable[[], int]) -> int:
-    """Run a command on rank 0, with the other launched processes hosting ranks, and return the exit code.
+    """Under a launcher such as torchrun, run a CLI command only on rank 0 and return its exit code.
+
+    The other processes serve as workers for the training runs that the command starts.
 
     Only rank 0 prints or fails, because launchers report every failed process.
     """

@@ -82,11 +82,14 @@ class TaskError(ConfigurationError):
 
 
 class UntraceableTaskError(TaskError):
-    """A task's step cannot be traced, so it can be trained but not predicted."""
+    """Raised when a task's training step cannot be traced, so its performance cannot be predicted.
+
+    The task can still be trained.
+    """
 
 
 class InsufficientMemoryError(ConfigurationError):
-    """Raised when no plan fits in device memory.
+    """Raised when the planner finds no training configuration that fits in device memory.
 
     Args:
         message: Names the largest memory consumer and possible remedies.

@@ -28,14 +28,17 @@ from geartrain.common.errors import ConfigurationError, GeartrainError
 _T = TypeVar("_T")
 
 MAX_FILE_BYTES = 2**22
-"""Size limit for hand-written files, chosen to fit a link matrix for 400 nodes."""
+"""Size limit for configuration files, large enough for a cluster file with all links between 400 nodes."""
 
 _tracked_files: ContextVar[dict[str, str] | None] = ContextVar("noted", default=None)
 
 
 @contextmanager
 def track_input_files() -> Iterator[dict[str, str]]:
-    """Yield a dict that maps each path passed to `record_input_file` inside the block to its fingerprint."""
+    """Track the files that a run depends on, yielding a dict from each path to a hash of its content.
+
+    Calls to `record_input_file` inside the block fill the dict.
+    """
     files: dict[str, str] = {}
     token = _tracked_files.set(files)
     try:
@@ -45,7 +48,7 @@ def track_input_files() -> Iterator[dict[str, str]]:
 
 
 def record_input_file(path: str | Path) -> None:
-    """Record a file that affects a run but is not stored in its configuration, such as code or timings."""
+    """Record the content hash of a file that a run depends on, such as user code, to detect later changes."""
     files = _tracked_files.get()
     if files is not None:
         files[str(path)] = file_content_hash(Path(path))
@@ -149,7 +152,7 @@ def _parse_bounded_int(text: str) -> int:
 # --- validation ---
 
 
-_EXPECTED_BY_ERROR_TYPE = {
+_EXPECTED_TYPE_BY_PYDANTIC_ERROR = {
     "dataclass_type": "an object",
     "dict_type": "an object",
     "float_type": "a number",
@@ -213,8 +216,8 @@ def _describe_validation_error(details: ErrorDetails) -> str:
         return "required, but missing"
     if kind in ("extra_forbidden", "unexpected_keyword_argument"):
         return "unknown key"
-    if kind in _EXPECTED_BY_ERROR_TYPE:
-        message = f"expected {_EXPECTED_BY_ERROR_TYPE[kind]}"
+    if kind in _EXPECTED_TYPE_BY_PYDANTIC_ERROR:
+        message = f"expected {_EXPECTED_TYPE_BY_PYDANTIC_ERROR[kind]}"
     message = message.replace("Input should be", "expected a number" if "_than" in kind else "expected")
     return f"{message[:1].lower()}{message[1:]}, got {reprlib.repr(details['input'])}"
 

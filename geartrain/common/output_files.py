@@ -121,7 +121,9 @@ def check_output_files(paths: Iterable[Path], overwrite: bool) -> None:
 def output_folder(
     folder: Path | None, names: Iterable[str], *, overwrite: bool, resume: bool | None = None
 ) -> Iterator[None]:
-    """Create and lock an output folder, and check that writing to it loses nothing. Deletes nothing.
+    """Create and lock an output folder, and check that no earlier results would be overwritten by accident.
+
+    This function itself deletes nothing.
 
     Args:
         folder: The folder that the user gave, which may itself be a symbolic link. None if nothing is saved.
@@ -195,7 +197,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
             lock.acquire(blocking=False)
         except Timeout:
             raise TaskError(
-                f"another run is writing to {str(folder)!r} ({_lock_holder(holder_file)})\n"
+                f"another run is writing to {str(folder)!r} ({_read_lock_owner(holder_file)})\n"
                 "  wait until it ends, or give another folder"
             ) from None
         except OSError as error:
@@ -213,7 +215,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
         lock.release()
 
 
-def _lock_holder(holder_file: Path) -> str:
+def _read_lock_owner(holder_file: Path) -> str:
     try:
         return holder_file.read_text(encoding="utf-8", errors="replace")[:100]
     except OSError:

@@ -21,7 +21,7 @@ def has_netlink() -> bool:
 
 
 def require_posix(feature: str) -> None:
-    """Raise `ConfigurationError` on Windows. `feature` is the subject of the message."""
+    """Raise `ConfigurationError` on Windows, with a message that names the unsupported `feature`."""
     if not IS_POSIX:
         raise ConfigurationError(
             f"{feature} needs Linux or macOS.\n"

@@ -104,18 +104,18 @@ def _memory_limits() -> Iterator[int]:
     if memory := host_memory():
         yield memory[1]
     for folder in _cgroup_folders("memory"):
-        limit = _read_limit(folder / "memory.max", folder / "memory.limit_in_bytes")
-        used = _read_limit(folder / "memory.current", folder / "memory.usage_in_bytes")
+        limit = _read_kernel_limit_file(folder / "memory.max", folder / "memory.limit_in_bytes")
+        used = _read_kernel_limit_file(folder / "memory.current", folder / "memory.usage_in_bytes")
         if limit is not None and used is not None:
             yield max(limit - used + _reclaimable_cache_bytes(folder), 0)
 
 
 def _thread_limits() -> Iterator[int]:
-    maps = _read_limit(Path("/proc/sys/vm/max_map_count"))
+    maps = _read_kernel_limit_file(Path("/proc/sys/vm/max_map_count"))
     if maps is not None:
         yield maps // _MEMORY_MAPS_PER_THREAD
     for path in (Path("/proc/sys/kernel/threads-max"), *(folder / "pids.max" for folder in _cgroup_folders("pids"))):
-        limit = _read_limit(path)
+        limit = _read_kernel_limit_file(path)
         if limit is not None:
             yield limit
 
@@ -137,8 +137,8 @@ def _reclaimable_cache_bytes(folder: Path) -> int:
     return int(counts.get("inactive_file", 0))
 
 
-def _read_limit(*paths: Path) -> int | None:
-    """Return the integer in the first existing file, or None if there is no limit."""
+def _read_kernel_limit_file(*paths: Path) -> int | None:
+    """Read a resource limit from the first existing cgroup or /proc file. Return None if there is no limit."""
     for path in paths:
         for line in _read_lines(path):
             return int(line) if line.isdigit() else None

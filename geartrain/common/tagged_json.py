@@ -58,7 +58,7 @@ def _encode(value: Any, default: Callable[[Any], dict[str, Any]]) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else {"$float": str(value)}
     if isinstance(value, list | tuple | set | frozenset | deque):
-        return _tag_collection(value, [_encode(item, default) for item in value])
+        return _encode_collection_with_type_tag(value, [_encode(item, default) for item in value])
     if isinstance(value, bytes):
         return {"$bytes": b64encode(value).decode()}
     if not isinstance(value, Mapping):
@@ -68,7 +68,7 @@ def _encode(value: Any, default: Callable[[Any], dict[str, Any]]) -> Any:
     return {key: _encode(item, default) for key, item in value.items()}
 
 
-def _tag_collection(collection: Any, items: list[Any]) -> Any:
+def _encode_collection_with_type_tag(collection: Any, items: list[Any]) -> Any:
     if isinstance(collection, deque):
         return {"$deque": [items, collection.maxlen]}
     for kind in (tuple, set, frozenset):

@@ -34,14 +34,16 @@ _QUANTITY_PATTERN = re.compile(
 )
 
 
-def _with_prefixes(unit: str, factor: Fraction, binary: bool = True) -> dict[str, Fraction]:
+def _prefixed_unit_factors(unit: str, factor: Fraction, binary: bool = True) -> dict[str, Fraction]:
     prefixes = _DECIMAL_PREFIXES | (_BINARY_PREFIXES if binary else {})
     return {prefix + unit: factor * scale for prefix, scale in prefixes.items()}
 
 
 _BYTES_PER_BIT = Fraction(1, 8)
 _SIZE_UNITS = (
-    _with_prefixes("B", Fraction(1)) | _with_prefixes("bit", _BYTES_PER_BIT) | _with_prefixes("b", _BYTES_PER_BIT)
+    _prefixed_unit_factors("B", Fraction(1))
+    | _prefixed_unit_factors("bit", _BYTES_PER_BIT)
+    | _prefixed_unit_factors("b", _BYTES_PER_BIT)
 )
 _TIME_UNITS = {
     "s": Fraction(1),
@@ -117,11 +119,11 @@ class Quantity:
                 continue
             number = repr(float(quotient)).removesuffix(".0") if quotient.denominator > 1 else str(quotient)
             text = f"{number} {unit}"
-            if len(text) < len(best) and self._parses_to(text, value):
+            if len(text) < len(best) and self._text_parses_to_value(text, value):
                 best = text
         return best
 
-    def _parses_to(self, text: str, value: float) -> bool:
+    def _text_parses_to_value(self, text: str, value: float) -> bool:
         try:
             return self.parse(text) == value
         except UnitError:  # rounded up, past the largest number
@@ -193,7 +195,7 @@ BYTE_SIZE = Quantity(
 )
 FLOP_RATE = Quantity(
     name="compute rate",
-    units=_with_prefixes("FLOP/s", Fraction(1), binary=False),
+    units=_prefixed_unit_factors("FLOP/s", Fraction(1), binary=False),
     example="312 TFLOP/s",
     display_units=("FLOP/s", "kFLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s", "EFLOP/s"),
     round_trip_units=("FLOP/s", "MFLOP/s", "GFLOP/s", "TFLOP/s", "PFLOP/s"),
@@ -202,7 +204,7 @@ FLOP_RATE = Quantity(
 )
 FLOP_COUNT = Quantity(
     name="count of FLOP",
-    units=_with_prefixes("FLOP", Fraction(1), binary=False),
+    units=_prefixed_unit_factors("FLOP", Fraction(1), binary=False),
     example="6 GFLOP",
     display_units=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP"),
     round_trip_units=("FLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP"),
@@ -211,7 +213,7 @@ FLOP_COUNT = Quantity(
 )
 POWER = Quantity(
     name="power",
-    units=_with_prefixes("W", Fraction(1), binary=False),
+    units=_prefixed_unit_factors("W", Fraction(1), binary=False),
     example="700 W",
     display_units=("W", "kW", "MW"),
     round_trip_units=("W", "kW", "MW"),
@@ -229,7 +231,7 @@ PRICE = Quantity(
 )
 SAMPLE_RATE = Quantity(
     name="rate of arriving data",
-    units=_with_prefixes("samples/s", Fraction(1), binary=False),
+    units=_prefixed_unit_factors("samples/s", Fraction(1), binary=False),
     example="50 ksamples/s",
     display_units=("samples/s", "ksamples/s", "Msamples/s"),
     round_trip_units=("samples/s", "ksamples/s", "Msamples/s"),

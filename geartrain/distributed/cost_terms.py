@@ -41,7 +41,7 @@ def local_batch_sizes(placement: Placement, batch: int, shard: DataShardFn = bat
 def set_node_speeds(
     placement: Placement, workload: Workload | None, batch: int, compute_model: ComputeModel
 ) -> Placement:
-    """Set `placement.speeds` if the cluster splits batches by speed, and return `placement`.
+    """Store each node's training speed in `placement` if batches are split in proportion to speed, and return it.
 
     If `workload` is None, speeds are taken from the devices' peak FLOP/s.
     """
@@ -130,7 +130,7 @@ def slowest_worker_compute(
 
 
 MicrobatchSizes = Sequence[tuple[int, list[int]]]
-"""The micro-batches of a step in order, as `(repeat count, micro-batch size of each local batch)`."""
+"""The micro-batches of a step, run-length encoded as `(repeat count, samples per data-parallel rank)`."""
 
 
 def split_microbatches(
@@ -187,15 +187,19 @@ _step_times_cache: LRUCache[StepTimes] = LRUCache(512)
 
 
 def _bucketed_step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel) -> StepTimes:
-    """Return `step_times` plus the time to copy each gradient into its bucket during backward."""
+    """Return per-layer compute times, with backward including the copy of each gradient into its flat bucket."""
 
     def make() -> StepTimes:
-        return _add_bucket_copies(step_times(workload, device, samples, compute_model), workload, device, compute_model)
+        return _add_bucket_copy_times(
+            step_times(workload, device, samples, compute_model), workload, device, compute_model
+        )
 
     return _step_times_cache.get_or_compute((workload, device, samples, IdentityKey(compute_model)), make)
 
 
-def _add_bucket_copies(times: StepTimes, workload: Workload, device: Device, compute_model: ComputeModel) -> StepTimes:
+def _add_bucket_copy_times(
+    times: StepTimes, workload: Workload, device: Device, compute_model: ComputeModel
+) -> StepTimes:
     backward = []
     for seconds, layer in zip(times.backward, workload.layers, strict=True):
         nbytes = (
@@ -387,7 +391,9 @@ def sequential_finish_time(ready: Sequence[float], seconds: Sequence[float]) -> 
 
 
 def check_services(placement: Placement, services: Sequence[ServicePlacement], strategy: object) -> None:
-    """Raise `StrategyError` unless `placement` has exactly the services that `strategy` requires."""
+    """Raise `StrategyError` unless `placement` has the extra ranks, such as parameter servers, that `strategy`
+    needs.
+    """
     if placement.services != tuple(services):
         raise StrategyError(
             f"{strategy} needs {len(services)} service(s) in the placement, which has {len(placement.services)}.\n"

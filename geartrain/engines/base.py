@@ -1,4 +1,4 @@
-"""The `Engine` interface, which runs `main(ctx)` on every rank and returns the logs."""
+"""The `Engine` interface, which runs a function on every rank of a cluster and returns the ranks' logs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from geartrain.training.core.strategy import OnLostWorker
 
 @runtime_checkable
 class HasLostWorkerPolicy(Protocol):
-    """A rank program, such as a `Trainer`, that declares how it handles a lost worker."""
+    """Protocol for a program, such as a `Trainer`, that declares what happens when a worker process dies."""
 
     @property
     def on_lost_worker(self) -> OnLostWorker: ...
@@ -45,7 +45,7 @@ class Engine(ABC):
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
-        """Run `main(ctx)` on `workers` + `len(services)` ranks.
+        """Run `main(ctx)` on every worker and every service rank, such as a parameter server, and return their logs.
 
         Raises RankFailed, DeadlockError, CollectiveMismatch; on Ctrl-C the record so far comes back with `interrupted`
         set.

@@ -1,4 +1,4 @@
-"""Elastic training as a sequence of worker generations, each resuming from a checkpoint.
+"""Elastic training: when nodes fail, leave or join, a new set (generation) of workers resumes from a checkpoint.
 
 If a node dies, progress since the last checkpoint is lost, and the others resume after the `detect` and `restart` times
 of the cluster's `recovery`. If a node leaves or joins, all workers checkpoint after the same step and resume with the
@@ -34,11 +34,11 @@ from geartrain.training.checkpoint.manager import (
 from geartrain.training.trainer import Trainer
 
 DEFAULT_CHECKPOINT_INTERVAL = 10
-"""Chosen default for the steps between checkpoints when a node may be lost."""
+"""Default number of training steps between checkpoints when a node may fail (heuristic)."""
 MAX_RESTARTS_WITHOUT_PROGRESS = 20
-"""Chosen limit on consecutive restarts from the same checkpoint."""
+"""Number of consecutive restarts from the same checkpoint after which training is aborted (heuristic)."""
 MAX_MEMBERSHIP_CHANGES = 10_000
-"""Chosen limit on membership changes while waiting for enough nodes."""
+"""Maximum number of node failures, departures and joins to wait through for enough nodes to train (heuristic)."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ GenerationRunner = Callable[[Trainer, Placement, float], GenerationResult]
 
 @contextmanager
 def with_checkpoints(main: Trainer, every: int) -> Iterator[Trainer]:
-    """Yield `main` with checkpointing enabled, defaulting to a temporary folder and interval `every`."""
+    """Yield a copy of a trainer that saves checkpoints, by default to a temporary folder every `every` steps."""
     with tempfile.TemporaryDirectory(prefix="geartrain-") as folder:
         config = main.checkpoints or CheckpointConfig(folder=Path(folder))
         yield replace(main, checkpoints=replace(config, every=config.every or every))
@@ -90,7 +90,7 @@ class ElasticRun:
         self._restarts: list[Restart] = []
 
     def run(self) -> RunRecord:
-        """Train to the end and return the record merged across restarts. Raise `RankFailed` if that is impossible."""
+        """Train to completion, restarting as nodes change, and return the merged logs. Raise `RankFailed` if stuck."""
         # A strategy that survives lost workers needs a checkpoint only for joins, and saves one then.
         needed = self._main.on_lost_worker != "survives" or self._main.services(self._workers)
         with with_checkpoints(self._main, DEFAULT_CHECKPOINT_INTERVAL if needed else 0) as main:
@@ -229,7 +229,7 @@ class ElasticRun:
         checkpoint: CheckpointMetadata | None,
         time: float,
     ) -> None:
-        """Add the work between two restarts to the run's history, up to its last checkpoint."""
+        """Add the training done between two restarts to the run's history, up to the last checkpoint that it saved."""
         until = max(start_time, checkpoint.moment if checkpoint else 0.0)
         steps = (previous.step if previous else 0, checkpoint.step if checkpoint else 0)
         generation = Generation(

@@ -36,14 +36,14 @@ WORKLOADS: Mapping[str, Callable[[], Workload]] = {
 """Workload factories by preset name."""
 
 WORKLOAD_SOURCES: Mapping[str, str] = {name: preset.source for name, preset in PRESETS.items()}
-"""The source of each preset's model, available without building it."""
+"""The citation for each built-in model, available without building the model."""
 
 HF_PREFIX = "hf:"
 """Prefix that marks the name or path of a Hugging Face configuration."""
 
 
 def get_workload(text: str) -> Workload:
-    """Return the workload named by `text`, building it once per process.
+    """Return the traced training-step costs of the model named by `text`, cached per process.
 
     Args:
         text: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.models.hf_workloads`); or
@@ -58,7 +58,7 @@ def get_workload(text: str) -> Workload:
 
 
 def _source_mtime(name: str) -> int:
-    """Return the modification time in ns of the file in a workload name, or 0 if there is none."""
+    """Return the mtime in ns of the model file that a name such as "model.py:build" refers to, or 0 without a file."""
     path = Path(name.removeprefix(HF_PREFIX) if name.startswith(HF_PREFIX) else name.rpartition(":")[0])
     if name.startswith(HF_PREFIX) and os.path.isdir(path):  # Path.is_dir raises for long names
         path /= "config.json"

@@ -25,7 +25,7 @@ DEFAULT_SEQ_LEN = 512
 
 
 def trace_auto_model(hub_name: str, options: WorkloadOptions, *, name: str) -> Workload:
-    """Return the workload of a configuration in the `transformers` cache or a file, offline.
+    """Trace the training-step costs of a Hugging Face model from its cached or local configuration, offline.
 
     The model is a causal or sequence-to-sequence LM if the configuration says so, and the base model otherwise.
 

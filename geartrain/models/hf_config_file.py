@@ -21,15 +21,15 @@ from geartrain.common.errors import TaskError
 from geartrain.common.input_files import read_text, validate_data, validate_json
 from geartrain.common.resource_limits import MAX_INT_OPTION
 
-_FILE_DESCRIPTION = "Hugging Face configuration"
+_FILE_LABEL_IN_ERRORS = "Hugging Face configuration"
 _CUSTOM_MODEL_HINT = "write a function that makes the model, and give path/file.py:function"
 
 _MAX_LAYERS = 1000  # several times the deepest models; every layer is traced
 _MAX_VALUE_BY_KEY_PATTERN = {r".*_layers?|depths?": _MAX_LAYERS, r".*_experts": 2**14, r"num_labels": 2**20}
-"""Limits, by key pattern, of the counts for which Transformers creates one Python object each."""
+"""Upper limits on layer, expert and label counts in a config, since Transformers creates an object for each."""
 
 _IMPLEMENTATION_KEY_PATTERN = re.compile(r"_?(attn|experts)_implementation(_internal)?")
-_BuiltinImplementation = Literal["eager", "sdpa", "grouped_mm", "batched_mm"] | None
+_AllowedKernelImplementation = Literal["eager", "sdpa", "grouped_mm", "batched_mm"] | None
 
 _PositiveInt = Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
 _NumLayers = Annotated[int, Field(ge=1, le=_MAX_LAYERS)]
@@ -39,13 +39,13 @@ _RopeTheta = Annotated[float, Field(gt=0, strict=True, allow_inf_nan=False)] | N
 
 
 @with_config(ConfigDict(extra="allow"))
-class _AnyConfig(TypedDict):
+class _BaseHFConfigSchema(TypedDict):
     model_type: str
     architectures: Annotated[list[str] | None, Field(default=None)]
 
 
-class _FamilyConfig(_AnyConfig, total=False):
-    """The keys that the built-in model families read. Transformers checks those of other models."""
+class _BuiltinArchitectureSchema(_BaseHFConfigSchema, total=False):
+    """Schema of the `config.json` keys read by the built-in GPT-2, Llama, BERT and T5 implementations."""
 
     n_layer: _NumLayers
     num_layers: _NumLayers
@@ -74,21 +74,21 @@ def read_config(path: Path) -> Mapping[str, Any]:
     """Read a configuration file. Raises `TaskError` if it has no `model_type` or an invalid size."""
     source = repr(str(path))
     config = validate_json(
-        _AnyConfig, read_text(path, "configuration", TaskError), source, _FILE_DESCRIPTION, TaskError
+        _BaseHFConfigSchema, read_text(path, "configuration", TaskError), source, _FILE_LABEL_IN_ERRORS, TaskError
     )
-    _check_common_values(config, source)
+    _check_hf_config_values(config, source)
     return config
 
 
-def _check_common_values(value: Any, source: str, key: str = "") -> None:
+def _check_hf_config_values(value: Any, source: str, key: str = "") -> None:
     """Reject values from which Transformers would build a meaningless model, also in nested configurations."""
     name = key.rpartition(".")[2]
     if isinstance(value, Mapping):
         for child, item in value.items():
-            _check_common_values(item, source, f"{key}.{child}".lstrip("."))
+            _check_hf_config_values(item, source, f"{key}.{child}".lstrip("."))
     elif isinstance(value, list):
         for item in value:
-            _check_common_values(item, source, key)
+            _check_hf_config_values(item, source, key)
     elif name == "rope_theta":
         _validate_against_schema(_RopeTheta, value, source, key)
     elif name in _SIZE_KEYS and value is not None:
@@ -96,8 +96,8 @@ def _check_common_values(value: Any, source: str, key: str = "") -> None:
 
 
 def check_family_config(config: Mapping[str, Any], source: str) -> None:
-    """Raise `TaskError` if a value that a built-in model family reads has the wrong type or is out of range."""
-    validate_data(_FamilyConfig, config, repr(source), _FILE_DESCRIPTION, TaskError)
+    """Raise `TaskError` if a GPT-2, Llama, BERT or T5 configuration has a value of the wrong type or out of range."""
+    validate_data(_BuiltinArchitectureSchema, config, repr(source), _FILE_LABEL_IN_ERRORS, TaskError)
 
 
 def load_transformers_config(path: Path) -> Any:
@@ -125,7 +125,7 @@ def load_transformers_config(path: Path) -> Any:
             raise TaskError(f"{source} names another model, which is not downloaded\n  {_CUSTOM_MODEL_HINT}") from error
         except Exception as error:  # every configuration class has its own checks and exception types
             raise TaskError(
-                f"{source} is not a valid {_FILE_DESCRIPTION}: {' '.join(str(error).split())[:300]}"
+                f"{source} is not a valid {_FILE_LABEL_IN_ERRORS}: {' '.join(str(error).split())[:300]}"
             ) from error
     _strip_code_references(complete, source)  # also check the nested configurations that Transformers derived
     config.name_or_path = str(path.parent)
@@ -133,7 +133,7 @@ def load_transformers_config(path: Path) -> Any:
 
 
 def _strip_code_references(value: Any, source: str, key: str = "") -> Any:
-    """Return a copy of `value` without references to code. Raises `TaskError` for those that cannot be left out."""
+    """Copy a Hugging Face config without entries that would load external code. Raises `TaskError` if one is needed."""
     name = key.rpartition(".")[2]
     if isinstance(value, list):
         return [_strip_code_references(item, source, key) for item in value]
@@ -141,7 +141,7 @@ def _strip_code_references(value: Any, source: str, key: str = "") -> Any:
         # These import packages or download kernels. The default, SDPA, is a fused attention kernel too.
         if isinstance(value, str) and re.fullmatch(r"flash_attention_\d|flex_attention", value):
             return None
-        return _validate_against_schema(_BuiltinImplementation, value, source, key)
+        return _validate_against_schema(_AllowedKernelImplementation, value, source, key)
     if isinstance(value, Mapping):
         return {
             child: _strip_code_references(item, source, f"{key}.{child}".lstrip("."))
@@ -157,7 +157,7 @@ def _strip_code_references(value: Any, source: str, key: str = "") -> Any:
 
 
 def _validate_against_schema(schema: Any, value: Any, source: str, key: str) -> Any:
-    return validate_data(schema, value, source, _FILE_DESCRIPTION, TaskError, key=key)
+    return validate_data(schema, value, source, _FILE_LABEL_IN_ERRORS, TaskError, key=key)
 
 
 @contextmanager

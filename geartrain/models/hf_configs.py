@@ -91,7 +91,7 @@ KNOWN_CONFIGS: Mapping[str, HFConfig] = {
 """Built-in configurations by Hub name."""
 
 _OPTIONAL_ORG_PREFIXES = ("openai-community", "google-bert", "google-t5")
-"""Organizations whose models the Hub also serves without the prefix."""
+"""Hugging Face organizations that may be omitted from model names, as in "gpt2" for "openai-community/gpt2"."""
 
 
 def known_config(hub_name: str) -> HFConfig | None:

@@ -34,7 +34,7 @@ Config = Mapping[str, Any]
 
 
 def hf_workload(hub_name: str, options: WorkloadOptions | None = None, *, name: str = "") -> Workload:
-    """Return the workload of a Hugging Face configuration.
+    """Return the traced training-step costs of the model that a Hugging Face configuration describes.
 
     Args:
         hub_name: A built-in configuration, the path of a `config.json`, or a model in the `transformers` cache.
@@ -69,8 +69,10 @@ def _preset_from_config(config: Config, source: str, num_parameters: int | None 
         raise TaskError(f"{source}: a {kind} configuration gives {error.args[0]}, and this one does not") from None
 
 
-def _check_supported(source: str, config: Config, expected: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` if `config` differs from `expected`. Missing keys are accepted."""
+def _check_architecture_supported(source: str, config: Config, expected: Mapping[str, Any]) -> None:
+    """Raise `ConfigurationError` if a Hugging Face config sets a key to other than its supported value in
+    `expected`.
+    """
     mismatches = [
         f"{key} = {config[key]!r}, not {value!r}" for key, value in expected.items() if config.get(key, value) != value
     ]
@@ -85,7 +87,7 @@ def _check_supported(source: str, config: Config, expected: Mapping[str, Any]) -
 def _gpt2_from_config(config: Config, source: str) -> ModelPreset:
     hidden_size = config["n_embd"]
     intermediate_size = config.get("n_inner") or 4 * hidden_size
-    _check_supported(
+    _check_architecture_supported(
         source,
         {**config, "n_inner": intermediate_size},
         {"n_inner": 4 * hidden_size, "activation_function": "gelu_new"},
@@ -104,7 +106,7 @@ def _gpt2_from_config(config: Config, source: str) -> ModelPreset:
 
 def _llama_from_config(config: Config, source: str) -> ModelPreset:
     heads, hidden_size = config["num_attention_heads"], config["hidden_size"]
-    _check_supported(
+    _check_architecture_supported(
         source,
         config,
         {"attention_bias": False, "mlp_bias": False, "head_dim": hidden_size // heads, "hidden_act": "silu"},
@@ -124,7 +126,7 @@ def _llama_from_config(config: Config, source: str) -> ModelPreset:
 
 def _bert_from_config(config: Config, source: str) -> ModelPreset:
     hidden_size = config["hidden_size"]
-    _check_supported(
+    _check_architecture_supported(
         source, config, {"intermediate_size": 4 * hidden_size, "type_vocab_size": 2, "max_position_embeddings": 512}
     )
     return bert_preset(
@@ -140,7 +142,7 @@ def _bert_from_config(config: Config, source: str) -> ModelPreset:
 
 def _t5_from_config(config: Config, source: str) -> ModelPreset:
     num_layers = config["num_layers"]
-    _check_supported(
+    _check_architecture_supported(
         source,
         config,
         {"feed_forward_proj": "relu", "num_decoder_layers": num_layers, "tie_word_embeddings": True},
@@ -165,4 +167,4 @@ PRESET_BUILDERS_BY_MODEL_TYPE: Mapping[str, Callable[[Config, str], ModelPreset]
     "bert": _bert_from_config,
     "t5": _t5_from_config,
 }
-"""Preset builders by `model_type`."""
+"""Functions that turn a Hugging Face configuration into a built-in model definition, by `model_type`."""

@@ -36,7 +36,7 @@ _HASHED_SUBPACKAGES = ("common", "perf", "training", "models")
 
 
 def cached_workload(text: str, trace: Callable[[], Workload], min_seconds: float | None = None) -> Workload:
-    """Return the workload cached under `text`, or trace it and cache it if that takes `min_seconds`."""
+    """Load the model trace cached under the name `text`, or call `trace`, caching it if it takes over `min_seconds`."""
     path = _cache_dir() / f"{_digest(text, _source_digest())}.trace"
     workload = _read(path)
     if workload is not None:

@@ -68,7 +68,7 @@ def as_model(value: Any, name: str) -> Model:
 
 
 def _mean_loss(output: Any) -> Tensor:
-    """Return the sum of the means of all floating-point outputs."""
+    """Return a stand-in loss for a model that defines none: the sum of the means of its floating-point outputs."""
     return sum((tensor.mean() for tensor in _float_tensors(output)), torch.zeros((), device="meta"))
 
 

@@ -158,18 +158,20 @@ class ParallelLayout:
         return next(matches, self.default)
 
     def check_overrides(self, blocks: Collection[str]) -> None:
-        """Raise `StrategyError` if an override applies to none of the modules named in `blocks`."""
+        """Raise `StrategyError` if the pattern of a per-module sharding plan matches none of the modules in
+        `blocks`.
+        """
         applied = [self.plan_for(name) for name in blocks]
         for pattern, plan in self.overrides:
             if not any(plan is other for other in applied):
                 raise StrategyError(f"the override {pattern!r} applies to no block.\n  blocks: {', '.join(blocks)}")
 
     def replica_axes(self, plan: BlockPlan | None = None) -> MeshAxes:
-        """Return the axes over which gradients are summed under `plan`: the batch axes and `context`."""
+        """Return the mesh axes over which gradients are summed under `plan`: the data- and context-parallel axes."""
         return exclude_axes(self.axes, ("pp", *(plan or self.default).tensor))
 
     def data_axes(self, plan: BlockPlan | None = None) -> MeshAxes:
-        """Return the axes that split the batch under `plan`, by default the default plan."""
+        """Return the data-parallel mesh axes of a sharding plan, or of the layout's default plan if `plan` is None."""
         return exclude_axes(self.replica_axes(plan), (plan or self.default).context)
 
     def data_shard(self, rank: int) -> tuple[int, int]:
@@ -178,7 +180,7 @@ class ParallelLayout:
         return self.index(rank, axes), self.size(axes)
 
     def index(self, rank: int, axes: Collection[str]) -> int:
-        """Return the position of `rank` within its group along `axes`."""
+        """Return the index of global rank `rank` within its process group along the mesh axes `axes`."""
         position = rank if self.rank_order is None else self.rank_order.index(rank)
         index, stride = 0, 1
         for name, size in reversed(self.mesh):
@@ -197,7 +199,7 @@ class ParallelLayout:
         return tuple(map(tuple, self.group_array(axes, stage).tolist()))
 
     def group_array(self, axes: Collection[str], stage: int | None = None) -> np.typing.NDArray[np.int64]:
-        """Return `groups` as an array of shape `(groups, ranks per group)`."""
+        """Return the process groups along the mesh axes `axes` as an array of shape `(groups, ranks per group)`."""
         names, grid = [name for name, _ in self.mesh], self.rank_grid()
         if stage is not None and "pp" in names:
             grid = grid.take([stage], axis=names.index("pp"))
@@ -288,7 +290,7 @@ def check_degrees(
 
 
 def _nearest_valid_degrees(degrees: Mapping[str, int], world_size: int, limits: Mapping[str, int]) -> list[str]:
-    """Return up to three valid meshes, preferring few changed axes and then small changes."""
+    """Suggest up to three valid sets of parallel degrees, changing as few degrees as possible, and those least."""
     divisors = [size for size in range(1, world_size + 1) if world_size % size == 0]
 
     def choices(axis: str) -> list[int]:

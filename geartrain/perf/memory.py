@@ -60,7 +60,7 @@ def worker_memory(
             **_nonzero_categories(temporaries=max(backward_temporaries, post_backward_temporaries), **extra),
         }
     update_bytes = round(step_memory.update * optimizer * update) if optimizer else 0
-    peak = _largest_breakdown(
+    peak = _peak_memory_breakdown(
         _memory_by_step_phase(
             step_memory,
             samples,
@@ -92,7 +92,7 @@ def server_memory(workload: Workload, shard: int, *, gradients: int, state: int,
         "optimizer": state,
         **_nonzero_categories(temporaries=update_bytes, **extra),
     }
-    return _largest_breakdown([serving, {"parameters": 2 * size}])
+    return _peak_memory_breakdown([serving, {"parameters": 2 * size}])
 
 
 def _memory_by_step_phase(
@@ -112,7 +112,7 @@ def _memory_by_step_phase(
     ]
 
 
-def _largest_breakdown(breakdowns: list[dict[str, int]]) -> dict[str, int]:
+def _peak_memory_breakdown(breakdowns: list[dict[str, int]]) -> dict[str, int]:
     return max(breakdowns, key=total_bytes)
 
 

@@ -30,7 +30,7 @@ class Traffic:
 
 
 def sum_traffic(exchanges: Iterable[Sequence[Traffic]], num_ranks: int) -> tuple[Traffic, ...]:
-    """Return each rank's total traffic over several exchanges. Repeated objects are added in one pass."""
+    """Return the bytes and messages that each rank sends, summed over several communication operations."""
     distinct: dict[int, tuple[Sequence[Traffic], int]] = {}
     for exchange in exchanges:
         _, count = distinct.get(id(exchange), (exchange, 0))
@@ -42,7 +42,7 @@ def sum_traffic(exchanges: Iterable[Sequence[Traffic]], num_ranks: int) -> tuple
 
 
 def _add_traffic(sent: Sequence[Traffic], exchange: Sequence[Traffic], times: int) -> Iterator[Traffic]:
-    """Yield `sent + times * exchange` per rank. Sums are shared, as few of 100,000 ranks differ."""
+    """Yield each rank's traffic `sent + times * exchange`. Equal ranks share one result, to scale to 100,000 ranks."""
     sums: dict[tuple[int, int], Traffic] = {}
     for a, b in zip(sent, exchange, strict=True):
         if (id(a), id(b)) not in sums:

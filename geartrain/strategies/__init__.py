@@ -137,7 +137,7 @@ STRATEGY_REGISTRY = PluginRegistry(
 def __getattr__(name: str) -> Any:
     """Look up a strategy class, so that `from geartrain.strategies import DiLoCo` works."""
     if name == "DDP":
-        return _lookup_class("ddp")
+        return _lookup_strategy_class("ddp")
     for entry in STRATEGY_REGISTRY.builtin.values():
         if entry.kind.__name__ == name:
             return entry.kind
@@ -145,7 +145,7 @@ def __getattr__(name: str) -> Any:
 
 
 class _PlanFile(TypedDict, total=False):
-    """The schema of plan.toml. The strategy checks its own options."""
+    """Schema of the plan.toml file that `geartrain plan` writes. Strategy options are validated separately."""
 
     strategy: dict[str, Any]
     task: str
@@ -173,7 +173,11 @@ def parse(text: str) -> Strategy:
     if separator:
         return _load_user_strategy(Path(path + ".py"), rest)
     name, options = split_name_and_options(text)
-    return _from_file(Path(name), options) if name.endswith(".toml") else build_strategy(_lookup_class(name), options)
+    return (
+        _strategy_from_toml_file(Path(name), options)
+        if name.endswith(".toml")
+        else build_strategy(_lookup_strategy_class(name), options)
+    )
 
 
 def parse_list(text: str) -> list[Strategy]:
@@ -197,10 +201,10 @@ def from_table(table: Mapping[str, Any]) -> Strategy:
     name = options.pop("name", None)
     if not isinstance(name, str):
         raise StrategyError(f'a strategy\'s table needs its name, like name = "synchronous"; it has {sorted(table)}')
-    return build_strategy(_lookup_class(name), options)
+    return build_strategy(_lookup_strategy_class(name), options)
 
 
-def _from_file(path: Path, options: Mapping[str, str]) -> Strategy:
+def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy:
     table = read_toml(path, "strategy file", StrategyError)
     record_input_file(path)
     if "strategy" in table:
@@ -217,7 +221,7 @@ def _from_file(path: Path, options: Mapping[str, str]) -> Strategy:
         raise StrategyError(f"{path} describes no strategy: {error}") from error
 
 
-def _lookup_class(name: str) -> type[Strategy]:
+def _lookup_strategy_class(name: str) -> type[Strategy]:
     known = {**STRATEGY_REGISTRY, "ddp": STRATEGY_REGISTRY["synchronous"]}
     if name not in known:
         raise UnknownNameError("strategy", name, known)
@@ -232,11 +236,11 @@ def _load_user_strategy(path: Path, text: str) -> Strategy:
             f"{class_name} of {str(path)!r} is called {strategy_class.name!r}, as one of geartrain's own; rename it"
         )
     # Other processes have not imported the file, so unpickling must load the class from it again.
-    copyreg.pickle(strategy_class, functools.partial(_pickle_as_text, f"{path.resolve()}:{class_name}"))
+    copyreg.pickle(strategy_class, functools.partial(_pickle_strategy_as_string, f"{path.resolve()}:{class_name}"))
     return build_strategy(strategy_class, options)
 
 
-def _pickle_as_text(source: str, strategy: Strategy) -> tuple[Callable[[str], Strategy], tuple[str]]:
+def _pickle_strategy_as_string(source: str, strategy: Strategy) -> tuple[Callable[[str], Strategy], tuple[str]]:
     """Reduce a user-defined strategy to its string form for pickling."""
     options = ",".join(f"{key}={value}" for key, value in format_options(strategy).items())
     return parse, (f"{source}:{options}" if options else source,)

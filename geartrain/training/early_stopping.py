@@ -21,10 +21,10 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, WORKER_LOST, ControlEntry
 
 LOSS_SMOOTHING_STEPS = 10
-"""Number of steps whose mean loss is compared with the target. Chosen, not derived."""
+"""Number of recent steps whose mean training loss is compared with the early-stopping target. A heuristic."""
 
 DEFAULT_EVAL_INTERVAL = 10
-"""Default number of steps between evaluations when a target metric is set. Chosen, not derived."""
+"""Default number of steps between evaluations when training stops at a target metric. A heuristic."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,7 +94,7 @@ class EarlyStoppingMonitor:
         return bool(active_targets) and active_targets <= set(self._reached_at)
 
     def process_entries(self, entries: Iterable[ControlEntry]) -> None:
-        """Update the state from control log entries posted by workers and by the engine."""
+        """Process reported losses, metrics and worker changes, and set `stop_step` once training should stop."""
         for entry in entries:
             match entry[0]:
                 case "step":
@@ -160,12 +160,12 @@ class EarlyStoppingMonitor:
 def make_step_log_entry(
     step: int, rank: int, loss: float | None, weight: float, begin: float, end: float
 ) -> ControlEntry:
-    """Return the control log entry for a finished step. `begin` and `end` are clock times in seconds."""
+    """Build the message that reports a step's loss to the other workers. `begin` and `end` are times in seconds."""
     return ["step", step, rank, loss, weight, begin, end]
 
 
 def make_metric_log_entry(
     step: int, target_met: bool, timestamp: float, metrics: Mapping[str, float] = {}
 ) -> ControlEntry:
-    """Return the control log entry for an evaluation after `step`."""
+    """Build the message that reports the evaluation metrics after `step` to the other workers."""
     return ["metric", step, target_met, timestamp, dict(metrics)]

@@ -52,7 +52,7 @@ class Trainer:
         evaluate: Compute the metric on worker 0 at the end. Takes no virtual time.
         checkpoints: Checkpoint and resume configuration.
         targets: Early stopping and periodic evaluation.
-        speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
+        worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
         on_step: Called on worker 0 after each step.
@@ -243,13 +243,14 @@ class _WorkerLoop:
             if trainer.on_step and ctx.rank == 0:
                 trainer.on_step(step + 1, result.loss, self._monitor.evaluations.get(step, {}) if self._monitor else {})
             if checkpoint_manager and (
-                self._exits_for_resize(step) or (checkpoint_manager.is_due(step + 1) and not self._is_stop_step(step))
+                self._exits_for_worker_count_change(step)
+                or (checkpoint_manager.is_due(step + 1) and not self._is_stop_step(step))
             ):
                 self._save(checkpoint_manager, step + 1)
         metric: dict[str, float] = {}
         resize_step = (
             self._monitor.stop_step + 1
-            if self._monitor and self._monitor.stop_step is not None and self._exits_for_resize()
+            if self._monitor and self._monitor.stop_step is not None and self._exits_for_worker_count_change()
             else None
         )
         if nonfinite_step is None and resize_step is None:
@@ -311,8 +312,8 @@ class _WorkerLoop:
     def _is_stop_step(self, step: int) -> bool:
         return self._monitor is not None and self._monitor.stop_step == step
 
-    def _exits_for_resize(self, step: int | None = None) -> bool:
-        """Return whether all workers exit early to resize (after `step`, if given). False for the final step."""
+    def _exits_for_worker_count_change(self, step: int | None = None) -> bool:
+        """Return whether training stops early, after `step` if given, to restart with a different number of workers."""
         monitor = self._monitor
         if (
             monitor is None
@@ -324,7 +325,7 @@ class _WorkerLoop:
         return step is None or monitor.stop_step == step
 
     def _report_step(self, step: int, result: StepResult, begin: float) -> None:
-        """Post this step to the control log, evaluate if due, and read the other workers' entries."""
+        """Share this step's loss with the other workers, evaluate if due, and update the early-stopping decision."""
         targets, monitor, control_log = self._targets, self._monitor, self._control_log
         if monitor is None or control_log is None:
             return
@@ -336,8 +337,9 @@ class _WorkerLoop:
         monitor.process_entries(control_log.read())
 
     def _evaluate(self, step: int, end: float, targets: StoppingTargets) -> None:
-        """Evaluate on the lowest live rank. On a real clock the others pause too, so their step times are
-        unaffected.
+        """Evaluate the model on the lowest live rank and share the metrics.
+
+        Outside simulation, the other workers pause too, so that waiting for it does not inflate their step times.
         """
         monitor, control_log, ctx = self._monitor, self._control_log, self._ctx
         assert monitor is not None and control_log is not None

@@ -26,7 +26,10 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster, CollectivesConfig, Host, Matrix, NodeGroup, Star
 
 _SAME_DEVICE_REL_TOL = 0.2
-"""Maximum relative difference in throughput between devices treated as identical; chosen."""
+"""Largest relative throughput difference at which two benchmarked devices count as the same model.
+
+The value is a heuristic.
+"""
 
 _SIMULATED_SAME_DEVICE_REL_TOL = 1e-6
 _BUSY_LOAD_PER_CORE = 0.5  # load per core above which a warning is added; chosen
@@ -37,7 +40,7 @@ _SIGNIFICANT_DIGITS, _SIMULATED_SIGNIFICANT_DIGITS = (
 
 
 def round_to_stored_digits(value: float, exact: bool) -> float:
-    """Round `value` to the significant digits stored in a cluster file."""
+    """Round a measurement for a cluster file: to 4 significant digits, or to 9 if it is `exact` (simulated)."""
     return float(f"{value:.{_SIMULATED_SIGNIFICANT_DIGITS if exact else _SIGNIFICANT_DIGITS}g}")
 
 
@@ -70,7 +73,7 @@ class CalibrationData:
 
     @property
     def ranks_per_node(self) -> int:
-        """Number of ranks per node in the fitted cluster."""
+        """Number of ranks per node in the cluster description that was fitted to the measurements."""
         return self.topology_fit.devices_per_node if self.topology_fit else 1
 
     @property
@@ -127,7 +130,7 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
         )
     algorithms = collectives.model_dump(exclude_none=True)
     origins.update({f"collectives.{kind}": algorithms_origin for kind in algorithms})
-    measured = _build_measurements(data)
+    measured = _rounded_measurements_for_file(data)
     measured_fields = measured.model_dump(exclude_none=True)
     timing_origin = (
         f"measured: {data.describe_conditions()}, {data.host_infos[0].backend}; "
@@ -174,10 +177,13 @@ def _cluster_summary_text(data: CalibrationData) -> str:
 
 
 def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], dict[str, str]]:
-    """Group consecutive nodes with the same device. Return the groups and notes on where their specs came from."""
+    """Group consecutive nodes that have the same device, for the calibrated cluster description.
+
+    Returns the node groups, and notes on how each of their hardware values was obtained.
+    """
     runs: list[list[int]] = []  # the first rank of each machine
     for rank in range(0, data.num_ranks, data.ranks_per_node):
-        if runs and _have_same_device(data, runs[-1][0], rank):
+        if runs and _ranks_have_same_device(data, runs[-1][0], rank):
             runs[-1].append(rank)
         else:
             runs.append([rank])
@@ -209,7 +215,10 @@ def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], di
 
 
 def _host_spec_for_rank(data: CalibrationData, rank: int) -> Host | None:
-    """Return a rank's host spec: the nominal one if simulated, the local preset's for CPUs, or None."""
+    """Return the description of the machine that `rank` runs on, or None if it is unknown.
+
+    A simulated rank takes it from the simulated cluster, and a CPU rank from the preset for the local machine.
+    """
     if data.benchmark_runner.has_virtual_clock and data.nominal_cluster:
         return Placement(data.nominal_cluster, data.num_ranks).host(rank)
     return local_cluster().nodes[0].host if data.devices[rank].name == "cpu" else None
@@ -223,7 +232,7 @@ def _devices_per_node_provenance(data: CalibrationData) -> str:
     return "default: each rank is written as a machine of its own" + (f"; they share {hosts}" if shared else "")
 
 
-def _have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
+def _ranks_have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
     """Return whether two ranks have the same device. CPU ranks on one host always do."""
     first, second = data.devices[rank], data.devices[other]
     if data.is_single_host and first.name == second.name == "cpu":
@@ -237,7 +246,7 @@ def _have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
 
 
 def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, dict[str, str]]:
-    """Return a device with the median throughput of `ranks`, and the origin of each field."""
+    """Return a `Device` with the median measured throughput of `ranks`, and how each field was obtained."""
     first = data.devices[ranks[0]]
     nominal = (
         Placement(data.nominal_cluster, data.num_ranks).device(ranks[0])
@@ -264,7 +273,7 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
         origins[f"flops.{name}"] = (
             f"measured: {conditions}; product of square matrices" if was_measured else _nominal_value_provenance(data)
         )
-    memory, origins["memory"] = _device_memory(data, first, ranks[0], nominal)
+    memory, origins["memory"] = _device_memory_and_provenance(data, first, ranks[0], nominal)
     device = Device(
         name=nominal.name if nominal else first.name,
         flops=flops,
@@ -280,7 +289,9 @@ def _nominal_value_provenance(data: CalibrationData) -> str:
     return f"given: by cluster {data.nominal_cluster.name}" if data.nominal_cluster else "given"
 
 
-def _device_memory(data: CalibrationData, rates: DeviceRates, rank: int, nominal: Device | None) -> tuple[int, str]:
+def _device_memory_and_provenance(
+    data: CalibrationData, rates: DeviceRates, rank: int, nominal: Device | None
+) -> tuple[int, str]:
     host_info = data.host_infos[rank]
     if nominal is not None:
         return nominal.memory, _nominal_value_provenance(data)
@@ -298,7 +309,7 @@ def _device_memory(data: CalibrationData, rates: DeviceRates, rank: int, nominal
 
 
 def _describe_measured_rank_pairs(data: CalibrationData) -> str:
-    """Describe which rank pairs were measured, how, and the spread of the repeats."""
+    """Describe which rank pairs the network benchmark timed, how, and how much repeated timings varied."""
     if not data.links:
         return "no pairs"
     num_pairs, links = data.num_ranks * (data.num_ranks - 1), data.links.values()
@@ -347,7 +358,7 @@ def _collective_algorithms(data: CalibrationData) -> tuple[CollectivesConfig, st
     return CollectivesConfig(), ""
 
 
-def _build_measurements(data: CalibrationData) -> Measurements:
+def _rounded_measurements_for_file(data: CalibrationData) -> Measurements:
     def rounded(value: float) -> float:
         return round_to_stored_digits(value, data.benchmark_runner.has_virtual_clock)
 

@@ -1,4 +1,4 @@
-"""Benchmark all ranks, fit a cluster, and check the fit against the measured collectives.
+"""Build a cluster description from hardware benchmarks, and check how well it predicts collective times.
 
     devices -> rank pairs -> topology -> collectives -> fitted cluster -> the same collectives, simulated
                                          (on a single host, also contention between ranks)
@@ -63,13 +63,13 @@ class CollectivePrediction:
 
     @property
     def error_vs_fastest_repeat(self) -> float:
-        """Relative error against the fastest repeat, which is the least affected by host load."""
+        """Relative error of the simulated time against the fastest measurement, which host load affects least."""
         return self.simulated_seconds / self.measured.min_time - 1 if self.measured.min_time else 0.0
 
 
 @dataclass(frozen=True)
 class Calibration:
-    """The fitted cluster, with predicted times for the measured collectives.
+    """A cluster description fitted to benchmarks, with its predictions of the measured collective times.
 
     Attributes:
         cluster: Fitted cluster, including the measurements and the origin of each constant.
@@ -91,9 +91,9 @@ def calibrate(
     nominal_cluster: Cluster | None,
     stage: StageReporter,
 ) -> Calibration:
-    """Benchmark the ranks of `site` and fit a cluster description to the results.
+    """Benchmark the devices and network links of all ranks, and fit a cluster description to the results.
 
-    Every process of `site` must call this with the same arguments.
+    Every process that takes part in the benchmarks must call this with the same arguments.
 
     Args:
         site: Runs the benchmarks on all ranks.
@@ -127,10 +127,10 @@ def calibrate(
 
 
 def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
-    """Simulate each collective in `cluster.measured` and pair it with its measured time.
+    """Simulate each collective that was benchmarked on `cluster`, and pair the result with its measured time.
 
-    Only the link model is used. The fitted curves give the time that an all-reduce adds to compute, which is longer
-    than its time right after a barrier.
+    The simulation uses only the link model, not the cluster's measured curves of all-reduce time. Those give the time
+    that an all-reduce adds to compute, which is longer than its time right after a barrier, as benchmarked here.
     """
     measured = cluster.measured
     if measured is None or not measured.collectives:
@@ -147,13 +147,13 @@ def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
 
 
 def _measure_contention(data: CalibrationData, effort: MeasurementBudget) -> None:
-    """Measure contention between the ranks of one host and fit their all-reduce curve."""
+    """Measure how much ranks on one host slow each other down, and fit their all-reduce time against size."""
     sharing, data.collective_time_curves = fit_contention(data.benchmark_runner.run(ContentionBenchmark(effort)))
     data.contention = (sharing,)
 
 
 def _dtypes_to_measure(site: BenchmarkRunner, nominal_cluster: Cluster | None) -> tuple[DataType, ...]:
-    """Return the dtypes to benchmark: all, or under a virtual clock those with a known FLOP rate."""
+    """Return the dtypes to benchmark: all on real hardware, and in simulation those with a known FLOP/s."""
     if not site.has_virtual_clock or nominal_cluster is None:
         return MEASURED_DTYPES
     known = {name for group in nominal_cluster.nodes for name in group.device.flops}
@@ -161,7 +161,11 @@ def _dtypes_to_measure(site: BenchmarkRunner, nominal_cluster: Cluster | None) -
 
 
 def _measure_links(data: CalibrationData, effort: MeasurementBudget) -> None:
-    """Time a sample of rank pairs, then the remaining pairs if no star topology fits the sample."""
+    """Measure latency and bandwidth between ranks, and store them in `data`.
+
+    A sample of rank pairs is timed first. The others are timed only if a single-switch (star) network cannot explain
+    the sample.
+    """
     site = data.benchmark_runner
     times = _time_rank_pairs(site, rank_pairs_to_time_first(site.num_ranks), effort)
     _fit_topology(data, times, effort)

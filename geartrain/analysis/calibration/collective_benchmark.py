@@ -30,7 +30,7 @@ _ELEMENT_BYTES = 4
 
 
 def collectives_to_time(sizes: Sequence[int], num_ranks: int) -> tuple[CollectiveKindAndBytes, ...]:
-    """Return the (kind, bytes) pairs to time: a tiny all-reduce, then every kind at every size.
+    """Return the (collective kind, bytes) pairs to benchmark: a tiny all-reduce, then all kinds at all sizes.
 
     Sizes are rounded up so that they split evenly across ranks.
     """
@@ -61,7 +61,7 @@ class CollectiveBenchmark:
 
 
 def merge_rank_timings(results: Sequence[CollectiveTimings]) -> tuple[CollectiveTime, ...]:
-    """Take the slowest rank of each repeat, and return the median and minimum per collective."""
+    """Return each collective's median and minimum time, counting each repetition as its slowest rank's time."""
     rows = []
     for spec in results[0]:
         slowest = [max(rank_times) for rank_times in zip(*(times[spec] for times in results), strict=True)]
@@ -70,7 +70,10 @@ def merge_rank_timings(results: Sequence[CollectiveTimings]) -> tuple[Collective
 
 
 def broadcast_repeat_count(ctx: Context, effort: MeasurementBudget, seconds: float) -> int:
-    """Return rank 0's repeat count for a benchmark that took `seconds` once. All ranks must call this."""
+    """Agree on how often to repeat a benchmark that took `seconds` once, by broadcasting rank 0's choice.
+
+    All ranks must call this.
+    """
     num_repeats = torch.tensor([effort.repeats_for_duration(seconds, 5 * effort.max_repeats)], device=ctx.device)
     dist.broadcast(num_repeats, group=ctx.workers, group_src=0)
     return int(num_repeats.item())

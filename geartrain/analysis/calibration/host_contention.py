@@ -40,7 +40,7 @@ from geartrain.training.core.context import Context
 _NUM_TRIALS = 5  # chosen, as are the following
 _TIMEOUT_BUDGET_MULTIPLE = 100  # multiple of the time budget of one measurement
 _MATMUL_ROWS, _NUM_MATMULS = 256, 10  # per compute round
-_ADD_TENSOR_BYTES, _NUM_ADDS = 256 * KiB, 60
+_ADD_TENSOR_BYTES, _TENSOR_ADDS_PER_ROUND = 256 * KiB, 60
 _OVERLAPPED_ALL_REDUCE: CollectiveKindAndBytes = ("all_reduce", 16 * MiB)
 _MIN_SECONDS = 1e-6  # seconds
 _MIN_BYTES, _MAX_BYTES = KiB, 64 * MiB
@@ -108,7 +108,7 @@ class ContentionBenchmark:
     def _time_solo_and_concurrent(
         self, ctx: Context, run_round: Callable[[], object], quiet_host: IdleHostWaiter
     ) -> tuple[float, float]:
-        """Return the mean seconds per compute round with this rank alone and with all ranks running."""
+        """Return the mean seconds per call of `run_round`: with the other ranks idle, and with all running it."""
         alone = 0.0
         for active_rank in range(ctx.num_workers):
             quiet_host.wait()
@@ -162,7 +162,7 @@ class ContentionBenchmark:
 
 
 def _all_reduces_to_time(effort: MeasurementBudget, num_ranks: int) -> list[CollectiveKindAndBytes]:
-    """Return all-reduces of doubling sizes that split evenly across ranks."""
+    """Return the all-reduces to benchmark: their sizes double and are divisible among the ranks."""
     size, specs = _MIN_BYTES * num_ranks, list[CollectiveKindAndBytes]()
     while size <= min(_MAX_BYTES, effort.max_message_bytes):
         specs.append(("all_reduce", size))
@@ -181,7 +181,7 @@ def _make_compute_bound_round() -> Callable[[], None]:
     def run_round() -> None:
         for _ in range(_NUM_MATMULS):
             torch.mm(left, right)
-        for _ in range(_NUM_ADDS):
+        for _ in range(_TENSOR_ADDS_PER_ROUND):
             torch.add(row, 1.0)
 
     return run_round
@@ -236,14 +236,14 @@ def fit_contention(
 
 
 def _concurrent_slowdown(rounds: Sequence[tuple[float, float]]) -> float:
-    """Return the ratio of concurrent to solo compute time, at least 1."""
+    """Return compute time with all ranks of a host running divided by that of one rank alone, at least 1."""
     return max(
         1.0, statistics.median(together for _, together in rounds) / statistics.median(alone for alone, _ in rounds)
     )
 
 
 def _slowest_rank_time(trial: Sequence[ContentionTrial], spec: CollectiveKindAndBytes) -> float:
-    """Return the median, over repeats, of the slowest rank's time."""
+    """Return the median seconds that the slowest rank took for a burst of compute plus the collective `spec`."""
     slowest: list[float] = [
         max(repeat) for repeat in zip(*(rank_trial.times_with_all_reduce[spec] for rank_trial in trial), strict=True)
     ]

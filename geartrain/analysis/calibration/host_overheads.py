@@ -45,7 +45,7 @@ from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
-_NUM_BLOCKS, _HIDDEN_SIZE, _BATCH_SIZE, _EVICTION_NUMEL = 10, 16, 4, 1 << 17  # chosen
+_NUM_BLOCKS, _HIDDEN_SIZE, _BATCH_SIZE, _CACHE_EVICTION_NUMEL = 10, 16, 4, 1 << 17  # chosen
 _TIMED_STEPS, _NUM_TRIALS = 40, 5
 _BACKWARD_OPS = (  # backward operations of other models
     "_embedding_bag_backward",
@@ -78,7 +78,7 @@ class _CacheEvictor(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("wide", torch.ones(_EVICTION_NUMEL))
+        self.register_buffer("wide", torch.ones(_CACHE_EVICTION_NUMEL))
 
     def forward(self, x: Tensor) -> Tensor:
         return x + (self.wide * x.mean()).mean()
@@ -102,7 +102,7 @@ class _ConstantBatches(Batches):
 
 @dataclass(frozen=True)
 class SmallOpsTask(Task):
-    """A synthetic task made of tiny operations of several kinds.
+    """A synthetic training task whose operators are so small that its step time exposes framework overhead.
 
     Args:
         optimizer_kind: Key of `OPTIMIZERS`.
@@ -168,21 +168,21 @@ def measure_overheads(
     }
     empty = SmallOpsTask(blocks=0)
     with use_num_threads(num_threads):
-        phases = min(sum(_time_phases(empty, device, clock).values()) for _ in range(_NUM_TRIALS))
+        phases = min(sum(_time_forward_backward_update(empty, device, clock).values()) for _ in range(_NUM_TRIALS))
     loop_overhead = max(0.0, min(_time_trainer_step(empty, device, clock) for _ in range(_NUM_TRIALS)) - phases)
     return _build_overheads(by_phase, sgd_timings.recorded_step, by_op, loop_overhead)
 
 
 @dataclass(frozen=True)
 class _ModelTimings:
-    """Isolated operation times and total phase times of one model, in seconds."""
+    """Seconds of a model's operators timed one by one, and of its whole forward, backward and optimizer step."""
 
     recorded_step: RecordedStep
     op_timings: TimingTable
     phase_times: dict[Phase, float]
 
     def host_overhead_per_op(self, phase: Phase) -> float:
-        """Return the host overhead per operation of `phase`, in seconds."""
+        """Return the mean seconds of Python and framework time per operator in forward, backward or update."""
         calls = [
             call for call in self.recorded_step.ops if call.phase == phase and call.cost.key in self.op_timings.entries
         ]
@@ -200,7 +200,7 @@ def _time_ops_and_phases(task: SmallOpsTask, num_threads: int, device: torch.dev
             )
         )
         with use_num_threads(num_threads):
-            phases.append(_time_phases(task, device, clock))
+            phases.append(_time_forward_backward_update(task, device, clock))
     return _ModelTimings(
         recorded, merge_min_timings(tables), {phase: min(trial[phase] for trial in phases) for phase in STEP_PHASES}
     )
@@ -222,7 +222,7 @@ def _build_overheads(
     return HostOverheads(between=min_overhead, before=before, after={}, inside={"step": loop_overhead}, launch=0.0)
 
 
-def _time_phases(task: SmallOpsTask, device: torch.device, clock: ClockFn) -> dict[Phase, float]:
+def _time_forward_backward_update(task: SmallOpsTask, device: torch.device, clock: ClockFn) -> dict[Phase, float]:
     """Return the median seconds of forward, backward and update."""
     model = task.build_model(0).to(device)
     optimizer = task.build_optimizer(model)

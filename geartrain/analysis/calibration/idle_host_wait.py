@@ -21,7 +21,7 @@ import torch.distributed as dist
 from geartrain.training.core.context import Context
 
 _PROBE_MATMUL_ROWS, _PROBE_REPEATS = 384, 3  # for the probe matmul; chosen, as are the following
-_MAX_SLOWDOWN = 1.25
+_MAX_SLOWDOWN_OF_IDLE_HOST = 1.25
 _POLL_INTERVAL = 0.05  # seconds
 
 
@@ -45,13 +45,13 @@ class IdleHostWaiter:
             begin = time.perf_counter()
             slowest, fastest = self._time_cores()
             self._best_time = min(self._best_time, fastest)
-            if slowest < _MAX_SLOWDOWN * self._best_time or self._time_left <= 0:
+            if slowest < _MAX_SLOWDOWN_OF_IDLE_HOST * self._best_time or self._time_left <= 0:
                 return
             time.sleep(_POLL_INTERVAL)
             self._time_left -= time.perf_counter() - begin
 
     def _time_cores(self) -> tuple[float, float]:
-        """Return the seconds of the probe matmul on the slowest and the fastest core."""
+        """Time a small matmul to detect competing load; return its seconds on the slowest and the fastest core."""
         ctx = self._ctx
         if ctx is None or ctx.num_workers == 1:
             seconds = self._time_matmul()

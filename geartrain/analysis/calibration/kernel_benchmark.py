@@ -1,4 +1,4 @@
-"""Profile a device by timing each kernel class on a grid of shapes, holding out one fifth.
+"""Profile a device by timing kernels at many shapes; a fifth of them is held out to test the fitted models.
 
     matmuls, convolutions      log-uniform shapes; fits a `MatmulTimeFit`
     all other classes          doubling sizes; fits a `KernelTimeCurve` per class
@@ -55,7 +55,7 @@ _CONV_KERNEL_SIZES = (1, 3, 5, 7)
 
 @dataclass(frozen=True)
 class KernelSample:
-    """A kernel to benchmark: its class, its call and, for a matmul, its (m, n, k, batch count)."""
+    """A kernel to benchmark: its category, the operator call and, for a matmul, (m, n, k, batch count)."""
 
     kind: KernelClass
     call: RecordedOp
@@ -84,9 +84,9 @@ def measure_device_profile(
     """
     timer = _KernelTimer(device, effort, threads, clock)
     with stage("products and convolutions"):
-        fits, errors = _fit_matmuls(timer.time_samples(_matmul_and_conv_samples(effort)))
+        fits, errors = _fit_matmul_time_models(timer.time_samples(_matmul_and_conv_samples(effort)))
     with stage("other kernels"):
-        curves, curve_errors = _fit_time_curves(timer.time_samples(_size_sweep_samples(effort)))
+        curves, curve_errors = _fit_time_curves(timer.time_samples(_benchmark_kernels_at_all_sizes(effort)))
     with stage("overheads of the host"):
         overheads = measure_overheads(num_threads=threads, device=device, clock=clock)
     origin = f"measured: {datetime.date.today().isoformat()}, torch {torch.__version__}, {threads} thread(s)"
@@ -120,7 +120,7 @@ class _KernelTimer:
         return f"; could not be run: {', '.join(sorted(self.failed_ops))}" if self.failed_ops else ""
 
     def time_samples(self, samples: Sequence[KernelSample]) -> list[tuple[KernelSample, float]]:
-        """Return each sample with its median seconds, skipping those that the device cannot run."""
+        """Benchmark each kernel and return it with its median seconds, skipping those the device cannot run."""
         timed = []
         with use_num_threads(self.num_threads), torch.no_grad():
             for sample in samples:
@@ -139,7 +139,7 @@ class _KernelTimer:
         return timed
 
 
-def _fit_matmuls(
+def _fit_matmul_time_models(
     timed: Sequence[tuple[KernelSample, float]],
 ) -> tuple[dict[str, MatmulTimeFit], dict[KernelClass, HoldoutError]]:
     fits: dict[str, MatmulTimeFit] = {}
@@ -155,7 +155,10 @@ def _fit_matmuls(
 
 
 def _to_matmul_timing(sample: KernelSample, seconds: float) -> MatmulTiming:
-    """Convert a timing to that of one matmul, scaling a backward pass by its FLOP count."""
+    """Convert a kernel's measured time to a data point for fitting the matmul time model.
+
+    A backward kernel does the work of several matmuls, so its time is scaled down to the FLOPs of one.
+    """
     m, n, k, count = sample.matmul_dims
     return MatmulTiming(m, n, k, count, seconds * 2 * m * n * k * count / sample.call.cost.flop)
 
@@ -178,7 +181,11 @@ def _build_device(
     curves: dict[KernelClass, KernelTimeCurve],
     overheads: HostOverheads,
 ) -> Device:
-    """Build a `Device` from the peak matmul rate, the largest copy and the per-operation overhead."""
+    """Build a `Device` description from kernel benchmarks.
+
+    FLOP/s is the peak matmul rate, memory bandwidth is that of the largest tensor copy, and launch overhead is the host
+    time per operator.
+    """
     nbytes, seconds = curves["copy"].points[-1]
     properties = torch.cuda.get_device_properties(device) if device.type == "cuda" else None
     return Device(
@@ -197,7 +204,7 @@ def _build_device(
 def _make_kernel_sample(
     kind: KernelClass, func: Any, *args: Any, fit: str = "", extents: Sequence[float] = ()
 ) -> KernelSample:
-    """Build a benchmark sample by calling `func` on meta tensors."""
+    """Describe the operator call `func(*args)` for benchmarking, taking shapes and FLOPs from meta tensors."""
     out = func(*args)
     work = estimate_op_cost(func, args, {}, out)
     shapes = map_instances(
@@ -220,7 +227,7 @@ def _matmul_and_conv_samples(effort: MeasurementBudget) -> list[KernelSample]:
         return round(low * math.exp(rng.random() * math.log(high / low)))
 
     samples = []
-    for index in range(_NUM_MATMULS // _subsample_factor(effort)):
+    for index in range(_NUM_MATMULS // _shape_subsampling_factor(effort)):
         m, n, k = extent(8, 4096), extent(8, 4096), extent(8, 4096)
         m = max(1, min(m, _MAX_FLOP // (2 * n * k)))
         if index % 4 == 3:
@@ -237,13 +244,13 @@ def _matmul_and_conv_samples(effort: MeasurementBudget) -> list[KernelSample]:
                 _make_kernel_sample("product", aten.mm.default, *operands, fit="product/fp32", extents=(m, n, k, 1))
             )
     for size in _CONV_KERNEL_SIZES:
-        for _ in range(_NUM_CONVOLUTIONS // _subsample_factor(effort)):
-            samples += _conv_samples(size, extent)
+        for _ in range(_NUM_CONVOLUTIONS // _shape_subsampling_factor(effort)):
+            samples += _conv_benchmark_kernels(size, extent)
     return samples
 
 
-def _conv_samples(size: int, extent: Callable[[int, int], int]) -> Iterator[KernelSample]:
-    """Yield forward and backward samples for a convolution of random shape."""
+def _conv_benchmark_kernels(size: int, extent: Callable[[int, int], int]) -> Iterator[KernelSample]:
+    """Yield the forward and backward kernels of a convolution of random shape, for benchmarking."""
     images, in_channels, out_channels, image_size = extent(1, 32), extent(4, 256), extent(8, 256), extent(7, 64)
     images = max(1, min(images, _MAX_FLOP // (2 * in_channels * out_channels * image_size * image_size * size * size)))
     operands = (
@@ -264,12 +271,12 @@ def _conv_samples(size: int, extent: Callable[[int, int], int]) -> Iterator[Kern
     )
 
 
-def _subsample_factor(effort: MeasurementBudget) -> int:
+def _shape_subsampling_factor(effort: MeasurementBudget) -> int:
     """Return the factor by which a small measurement budget reduces the number of benchmarked shapes."""
     return 1 if effort.max_repeats >= 20 else 2
 
 
-def _size_sweep_samples(effort: MeasurementBudget) -> list[KernelSample]:
+def _benchmark_kernels_at_all_sizes(effort: MeasurementBudget) -> list[KernelSample]:
     """Return benchmark cases at doubling tensor sizes for all kernels but matmuls and convolutions.
 
     They are ordered so that the fifth that is held out for validation spans all sizes.
@@ -277,13 +284,13 @@ def _size_sweep_samples(effort: MeasurementBudget) -> list[KernelSample]:
     samples: list[KernelSample] = []
     size = _MIN_BYTES
     while size <= min(_MAX_BYTES, effort.max_message_bytes):
-        samples += _samples_of_size(size)
-        size *= 2 * _subsample_factor(effort)
+        samples += _benchmark_kernels_of_size(size)
+        size *= 2 * _shape_subsampling_factor(effort)
     return samples
 
 
-def _samples_of_size(size: int) -> Iterator[KernelSample]:
-    """Yield one sample per operation, whose largest tensor has `size` bytes."""
+def _benchmark_kernels_of_size(size: int) -> Iterator[KernelSample]:
+    """Yield one benchmark case per operator, shaped so that its largest tensor has `size` bytes."""
     numel = size // 4
     rows = max(1, numel // _ROW_NUMEL)
     flat, table, scale = _meta_tensor(numel), _meta_tensor(rows, _ROW_NUMEL), _meta_tensor(_ROW_NUMEL)

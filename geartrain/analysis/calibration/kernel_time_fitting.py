@@ -20,7 +20,7 @@ import numpy as np
 from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
 
 HoldoutError = tuple[int, float, float]
-"""Number of held-out kernels, and their mean and maximum relative error."""
+"""Accuracy of a time model on kernels it was not fitted to: (count, mean and maximum relative error)."""
 
 _HALF_PEAK_DIM_CANDIDATES = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0)
 _COORDINATE_DESCENT_ROUNDS = 4

@@ -65,7 +65,7 @@ VIRTUAL_CLOCK_BUDGET = MeasurementBudget(
     max_matmul_size=8192,
     is_deterministic=True,
 )
-"""Budget for a virtual clock, where one repeat is enough."""
+"""Benchmark limits for simulated clusters, where times are deterministic and one repetition is enough."""
 
 
 def synchronize_rank_device(ctx: Context) -> None:

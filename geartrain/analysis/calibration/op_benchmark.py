@@ -40,13 +40,13 @@ from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 DEFAULT_CACHE_BYTES = 32 << 20
-"""Last-level cache size assumed if the system does not report one; chosen."""
+"""Last-level CPU cache size in bytes that is assumed if the system does not report one."""
 
 ClockFn = Callable[[], float]
 CPU = torch.device("cpu")
 
 _MAX_TENSOR_COPIES = 64  # of one tensor; chosen
-_MAX_POOL_BYTES = 256 << 20  # bytes of all copies of one tensor; chosen
+_MAX_BYTES_OF_TENSOR_COPIES = 256 << 20  # bytes of all copies of one tensor; chosen
 _SPARSITY_THRESHOLD = 0.2  # chosen
 _WARMUP_CALLS = 2
 _TIMEOUT_BUDGET_MULTIPLE = 25  # multiple of the time budget per operation; chosen
@@ -138,7 +138,7 @@ def measure_task_ops(task: Task, batch: int, device: torch.device = CPU, num_tri
 
 
 def merge_min_timings(tables: Sequence[TimingTable]) -> TimingTable:
-    """Merge tables, keeping each operation's minimum time, since host noise only adds time."""
+    """Merge operator timing tables, keeping each operator's minimum time, since host noise only adds time."""
     entries: dict[OpSignature, TimingEntry] = {}
     for table in tables:
         for key, entry in table.entries.items():
@@ -150,7 +150,10 @@ def merge_min_timings(tables: Sequence[TimingTable]) -> TimingTable:
 def _distinct_op_calls(
     recorded: Sequence[RecordedStep], device: torch.device
 ) -> Iterator[tuple[RecordedOp, int, float]]:
-    """Yield (typical call, call count, mean page faults) for each operation and stride pattern."""
+    """Deduplicate recorded operator calls by operation and input strides, so that each is benchmarked once.
+
+    Yields (representative call, number of calls, mean page faults per call).
+    """
     groups: dict[tuple[Any, ...], list[tuple[RecordedOp, int]]] = {}
     for recording in recorded:
         counts = count_page_faults(recording) if device == CPU else [0] * len(recording.ops)
@@ -163,7 +166,7 @@ def _distinct_op_calls(
 
 
 def input_specs(call: RecordedOp) -> list[RecordedTensor]:
-    """Return the specs of all tensor arguments of `call`."""
+    """Return the recorded shape, strides and dtype of every tensor argument of an operator call."""
     specs: list[RecordedTensor] = []
     map_instances((call.args, call.kwargs), RecordedTensor, specs.append)
     return specs
@@ -181,14 +184,16 @@ def time_call(
     """Time repeated calls of one operation; return seconds per call, excluding page faults."""
     bytes_per_call = max(call.cost.nbytes, 1.0)
     pools = map_instances(
-        _with_index_factories(call),
+        _args_with_index_generators(call),
         RecordedTensor,
-        lambda shape: _TensorPool([_random_tensor(shape, device) for _ in _tensor_copy_indices(shape, bytes_per_call)]),
+        lambda shape: _RotatingTensorCopies(
+            [_random_tensor(shape, device) for _ in _tensor_copy_indices(shape, bytes_per_call)]
+        ),
     )
     pools = map_instances(
         pools,
         _IndexTensorFactory,
-        lambda factory: _TensorPool(
+        lambda factory: _RotatingTensorCopies(
             [factory.make(device) for _ in _tensor_copy_indices(factory.shape, bytes_per_call)]
         ),
     )
@@ -196,7 +201,7 @@ def time_call(
     durations: list[float] = []
     begin = clock()
     while len(durations) < _WARMUP_CALLS + repeats:
-        args, kwargs = map_instances(pools, _TensorPool, _TensorPool.take)
+        args, kwargs = map_instances(pools, _RotatingTensorCopies, _RotatingTensorCopies.take)
         synchronize_device(device)
         before = page_fault_count()
         start = clock()
@@ -264,8 +269,8 @@ def synchronize_device(device: torch.device) -> None:
         torch.cuda.synchronize(device)
 
 
-class _TensorPool:
-    """Copies of one tensor, returned in round-robin order."""
+class _RotatingTensorCopies:
+    """Copies of a benchmark input, used in rotation so that it is not always in the CPU cache."""
 
     def __init__(self, copies: list[Tensor]) -> None:
         self._copies, self._next = copies, 0
@@ -276,13 +281,16 @@ class _TensorPool:
 
 
 def _num_tensor_copies(distance: float, bytes_per_call: float) -> int:
-    """Return the number of tensor copies needed to reproduce a reuse distance of `distance` bytes."""
+    """Return how many copies of a benchmark input to rotate through to mimic its cache state in training.
+
+    `distance` is the number of bytes that should be accessed between two uses of the same copy.
+    """
     capped_distance = min(distance, 2.0 * last_level_cache_bytes())
     return max(1, min(_MAX_TENSOR_COPIES, 1 + int(capped_distance / bytes_per_call)))
 
 
 def _tensor_copy_indices(shape: RecordedTensor, bytes_per_call: float) -> range:
-    max_copies = max(1, _MAX_POOL_BYTES // max(shape.nbytes, 1))
+    max_copies = max(1, _MAX_BYTES_OF_TENSOR_COPIES // max(shape.nbytes, 1))
     return range(min(_num_tensor_copies(shape.reuse_distance, bytes_per_call), max_copies))
 
 
@@ -313,11 +321,11 @@ def _random_tensor(shape: RecordedTensor, device: torch.device) -> Tensor:
     return flat.as_strided(shape.shape, shape.stride)
 
 
-def _with_index_factories(call: RecordedOp) -> Any:
-    """Return (args, kwargs) with each int64 tensor replaced by a factory of valid indices."""
+def _args_with_index_generators(call: RecordedOp) -> Any:
+    """Return an operator's (args, kwargs) with each int64 tensor replaced by a generator of in-range indices."""
     names = [argument.name for argument in call.func._schema.arguments]
     named = {**dict(zip(names, call.args, strict=False)), **call.kwargs}
-    limit = _index_bound(str(call.func).split(".")[1], named)
+    limit = _index_argument_upper_bound(str(call.func).split(".")[1], named)
 
     def value(name: str, arg: Any) -> Any:
         if isinstance(arg, list | tuple):
@@ -330,7 +338,7 @@ def _with_index_factories(call: RecordedOp) -> Any:
     return args, {name: value(name, arg) for name, arg in call.kwargs.items()}
 
 
-def _index_bound(base: str, named: Mapping[str, Any]) -> int:
+def _index_argument_upper_bound(base: str, named: Mapping[str, Any]) -> int:
     """Return the exclusive upper bound of an operation's index arguments."""
     if base in _NUM_ROWS_ARG_BY_OP:
         rows = named[_NUM_ROWS_ARG_BY_OP[base]]

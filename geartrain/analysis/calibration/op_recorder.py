@@ -1,4 +1,4 @@
-"""The operator recorder behind both ways of timing operators: within a training step, and in isolation."""
+"""A dispatch mode that records each PyTorch operator call with its inputs, output, cost and time."""
 
 from __future__ import annotations
 
@@ -57,6 +57,6 @@ class OpRecorder(DispatchMode):
 
 
 def host_timing_table(*, num_threads: int, description: str, entries: Mapping[OpSignature, TimingEntry]) -> TimingTable:
-    """Return a timing table that is labeled with this host and today's date."""
+    """Return a table of measured operator times, labeled with this host and today's date."""
     host = f"{platform.node()} ({platform.machine()}), torch {torch.__version__}"
     return TimingTable(host, datetime.date.today().isoformat(), num_threads, description, entries)

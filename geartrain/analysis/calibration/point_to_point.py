@@ -26,7 +26,7 @@ RankPair = tuple[int, int]
 """A (sender, receiver) pair of ranks."""
 
 PING_BYTES = 4
-"""Bytes of a ping."""
+"""Size in bytes of the small message that measures latency between two ranks."""
 
 _PROBE_BYTES = 256 * KiB  # this message's time determines the size of the large ones; chosen
 _WARMUP_PINGS = 5  # pings whose times are thrown away; chosen
@@ -39,7 +39,11 @@ def all_rank_pairs(num_ranks: int) -> tuple[RankPair, ...]:
 
 
 def rank_pairs_to_time_first(num_ranks: int) -> tuple[RankPair, ...]:
-    """Return the pairs to time first: all, or for many ranks the adjacent and opposite ones on a ring."""
+    """Return the rank pairs whose links are benchmarked first.
+
+    With up to 8 ranks these are all pairs. With more, they are the pairs that are adjacent or opposite when the ranks
+    are arranged in a ring.
+    """
     if num_ranks <= _MAX_RANKS_FOR_ALL_PAIRS:
         return all_rank_pairs(num_ranks)
     pairs = [(rank, (rank + step) % num_ranks) for step in (1, num_ranks // 2) for rank in range(num_ranks)]
@@ -98,7 +102,7 @@ def estimate_links(times: Mapping[RankPair, RoundTripTimes]) -> dict[RankPair, M
 
 @dataclass(frozen=True)
 class PingPongBenchmark:
-    """Per-rank program that times `pairs` in sequence and returns those in which this rank sent."""
+    """Per-rank program that times message round trips for each rank pair in turn; the sender returns them."""
 
     pairs: Sequence[RankPair]
     measurement_budget: MeasurementBudget

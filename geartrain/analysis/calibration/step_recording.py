@@ -34,10 +34,10 @@ from geartrain.training.trainer import Trainer
 Phase = Literal["forward", "backward", "update"]
 
 NEVER_ACCESSED = math.inf
-"""Reuse distance of memory that has not been accessed before."""
+"""Cache reuse distance (bytes moved since the last access) of memory that was never accessed: infinity."""
 
 MIN_RECORDING_STEPS = 3
-"""Minimum number of steps to run for a recording."""
+"""Fewest training steps to run so that the last, whose operators are recorded, is in steady state."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ def iter_tensors(value: Any) -> Iterator[Tensor]:
 
 @dataclass
 class _CacheReuseTracker:
-    """Tracks memory accesses and frees to compute reuse distances in bytes."""
+    """Estimates how cache-cold each tensor is by counting the bytes moved since its memory was last used."""
 
     bytes_moved: float = 0.0
     last_access: dict[int, float] = field(default_factory=dict)
@@ -124,7 +124,10 @@ class _CacheReuseTracker:
         return self.bytes_moved - self.last_access.get(_storage_id(tensor), -NEVER_ACCESSED)
 
     def reuse_freed_block(self, nbytes: int) -> float:
-        """Take the most recently freed block of size `nbytes` and return its reuse distance."""
+        """Model the allocator reusing its last freed block of `nbytes`; return the bytes moved since the free.
+
+        Returns infinity if there is no such block.
+        """
         freed_at = self.freed_blocks_by_size.get(nbytes)
         return self.bytes_moved - freed_at.pop() if freed_at else NEVER_ACCESSED
 
@@ -157,7 +160,7 @@ def _storage_id(tensor: Tensor) -> int:
 
 
 class _OpCollector:
-    """Collects the operators that an `OpRecorder` reports, with their reuse distances."""
+    """Collects a training run's operator calls, and how recently each of their tensors was accessed."""
 
     def __init__(self) -> None:
         self.calls: list[RecordedOp] = []
@@ -202,7 +205,7 @@ class _OpCollector:
 
 @dataclass(frozen=True)
 class RecordedStep:
-    """The operations recorded on rank 0.
+    """The PyTorch operator calls that rank 0 made during a short training run.
 
     Attributes:
         earlier_ops: Operations before the last step: model construction and the earlier steps.
@@ -214,7 +217,7 @@ class RecordedStep:
 
 
 @dataclass(frozen=True)
-class _RecordingProgram:
+class _OpRecordingProgram:
     """Per-rank program that trains and records the operations of rank 0."""
 
     trainer: Trainer
@@ -233,10 +236,10 @@ class _RecordingProgram:
         ctx.mark_step = recording_mark_step  # type: ignore[method-assign]
         with OpRecorder(log.add, log.describe_inputs):
             self.trainer(ctx)
-        return RecordedStep(log.calls[:begin], _label_update_phase(log.calls[begin:]))
+        return RecordedStep(log.calls[:begin], _label_ops_after_backward_as_update(log.calls[begin:]))
 
 
-def _label_update_phase(calls: list[RecordedOp]) -> list[RecordedOp]:
+def _label_ops_after_backward_as_update(calls: list[RecordedOp]) -> list[RecordedOp]:
     last = max((index for index, call in enumerate(calls) if call.phase == "backward"), default=len(calls))
     return calls[: last + 1] + [replace(call, phase="update") for call in calls[last + 1 :]]
 
@@ -260,7 +263,7 @@ def record_step(
         training, steps=max(MIN_RECORDING_STEPS, steps), evaluate=False, checkpoints=None, targets=None
     )
     run = SimulatedEngine().run(
-        _RecordingProgram(short_training), local_cluster(), workers=workers, meta=not real_tensors
+        _OpRecordingProgram(short_training), local_cluster(), workers=workers, meta=not real_tensors
     )
     recorded: RecordedStep = run.results[0]
     return recorded

@@ -44,11 +44,11 @@ class LinkTolerance:
 
 VIRTUAL_CLOCK_TOLERANCE = LinkTolerance(1e-6, 1e-6)
 MIN_TOLERANCE = LinkTolerance(0.05, 0.25)
-"""Lower bound on the tolerance for wall-clock measurements; chosen."""
+"""Measured links that differ by less than these fractions always count as identical (a heuristic)."""
 MAX_TOLERANCE = LinkTolerance(0.25, 1.0)
-"""Upper bound on the tolerance, reached on a busy host; chosen."""
+"""Cap on the relative difference at which links count as identical on a noisy host (a heuristic)."""
 INFINITE_TOLERANCE = LinkTolerance(math.inf, math.inf)
-"""Tolerance for loopback, where differences between rank pairs are only noise."""
+"""Treats all measured links as identical. Used on loopback, where their differences are only noise."""
 
 
 def tolerance_from_noise(links: Mapping[RankPair, MeasuredLink], exact: bool) -> LinkTolerance:
@@ -99,7 +99,7 @@ def fit_single_device_nodes(
 
     Returns None if no star fits and some rank pairs were not measured.
     """
-    star = _fit_star(links, num_ranks, tolerance, round_fn)
+    star = _fit_star_topology(links, num_ranks, tolerance, round_fn)
     if star is not None:
         return TopologyFit(Star(link=star.link), star.overrides, not star.overrides, residual=star.residual)
     if len(links) < num_ranks * (num_ranks - 1):
@@ -117,7 +117,9 @@ def fit_multi_device_nodes(
     round_fn: FloatRoundingFn,
     shares_link: Callable[[], bool],
 ) -> TopologyFit | None:
-    """Fit a star with intra-node links to nodes of several ranks. Return None if it does not fit.
+    """Fit a single-switch network plus intra-node links to measurements of nodes with several ranks each.
+
+    Returns None if that topology does not explain the measurements.
 
     Args:
         nodes: Node index of each rank.
@@ -139,7 +141,7 @@ def fit_multi_device_nodes(
     }
     if inner is None or len(outer) < len(inter_node):
         return None
-    star = _fit_star(outer, len(machines), tolerance, round_fn)
+    star = _fit_star_topology(outer, len(machines), tolerance, round_fn)
     if star is None:
         return None
     topology = Star(link=star.link, link_per="node" if shares_link() else "device", intra_node=inner)
@@ -160,7 +162,7 @@ def _is_close(value: float, median: float, tolerance: float) -> bool:
 def _fit_uniform_link(
     links: Iterable[MeasuredLink], tolerance: LinkTolerance, round_fn: FloatRoundingFn
 ) -> LinkSpec | None:
-    """Return the median link if all links are within `tolerance` of it, else None."""
+    """Return a link with the median bandwidth and latency, or None if any link deviates beyond `tolerance`."""
     measured = list(links)
     median = _median_link(measured)
     if all(
@@ -172,7 +174,7 @@ def _fit_uniform_link(
     return None
 
 
-def _fit_star(
+def _fit_star_topology(
     links: Mapping[RankPair, MeasuredLink], num_nodes: int, tolerance: LinkTolerance, round_fn: FloatRoundingFn
 ) -> _StarTopologyFit | None:
     default_link = _fit_uniform_link(links.values(), tolerance, round_fn)
@@ -208,7 +210,10 @@ def _fit_star(
 def _fit_node_link(
     up: float, down: float, latency: float, default_link: LinkSpec, tolerance: LinkTolerance, round_fn: FloatRoundingFn
 ) -> dict[str, float]:
-    """Return a node's link, snapped to the default and made symmetric where within `tolerance`."""
+    """Return one node's upload bandwidth, download bandwidth and latency with measurement noise removed.
+
+    Values within `tolerance` of `default_link` take its values, and nearly equal bandwidths are made equal.
+    """
     if _is_close(up, down, tolerance.bandwidth):
         up = down = (up + down) / 2
     return {
@@ -223,7 +228,10 @@ def _fit_node_link(
 
 
 def _fit_latencies(links: Mapping[RankPair, MeasuredLink], num_nodes: int) -> list[float]:
-    """Fit each node's link latency by least squares. With two nodes only the sum is identifiable."""
+    """Estimate the latency of each node's link to the switch from pairwise latencies, by least squares.
+
+    With two nodes only the sum is identifiable.
+    """
     if num_nodes == 2:
         return [statistics.fmean(link.latency for link in links.values())] * 2
     coefficients, measured = np.zeros((len(links), num_nodes)), np.zeros(len(links))

@@ -62,7 +62,7 @@ _COMPUTE_DTYPES = {"double": "fp64", "c10::Half": "fp16", "c10::BFloat16": "bf16
 
 @dataclass
 class _TracedOp:
-    """One operation of the trace; microseconds."""
+    """One operator call in a `torch.profiler` trace, with its kernel launches. Times are in microseconds."""
 
     op_name: str
     begin: float
@@ -135,7 +135,7 @@ def profile_from_trace(path: Path, *, device: Device, name: str) -> DeviceProfil
 
 @dataclass(frozen=True, slots=True)
 class _ProfilerArgs:
-    """The arguments of an event: the id that links a launch to its kernel, and an operator's inputs."""
+    """The `args` of a profiler event: the id linking a launch to its GPU kernel, and input shapes and dtypes."""
 
     correlation: int | str | None = None
     dims: Annotated[tuple[list[int | list[Any]], ...], Field(alias="Input Dims")] = ()
@@ -175,7 +175,7 @@ def _file_size(path: Path) -> int:
 
 
 @cache
-def _op_kind(base: str) -> str:
+def _classify_aten_op(base: str) -> str:
     """Classify an ATen operator as "own" (primitive), "composed" (composite) or "view"."""
     packet: Any = getattr(torch.ops.aten, base, None)
     if not hasattr(packet, "overloads"):
@@ -187,7 +187,10 @@ def _op_kind(base: str) -> str:
 
 
 def _extract_operations(events: Iterable[_ProfilerEvent]) -> tuple[list[_TracedOp], dict[Any, list[float]]]:
-    """Return the outermost primitive operations, by thread and time, and each thread's event starts."""
+    """Extract the outermost non-composite ATen operator calls from profiler events.
+
+    Returns the calls, sorted by thread and time, and the start times of all CPU operator events by thread.
+    """
     operations: list[_TracedOp] = []
     starts: dict[Any, list[float]] = defaultdict(list)
     ends: dict[Any, float] = {}
@@ -196,10 +199,10 @@ def _extract_operations(events: Iterable[_ProfilerEvent]) -> tuple[list[_TracedO
         thread, begin = event.tid, event.ts
         starts[thread].append(begin)
         namespace, _, base = event.name.partition("::")
-        if namespace != "aten" or begin < ends.get(thread, -math.inf) or _op_kind(base) == "composed":
+        if namespace != "aten" or begin < ends.get(thread, -math.inf) or _classify_aten_op(base) == "composed":
             continue
         ends[thread] = begin + event.dur
-        if _op_kind(base) == "own":
+        if _classify_aten_op(base) == "own":
             dims = [_tensor_shape(item) for item in event.args.dims]
             operations.append(_TracedOp(base, begin, ends[thread], dims, event.args.types))
     return operations, starts
@@ -211,7 +214,7 @@ def _tensor_shape(dims: Sequence[Any]) -> Sequence[int]:
 
 
 def _attach_kernel_launches(events: Iterable[_ProfilerEvent], operations: Sequence[_TracedOp]) -> None:
-    """Attach to each operation its launch calls and their kernel durations."""
+    """Add to each traced operator the CUDA launches that it made and the durations of their kernels."""
     ordered = sorted(operations, key=lambda op: op.begin)
     begins = [op.begin for op in ordered]
     owners: dict[Any, _TracedOp] = {}
@@ -246,8 +249,12 @@ def _fit_kernel_time_models(
         else:
             matmuls[f"product/{op.dtype}"].append(MatmulTiming(*extents, seconds))
             points["product"].append((op.nbytes, seconds))
-    fits = {key: fit_matmul(_drop_holdout(rows)) for key, rows in matmuls.items() if len(rows) >= _MIN_MATMULS_TO_FIT}
-    curves = {kind: fit_time_vs_bytes(_drop_holdout(rows)) for kind, rows in points.items()}
+    fits = {
+        key: fit_matmul(_without_held_out_timings(rows))
+        for key, rows in matmuls.items()
+        if len(rows) >= _MIN_MATMULS_TO_FIT
+    }
+    curves = {kind: fit_time_vs_bytes(_without_held_out_timings(rows)) for kind, rows in points.items()}
     errors = {
         kind: holdout_error((curves[kind].seconds(nbytes), seconds) for nbytes, seconds in rows[4::5])
         for kind, rows in points.items()
@@ -260,7 +267,7 @@ def _fit_kernel_time_models(
     return fits, curves, errors
 
 
-def _drop_holdout(rows: Sequence[Any]) -> list[Any]:
+def _without_held_out_timings(rows: Sequence[Any]) -> list[Any]:
     return [row for index, row in enumerate(rows) if index % 5 != 4]
 
 
@@ -304,15 +311,15 @@ def _estimate_overheads(
         launches += [end - begin - _CPU_EVENT_OVERHEAD_US - _GPU_EVENT_OVERHEAD_US for begin, end in op.kernel_launches]
     return HostOverheads(
         between=between * 1e-6,
-        before=_means_by_op(before),
-        after=_means_by_op(after),
-        inside=_means_by_op(inside),
+        before=_mean_seconds_by_op(before),
+        after=_mean_seconds_by_op(after),
+        inside=_mean_seconds_by_op(inside),
         launch=mean_without_outliers(launches) * 1e-6,
     )
 
 
-def _means_by_op(values: Mapping[str, Sequence[float]]) -> dict[str, float]:
-    """Return mean seconds by qualified operator name, with the overall mean under "default"."""
+def _mean_seconds_by_op(values: Mapping[str, Sequence[float]]) -> dict[str, float]:
+    """Average microsecond timings per ATen operator, in seconds; the key "default" has the overall mean."""
     means = {base: mean_without_outliers(times) * 1e-6 for base, times in values.items() if times}
     everything = [value for times in values.values() for value in times]
     named = {

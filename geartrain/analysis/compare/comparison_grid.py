@@ -24,7 +24,7 @@ from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
 
 SINGLE_WORKER_BASELINE_STEPS = 8
-"""Steps of the run on one worker that efficiency is measured against."""
+"""Number of training steps in the single-worker run that scaling efficiency is measured against."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class ComparisonCell:
 
     @property
     def folder_name(self) -> str:
-        """A portable folder name that is unique within the grid."""
+        """Name of this run's output folder: valid on every platform, and unique within the comparison."""
         text = f"{self.strategy}--{self.cluster.name}--{self.ranks}"
         text += "".join(f"--{name}-{value}" for name, value in self.seed_and_lr_scale.items())
         return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
@@ -149,7 +149,7 @@ class ComparisonGrid:
         return bool(self.seeds or self.lr_scales)
 
     def with_seed_and_lr_of(self, cell: ComparisonCell) -> ComparisonGrid:
-        """Return this grid with the seed and the learning rate of `cell`."""
+        """Return a copy of this comparison's configuration with the seed and learning rate of the run `cell`."""
         task = self.task if cell.lr_scale is None else self.task.with_lr_scale(cell.lr_scale)
         return replace(self, task=task, seed=self.seed if cell.seed is None else cell.seed)
 

@@ -18,7 +18,7 @@ from geartrain.analysis.compare.single_run import (
 
 @dataclass(repr=False)
 class GridResults:
-    """The results of the runs of a grid, possibly partial.
+    """The results of all training runs of a strategy comparison, or of those so far if it was interrupted.
 
     Attributes:
         results: One result per started cell, in grid order.
@@ -39,12 +39,15 @@ class GridResults:
 
     @property
     def failed(self) -> Sequence[ComparisonRunResult]:
-        """The runs that failed, except those with a learning rate that the search discarded."""
+        """The runs that failed, ignoring those at a learning rate that was not selected as the strategy's best."""
         return [run for trial in self.trials for run in trial.runs if run.error and not run.interrupted]
 
     @property
     def baseline_failed(self) -> bool:
-        """Whether a baseline failed. Running out of memory does not count: the job need not fit on one worker."""
+        """Whether a single-worker run, which scaling efficiency is measured against, failed.
+
+        Running out of memory does not count: the job need not fit on one worker.
+        """
         return any("out of memory" not in error.lower() for error in self.baseline_errors.values())
 
     @property
@@ -53,7 +56,10 @@ class GridResults:
         return select_best_trials(self.results, self.grid.task.lower_is_better)
 
     def seed_statistics(self, result: ComparisonRunResult) -> dict[str, Any]:
-        """Return the statistics over the seeds of `result`, and whether its learning rate was selected."""
+        """Return means and standard deviations over the runs that differ from `result` only in their seed.
+
+        The dict also says whether their learning rate was selected as the best.
+        """
         if not self.grid.varies_seed_or_lr:
             return {}
         trial = next(trial for trial in group_trials(self.results) if any(run is result for run in trial.runs))
@@ -69,7 +75,7 @@ class GridResults:
 
 @dataclass(frozen=True)
 class GridRun:
-    """A grid cell or its single-worker baseline, numbered in grid order."""
+    """One numbered run of a strategy comparison: a compared configuration or its single-worker baseline."""
 
     number: int
     cell: ComparisonCell
@@ -80,16 +86,16 @@ class GridRun:
 
 
 GridRunOutcome: TypeAlias = ComparisonRunResult | float | str
-"""A cell's result, or a single-worker baseline's compute time in seconds or error message."""
+"""The result of a compared run or, for a single-worker baseline, its compute seconds or error message."""
 
 
 def baseline_key(grid: ComparisonGrid, cell: ComparisonCell) -> str:
-    """Return the name of the single-worker baseline that `cell` is compared with."""
+    """Return the lookup key of the single-worker run that a configuration's scaling efficiency is based on."""
     return f"{cell.cluster.name} with {grid.global_batch_size(cell.ranks)} samples"
 
 
 def list_runs(grid: ComparisonGrid) -> list[GridRun]:
-    """Return all runs in order, with each baseline before the first cell that needs it."""
+    """Return a comparison's runs in order, each single-worker baseline before the first run that needs it."""
     runs: list[GridRun] = []
     seen_baselines: set[str] = set()
     for cell in grid.cells:
@@ -106,7 +112,7 @@ def num_runs(grid: ComparisonGrid) -> int:
 
 
 def execute_run(grid: ComparisonGrid, run: GridRun) -> GridRunOutcome:
-    """Execute a run, or load its result if it completed before the grid was resumed."""
+    """Execute one run of a comparison or, when resuming, load its saved result if it already completed."""
     if run.is_baseline:
         return single_worker_compute_time(grid, run.cell)
     saved = read_result(grid, run.cell) if grid.resume else None

@@ -30,7 +30,10 @@ OP_TIMINGS_FILE = "compute.json"
 
 @contextmanager
 def open_comparison_folder(grid: ComparisonGrid) -> Iterator[ComparisonFolder | None]:
-    """Lock and prepare the grid's output folder, if it has one. See `output_folder` for the errors."""
+    """Lock and prepare a comparison's output folder, or yield None if it saves no files.
+
+    See `output_folder` for the errors.
+    """
     names = [
         COMPARISON_CONFIG_FILE,
         BASELINES_FILE,
@@ -52,7 +55,7 @@ def _is_run_folder(path: Path) -> bool:
 
 
 class ComparisonFolder:
-    """The output folder of a comparison. When resuming, the constructor checks that it holds the same grid.
+    """The output folder of a strategy comparison. On resume, it checks that the configuration is unchanged.
 
     Attributes:
         problems: Write errors, which do not stop the comparison.
@@ -83,7 +86,7 @@ class ComparisonFolder:
         )
 
     def save_baseline(self, name: str, seconds: float | None) -> None:
-        """Save a single-worker compute time."""
+        """Save the compute time of a single-worker baseline run, so that resuming need not repeat it."""
         self.baselines[name] = seconds
         self._write(BASELINES_FILE, checksummed_json(self.baselines))
 
@@ -119,7 +122,7 @@ def _check_user_files_unchanged(folder: Path, saved: Mapping[str, str], current:
 
 
 def diff_configs(saved: Any, current: Any, path: str = "") -> list[str]:
-    """List the differences between two JSON values, as `path: there ..., here ...`."""
+    """Return one message per difference between a saved and a current JSON configuration, with its key path."""
     if isinstance(saved, dict) and isinstance(current, dict):
         return [
             line

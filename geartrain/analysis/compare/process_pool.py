@@ -38,7 +38,10 @@ _STOP_TIMEOUT = 30.0  # seconds for a stopped run to write its partial results; 
 def run_in_processes(
     grid: ComparisonGrid, runs: Sequence[GridRun], progress: ProgressReporter
 ) -> Iterator[tuple[GridRun, GridRunOutcome]]:
-    """Yield (run, outcome) in completion order. On Ctrl-C, yield the partial results and re-raise."""
+    """Execute a comparison's runs in parallel child processes, yielding (run, outcome) as each finishes.
+
+    On Ctrl-C, yield the partial results and re-raise.
+    """
     for cluster in grid.clusters:
         grid.engine(cluster)  # take any compute measurements once, before workers compete for cores
     pending = deque(runs)
@@ -47,13 +50,13 @@ def run_in_processes(
         for _ in range(min(grid.jobs, len(runs))):
             workers.append(_PoolWorker(grid))
         for worker in workers:
-            _submit_next(worker, pending, workers, progress)
+            _submit_next_run(worker, pending, workers, progress)
         while busy := [worker for worker in workers if worker.run]:
-            for worker in _wait_ready(busy):
+            for worker in _wait_for_finished_workers(busy):
                 run, outcome = worker.receive_outcome()
                 if worker.crashed:
                     workers[workers.index(worker)] = worker = _PoolWorker(grid)
-                _submit_next(worker, pending, workers, progress)
+                _submit_next_run(worker, pending, workers, progress)
                 yield run, outcome
     except KeyboardInterrupt:
         yield from _stop_busy_workers(workers)
@@ -63,7 +66,7 @@ def run_in_processes(
             worker.close()
 
 
-def _submit_next(
+def _submit_next_run(
     worker: _PoolWorker, pending: deque[GridRun], workers: Sequence[_PoolWorker], progress: ProgressReporter
 ) -> None:
     if pending:
@@ -71,7 +74,7 @@ def _submit_next(
         progress.start("; ".join(str(other.run) for other in workers if other.run))
 
 
-def _wait_ready(workers: Sequence[_PoolWorker], timeout: float | None = None) -> list[_PoolWorker]:
+def _wait_for_finished_workers(workers: Sequence[_PoolWorker], timeout: float | None = None) -> list[_PoolWorker]:
     ready = wait([worker.connection for worker in workers], timeout)
     return [worker for worker in workers if worker.connection in ready]
 
@@ -81,7 +84,7 @@ def _stop_busy_workers(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun
     busy = [worker for worker in workers if worker.run]
     for worker in busy:
         worker.process.send_signal(signal.SIGTERM)
-    while busy and (ready := _wait_ready(busy, _STOP_TIMEOUT)):
+    while busy and (ready := _wait_for_finished_workers(busy, _STOP_TIMEOUT)):
         for worker in ready:
             run, outcome = worker.receive_outcome()
             if isinstance(outcome, ComparisonRunResult):
@@ -157,7 +160,7 @@ def _worker_main(grid: ComparisonGrid, dumps: Callable[[Any], bytes], connection
 
 
 def _reset_after_fork() -> None:
-    """Release state inherited from the parent and its threads."""
+    """In a newly forked child process, release the state inherited from the parent and its threads."""
     torch.set_num_threads(1)  # the parent's thread pool does not survive the fork
     for name, fd in (("stdout", 1), ("stderr", 2)):  # a thread may have been writing, and so locked the old ones
         if getattr(sys, name) is not None:

@@ -28,7 +28,7 @@ Analytic step: time by formula, from the cluster's data sheet or, if compute was
 COMPRESSION_LEGEND = """\
 Codec: time to encode and decode messages, part of compute. Comm.: time with messages in flight. Hidden: the part of it
 that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."""
-"""Extra legend shown if any strategy uses compression."""
+"""Explains the compression columns of the results table; printed if any strategy compresses messages."""
 
 TIME_TO_TARGET_LEGEND = """\
 Time to target: from the start of training until {targets}; "-": not reached. A run stops
@@ -37,10 +37,10 @@ at its target. Evaluation time is {charged}."""
 RESTART_LEGEND = """\
 Lost work: training time since the last checkpoint that had to be repeated. Restarts: how often training resumed from a
 checkpoint or with other workers."""
-"""Extra legend shown if workers failed or joined."""
+"""Explains the lost-work and restart columns of the results table; printed if workers failed or joined."""
 
 INJECTED_FAULT_LEGEND = "Without events: the same run on the same cluster without its planned events."
-"""Extra legend shown if a cluster has injected faults."""
+"""Explains the results table's column of fault-free times; printed if a cluster has injected faults."""
 
 _TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
 
@@ -56,7 +56,7 @@ def comparison_table(comparison: GridResults) -> Table:
     metric = next((name for result in results for name in result.metrics), "metric")
     times_to_target = [result.time_to_target for result in results if result.time_to_target is not None]
     target_unit = _time_unit(times_to_target)
-    uses_codec = _uses_codec(results)
+    uses_codec = _any_run_uses_compression(results)
     target = [f"time to\ntarget {target_unit[1]}"] if _describe_targets(comparison.grid.targets) else []
     has_events = any(result.cell.cluster.events for result in results)
     faults = has_events or any(result.faults for result in results)
@@ -76,7 +76,7 @@ def comparison_table(comparison: GridResults) -> Table:
         "final\nloss",
         metric,
         *target,
-        *(_fault_headers(target_unit[1], bool(target), has_events) if faults else []),
+        *(_fault_column_headers(target_unit[1], bool(target), has_events) if faults else []),
         f"analytic\nstep {unit}",
         "differ-\nence",
     ):
@@ -86,7 +86,7 @@ def comparison_table(comparison: GridResults) -> Table:
             result
         )
         cluster_column = [result.cell.cluster.name] if multi_cluster else []
-        values = _row_values(comparison, result, factor)
+        values = _format_result_row(comparison, result, factor)
         if uses_codec:
             values[5:5] = _format_compression_columns(result, factor)
         if target:
@@ -139,17 +139,17 @@ def _seed_statistics_legend(grid: ComparisonGrid) -> list[str]:
     return [*([seeds] if grid.seeds else []), *([search] if grid.lr_scales else [])]
 
 
-def _fault_headers(unit: str, has_target: bool, has_events: bool) -> list[str]:
+def _fault_column_headers(unit: str, has_target: bool, has_events: bool) -> list[str]:
     with_events = [] if has_target else [f"training\ntime {unit}"]
     without_events = [f"without\nevents {unit}"] if has_events else []
     return [*with_events, *without_events, f"lost\nwork {unit}", "re-\nstarts"]
 
 
 def _format_fault_columns(result: ComparisonRunResult, factor: float, has_target: bool, has_events: bool) -> list[str]:
-    """Format the fault-cost columns, which follow the time to target."""
+    """Format the table cells that show what faults cost a run, such as repeated work and restarts."""
     faults = result.faults
     if faults is None:
-        return ["-"] * len(_fault_headers("", has_target, has_events))
+        return ["-"] * len(_fault_column_headers("", has_target, has_events))
     baseline = faults.time_to_target_without_events if has_target else faults.training_time_without_events
     times = [*([] if has_target else [faults.training_time]), *([baseline] if has_events else []), faults.lost_work]
     shown = ["-" if time is None else _format_number(time / factor) for time in times]
@@ -169,7 +169,7 @@ def comparison_display_items(comparison: GridResults) -> Iterator[DisplayItem]:
     yield from (Paragraph(line, "yellow") for line in comparison.grid.task_warnings)
     if comparison.grid.workload is None:
         yield Paragraph("No prediction: the task cannot be traced. `geartrain predict` shows why.", "dim")
-    legend = [LEGEND, *([COMPRESSION_LEGEND] if _uses_codec(comparison.results) else [])]
+    legend = [LEGEND, *([COMPRESSION_LEGEND] if _any_run_uses_compression(comparison.results) else [])]
     notes = [*(_seed_statistics_legend(comparison.grid) or legend), *stopping_target_notes(comparison.grid)]
     faults = [result for result in comparison.results if result.faults]
     notes += [INJECTED_FAULT_LEGEND] if any(result.cell.cluster.events for result in faults) else []
@@ -221,7 +221,7 @@ def failure_messages(comparison: GridResults) -> list[str]:
 
 
 def lost_worker_messages(comparison: GridResults) -> list[str]:
-    """Return a message for every worker that a run continued without."""
+    """Return a message for each worker that dropped out of a run while the others kept training."""
     return [
         f"{result.cell}: worker {worker} {reason}; the others continued without it"
         for result in comparison.results
@@ -273,8 +273,8 @@ def _describe_batch(grid: ComparisonGrid) -> str:
     )
 
 
-def _uses_codec(results: Sequence[ComparisonRunResult]) -> bool:
-    """Return whether any run spent time encoding messages."""
+def _any_run_uses_compression(results: Sequence[ComparisonRunResult]) -> bool:
+    """Return whether any run spent time compressing or decompressing its messages."""
     return any(result.mean is not None and result.mean.codec > 0 for result in results)
 
 
@@ -294,7 +294,7 @@ def _time_unit(times: Sequence[float]) -> tuple[float, str]:
     return next((pair for pair in _TIME_UNITS if median >= pair[0]), _TIME_UNITS[-1])
 
 
-def _row_values(comparison: GridResults, result: ComparisonRunResult, factor: float) -> list[str]:
+def _format_result_row(comparison: GridResults, result: ComparisonRunResult, factor: float) -> list[str]:
     mean, analytical_time, cell = result.mean, result.analytical_step_time, result.cell
     analytical_text = "-" if analytical_time is None else _format_number(analytical_time / factor)
     workers = f"{cell.ranks}, {len(result.lost_workers)} lost" if result.lost_workers else str(cell.ranks)
@@ -319,7 +319,7 @@ def _row_values(comparison: GridResults, result: ComparisonRunResult, factor: fl
 
 
 def _format_compression_columns(result: ComparisonRunResult, factor: float) -> list[str]:
-    """Format the codec, link time, hidden communication and residual memory columns."""
+    """Format a run's table cells for compression time, total and overlapped communication, and residual memory."""
     mean, residual = result.mean, result.residual_memory
     times = (mean.codec, mean.wire, mean.hidden_communication) if mean else (None,) * 3
     return [

@@ -1,4 +1,4 @@
-"""Execute a comparison grid, reporting progress and continuing past failed runs."""
+"""Execute all runs of a strategy comparison, reporting progress and continuing past failed runs."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class Comparison(GridResults, Result):
         yield from (Paragraph(note, "dim") for note in (*collect_warnings(self), *self.notes))
 
     def records(self) -> list[dict[str, Any]]:
-        """Return one dict per run: a superset of `geartrain compare --json`, with `workers` for `ranks`."""
+        """Return one dict of results per run, for a CSV file or data frame.
+
+        It has all keys of `geartrain compare --json` and more, except that `ranks` is named `workers`.
+        """
         return [self._result_as_dict(result) for result in self.results]
 
     def _result_as_dict(self, result: ComparisonRunResult) -> dict[str, Any]:
@@ -94,7 +97,7 @@ class Comparison(GridResults, Result):
 
 
 def run_grid(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
-    """Validate the grid and execute all runs. On Ctrl-C, return the partial results."""
+    """Validate a strategy comparison and execute all its runs. On Ctrl-C, return the partial results."""
     grid.check()
     with open_comparison_folder(grid) as folder:
         return _run_all(grid, folder, progress)

@@ -48,7 +48,7 @@ class Trial:
         return not any(run.error for run in self.runs)
 
     def statistics(self, quantity: str) -> SeedStatistics | None:
-        """Return the statistics of "step_time", "final_loss", "metric" or "time_to_target".
+        """Return the mean and deviation over seeds of "step_time", "final_loss", "metric" or "time_to_target".
 
         Returns None if any seed failed or has no value, because a mean over the others would flatter the strategy.
         """
@@ -58,7 +58,7 @@ class Trial:
         return SeedStatistics(fmean(values), stdev(values) if len(values) > 1 else None)
 
     def as_json(self) -> dict[str, Any]:
-        """Return `<quantity>_mean` and `<quantity>_std` for each quantity."""
+        """Return each result's mean and standard deviation over seeds, keyed like `step_time_mean`."""
         values = {}
         for quantity in _METRIC_GETTERS:
             statistics = self.statistics(quantity)

@@ -1,4 +1,4 @@
-"""Run one cell of a comparison grid, break down its step time, and save or load its results."""
+"""Run one configuration of a strategy comparison, break down its step time, and save or load its results."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ RESULT_KEYS = (
     "out",
     *FAULT_IMPACT_FIELDS,
 )
-"""Keys of one object of `--json`, in order."""
+"""Keys of the JSON object that `geartrain compare --json` prints for each run, in order."""
 
 CHECKPOINT_DIR = "checkpoints"
 """Name of the checkpoint subfolder of a run."""
@@ -113,7 +113,7 @@ class ComparisonRunResult:
 
     @property
     def covers_communication_period(self) -> bool:
-        """Whether the timed steps include a whole communication period of the strategy."""
+        """Whether enough steps were timed to include a full period of a strategy that synchronizes periodically."""
         return self.mean is not None and self.mean.steps >= self.cell.strategy.cycle_steps
 
     @property
@@ -268,7 +268,7 @@ def single_worker_compute_time(grid: ComparisonGrid, cell: ComparisonCell) -> fl
 
 
 def _rerun_warnings(folder: RunFolder) -> tuple[str, ...]:
-    """Return a note if a completed run must be repeated because its record was modified."""
+    """Return a warning that a run will be repeated if its saved result file is corrupt or was edited."""
     if (folder.path / RUN_FILE).exists():
         try:
             read_checksummed_json(folder.path / RUN_FILE, "record of a run", RunSchema)
@@ -301,7 +301,7 @@ def _attempt_run(grid: ComparisonGrid, cell: ComparisonCell, folder: RunFolder |
     record: RunRecord | None
     try:
         record = (
-            _run_and_keep_model(grid, cell, main, folder)
+            _run_and_save_weights(grid, cell, main, folder)
             if folder and grid.keep_models
             else _run_on_engine(grid, cell, main)
         )
@@ -323,7 +323,7 @@ def _run_on_engine(grid: ComparisonGrid, cell: ComparisonCell, main: Trainer) ->
     )
 
 
-def _run_and_keep_model(grid: ComparisonGrid, cell: ComparisonCell, main: Trainer, folder: RunFolder) -> RunRecord:
+def _run_and_save_weights(grid: ComparisonGrid, cell: ComparisonCell, main: Trainer, folder: RunFolder) -> RunRecord:
     with staged_folder(folder.path / WEIGHTS_DIR) as weights_folder:
         record = _run_on_engine(grid, cell, replace(main, weights_folder=weights_folder))
         check_finished(record)
@@ -414,14 +414,18 @@ def analytical_cost(grid: ComparisonGrid, cell: ComparisonCell) -> Cost | None:
 
 
 def _analytical_step_time(cost: Cost | None, mean: MeanStep | None, roofline: bool) -> float | None:
-    """Return the analytical step time, substituting the run's compute time unless `roofline` is set."""
+    """Return the seconds per step that the strategy's cost formula predicts, or None if unavailable.
+
+    The formula assumes roofline compute times. If the run used others (`roofline` is False), the run's own compute time
+    replaces the formula's, so that the two step times are comparable.
+    """
     if cost is None or roofline:
         return cost.step_time if cost else None
     return mean.compute + cost.step_time - cost.compute - cost.codec if mean else None
 
 
 def _global_loss(breakdown: RunBreakdown, step: int) -> float | None:
-    """Mean loss of a step's global batch: the workers' means, weighted by their items or samples."""
+    """Return a step's loss over the global batch: the workers' losses weighted by their item or sample counts."""
     total, samples = 0.0, 0
     for rank in breakdown.ranks:
         for rank_step in rank.steps:

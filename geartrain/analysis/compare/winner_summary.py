@@ -14,7 +14,7 @@ from geartrain.perf.trace.mean_step_times import MeanStep
 from geartrain.perf.trace.table_format import format_table_time
 
 _MAX_RATIO_FOR_TIE = 1.05
-"""Two numbers whose ratio is below this are called equal."""
+"""Two strategies are reported as tied if the larger of their results is below this multiple of the smaller."""
 
 _NO_WINNER_MESSAGE = (
     " No winner is declared, because these strategies learn differently: train a task to a --target-loss or "
@@ -25,8 +25,8 @@ _NO_WINNER_MESSAGE = (
 def describe_winner(results: Sequence[ComparisonRunResult]) -> str:
     """Name the best strategy at each cluster's largest world size, or explain why there is none.
 
-    Exact strategies learn the same, so step time ranks them. If any strategy changes learning, only the time to
-    target does. Runs that differ only in their seed are averaged.
+    If all strategies produce the same weights, they are ranked by step time. If any changes convergence, only the time
+    to reach a target loss or metric counts. Runs that differ only in their seed are averaged.
     """
     trials = [trial for trial in group_trials(results) if trial.statistics("step_time")]
     if not trials:
@@ -57,7 +57,7 @@ def _strategies_converge_differently(trials: Sequence[Trial]) -> bool:
 
 
 def _average_over_seeds(trial: Trial) -> ComparisonRunResult:
-    """Return the trial's first run, with step times and traffic averaged over all seeds."""
+    """Merge runs that differ only in their seed: the first result, with step times and traffic averaged."""
     means = [run.mean for run in trial.runs if run.mean]
     averages = {f.name: fmean(getattr(mean, f.name) for mean in means) for f in fields(MeanStep) if f.name != "steps"}
     return replace(trial.runs[0], mean=MeanStep(steps=min(mean.steps for mean in means), **averages))

@@ -56,7 +56,7 @@ class CheckReport(Result):
 
     @property
     def status(self) -> CheckStatus:
-        """The first of "differs", "failed" and "rejected" that occurred, otherwise "passed"."""
+        """The overall status: "differs", "failed" or "rejected" if any check has that status, else "passed"."""
         statuses = {outcome.status for outcome in self.outcomes}
         return next((status for status in _FAILURE_STATUSES if status in statuses), "passed")
 
@@ -85,7 +85,7 @@ class CheckReport(Result):
         return [asdict(outcome) for outcome in self.outcomes]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the object that `--json` prints."""
+        """Return the check outcomes as the object that `geartrain check --json` prints."""
         return {"status": self.status, "subject": self.subject, "checks": self.records(), "notes": list(self.notes)}
 
     def files(self) -> Mapping[str, bytes]:

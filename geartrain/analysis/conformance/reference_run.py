@@ -1,4 +1,4 @@
-"""Single-process reference training, and the deviation from it that rounding can explain."""
+"""Train in a single process to get reference weights, and estimate how far rounding alone can move them."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def l2_distance(left: Tensor, right: Tensor) -> float:
 
 
 class ReferenceRun:
-    """The result of single-process training, with a tolerance for each parameter.
+    """The weights from single-process training, with a tolerance for comparing each parameter against them.
 
     No fixed tolerance fits all models: Adam turns the rounding error of a gradient that should be zero into a full-size
     update. So the tolerance is measured, by repeating the run with perturbed weights.
 
     Attributes:
         weights: The weights after `steps` steps.
-        tolerances: The allowed `distance` by parameter name.
+        tolerances: The allowed `l2_distance` from `weights`, by parameter name.
         is_conclusive: Whether most trained parameters moved by clearly more than their tolerance.
     """
 

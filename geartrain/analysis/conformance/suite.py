@@ -1,4 +1,4 @@
-"""`ConformanceSuite`, which checks a strategy's claims by training a task in simulation, with real numerics."""
+"""Check a strategy's weights, traffic and checkpoint resume by training a task on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -32,14 +32,17 @@ from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
 MAX_CHECKED_PERIOD_STEPS = 32
-"""Runs are extended to two cycles of a periodic strategy unless its cycle is longer than this and than `steps`."""
+"""Longest synchronization period, in steps, for which the checks lengthen their runs to two full periods.
 
-_SCALAR_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
+A longer period is covered only if it does not exceed the requested number of steps.
+"""
+
+_UNMODELED_TRAFFIC_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConformanceSuite:
-    """Checks strategies on one task.
+    """Checks that strategies train a task to the expected weights, send the predicted bytes and resume exactly.
 
     Args:
         task: The task to train.
@@ -62,7 +65,10 @@ class ConformanceSuite:
     _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
-        """Yield the outcome of every check. Errors become outcomes, and a rejection ends the checks."""
+        """Run all checks on `strategy` and yield their outcomes, reporting exceptions as failed checks.
+
+        Stops early if the strategy does not support the task.
+        """
         checks = [
             ("single_process", partial(self.check_single_process, strategy)),
             ("resume", partial(self.check_resume, strategy)),
@@ -70,7 +76,7 @@ class ConformanceSuite:
             *(("equivalence", partial(self.check_equivalence, claim)) for claim in strategy.equivalences()),
         ]
         for name, check in checks:
-            outcome = replace(_outcome_or_error(check), strategy=str(strategy), check=name)
+            outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
             if outcome.status == "rejected" and name == "equivalence":  # of other options than the user's
                 outcome = replace(outcome, status="skipped")
             yield outcome
@@ -79,7 +85,7 @@ class ConformanceSuite:
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """Describes how the task was changed for the comparisons between strategies."""
+        """Notes on what was changed in the task, such as disabling dropout, to make trained weights comparable."""
         changes = self._noiseless_task.changes
         return (f"single_process and equivalence ran with {' and '.join(changes)}.",) if changes else ()
 
@@ -102,7 +108,7 @@ class ConformanceSuite:
         return outcome
 
     def check_equivalence(self, claim: Equivalence) -> CheckOutcome:
-        """Compare a special case of a strategy with the strategy that it claims to equal."""
+        """Check that two strategy configurations declared to be equivalent train to the same weights."""
         subject = f"{claim.special_case} against {claim.reference}"
         if reason := self._unmet_equivalence_condition(claim):
             return CheckOutcome("skipped", f"{subject}: {reason}")
@@ -138,7 +144,7 @@ class ConformanceSuite:
         return CheckOutcome("passed", "traffic against cost()")
 
     def check_resume(self, strategy: Strategy) -> CheckOutcome:
-        """Compare a run resumed from a checkpoint with the uninterrupted run. The task is not changed."""
+        """Check that a run resumed from a checkpoint matches an uninterrupted one, with randomness left enabled."""
         if strategy.on_lost_worker == "ends":
             return CheckOutcome("skipped", "its state cannot be saved")
         # Save inside the second cycle, when a periodic strategy has state of its own.
@@ -157,13 +163,16 @@ class ConformanceSuite:
         subject = f"resumed at step {saved_steps} against uninterrupted"
         outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
         if outcome.status == "passed" and not cycle:
-            return CheckOutcome("skipped", f"equal in the first steps, but {_long_period_hint(strategy)}")
+            return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
         return outcome
 
     def _compare_weights(
         self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
     ) -> CheckOutcome:
-        """Compare two functions from a number of steps to the weights after them."""
+        """Check that two ways of training give the same weights, and report the first step at which they differ.
+
+        `actual` and `expected` each train for a given number of steps and return the weights.
+        """
         if self._has_unavoidable_randomness:
             return CheckOutcome("skipped", f"{subject}: the loss draws random numbers even in eval mode")
 
@@ -261,7 +270,7 @@ class ConformanceSuite:
         if strategy.requirements.timing_dependent:
             return "its messages depend on timing"
         if not self._covers_strategy_period(strategy):
-            return _long_period_hint(strategy)
+            return _long_sync_period_hint(strategy)
         if self.task.sync_batch_norm:
             return "cost() omits the messages of sync_batch_norm"
         if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
@@ -274,11 +283,11 @@ class ConformanceSuite:
 
     def _is_same_traffic(self, sent: Traffic, expected: Traffic, num_ranks: int) -> bool:
         if self._loss_has_item_count or self.task.max_grad_norm or self.task.autocast == torch.float16:
-            return 0 <= sent.nbytes - expected.nbytes <= _SCALAR_BYTES_PER_RANK * num_ranks
+            return 0 <= sent.nbytes - expected.nbytes <= _UNMODELED_TRAFFIC_BYTES_PER_RANK * num_ranks
         return sent == expected
 
 
-def _long_period_hint(strategy: Strategy) -> str:
+def _long_sync_period_hint(strategy: Strategy) -> str:
     return f"its cycle is long; shorten its period, or give --steps {strategy.cycle_steps}"
 
 
@@ -290,7 +299,7 @@ def _supports_one_worker(strategy: Strategy) -> bool:
     return True
 
 
-def _outcome_or_error(check: Callable[[], CheckOutcome]) -> CheckOutcome:
+def _run_check_catching_errors(check: Callable[[], CheckOutcome]) -> CheckOutcome:
     try:
         with report_user_errors():
             return check()
@@ -302,7 +311,7 @@ def _outcome_or_error(check: Callable[[], CheckOutcome]) -> CheckOutcome:
 def _first_differing_parameter(
     actual: Weights, expected: Weights, tolerances: dict[str, float]
 ) -> tuple[str, float] | None:
-    """Return the first parameter whose distance exceeds its tolerance (by default 0), and that distance."""
+    """Return the name and L2 distance of the first parameter that differs beyond its tolerance (default 0)."""
     for name, weight in expected.items():
         error = l2_distance(actual[name], weight) if name in actual else math.inf
         if error > tolerances.get(name, 0.0):
@@ -313,7 +322,7 @@ def _first_differing_parameter(
 def _find_first_differing_step(
     subject: str, difference: Callable[[int], tuple[str, float] | None], steps: range
 ) -> CheckOutcome:
-    """Compare after the last of `steps`, and on a difference search for the step in which it begins.
+    """Check whether two training runs end with the same weights; if not, find the step where they diverge.
 
     Shorter runs are used instead of snapshots, because a strategy's weights are complete only once it has finished.
     """

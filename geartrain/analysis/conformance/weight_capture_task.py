@@ -54,7 +54,10 @@ class WeightCaptureTask(Task):
         self.changes: tuple[str, ...] = ()
 
     def without_noise(self, batch: int) -> WeightCaptureTask:
-        """Return a variant without the randomness and rounding that legitimately depend on how a batch is split."""
+        """Return a copy of the task whose results can be compared across different numbers of workers.
+
+        It disables randomness, such as dropout, and rounding that depend on how the batch is split.
+        """
         probe = copy.copy(self)
         if self.autocast:
             probe.autocast = None
@@ -75,7 +78,7 @@ class WeightCaptureTask(Task):
             model.load_state_dict(state)
             with fork_rng(seed):
                 losses.append([self.compute_loss(model, example.map(torch.clone)).mean.detach()])
-        return _draws_differ(losses)
+        return _random_draws_differ(losses)
 
     def _has_random_data(self, batch: int) -> bool:
         batches, draws = self.batches(0, 1, batch, 0), []
@@ -84,7 +87,7 @@ class WeightCaptureTask(Task):
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
             with fork_rng(seed):
                 draws.append(next(batches.source.unshuffled_batches(batch)).tensors())
-        return _draws_differ(draws)
+        return _random_draws_differ(draws)
 
     def build_model(self, seed: int) -> nn.Module:
         model = self._task.build_model(seed)
@@ -125,7 +128,7 @@ def _slice_samples(data: Any, start: int, stop: int) -> Any:
     return Batch(data, num_samples).slice(start, stop).data
 
 
-def _draws_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
+def _random_draws_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
     return not all(
         torch.equal(first.to_dense().nan_to_num(), other.to_dense().nan_to_num())
         for draw in draws[1:]

@@ -29,7 +29,7 @@ NEAR_BEST_THROUGHPUT_FRACTION = 0.98
 """A smaller batch is preferred if it reaches this fraction of the best throughput."""
 
 MIN_THROUGHPUT_FRACTION = 0.7
-"""Checkpointing choices below this fraction of the best throughput are not searched further."""
+"""Training with or without activation checkpointing is ruled out below this fraction of the best throughput."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,15 +55,15 @@ def tightest_rank_memory(prediction: Prediction) -> RankMemory:
 
 
 def reference_strategy(ranks: int) -> Strategy:
-    """Return the simplest strategy that uses all workers; batch sizes are probed with it."""
+    """Return the strategy used to evaluate batch sizes: synchronous data parallelism, or `single` for one rank."""
     return parse("single" if ranks == 1 else "synchronous")
 
 
 def feasible_batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...]:
-    """Return the batch sizes that fit, in increasing order, for the first strategy with which any does.
+    """Return the batch sizes that fit in device memory, in increasing order.
 
-    Tries synchronous training, then `fsdp`, then `fsdp` with CPU offload. All activations are stored if they fit;
-    otherwise the integer program selects blocks to recompute.
+    Tries synchronous data parallelism, then `fsdp`, then `fsdp` with CPU offload, and stops at the first with which any
+    batch fits. All activations are stored if they fit; otherwise some model blocks use activation checkpointing.
     """
     strategies = [reference_strategy(ranks), *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ())]
     return next(
@@ -108,7 +108,11 @@ def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batc
 
 
 def shortlist_batches(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
-    """Return the smallest near-optimal batch with and without recomputation, unless far from the best."""
+    """Select up to two batch sizes to search further: one with activation checkpointing and one without.
+
+    Each is the smallest whose throughput is close to the best of its kind. A kind that is far slower than the other is
+    dropped.
+    """
     if not plans:
         return []
     best = max(plan.prediction.throughput for plan in plans)
@@ -135,5 +139,5 @@ def candidate_batch_sizes() -> Iterator[int]:
 
 
 def _global_batch_sizes(fixed_batch: int | None, ranks: int) -> list[int]:
-    """Global batches from small to large."""
+    """Return the global batch sizes to try in increasing order, or only `fixed_batch` if it is given."""
     return [ranks * samples for samples in candidate_batch_sizes()] if fixed_batch is None else [fixed_batch]

@@ -89,7 +89,10 @@ def _conv_shape(kernel: Kernel, samples: int, element_size: int) -> ConvShape | 
 
 
 def applicable_algorithms(conv: ConvShape, device: Device, compute_model: ComputeModel) -> list[LayerChoice]:
-    """Return the algorithms applicable to `conv`. The first needs no workspace."""
+    """Return the time and workspace of each algorithm (GEMM, Winograd, FFT) that can compute `conv`.
+
+    The first needs no workspace.
+    """
     algorithms = [_gemm_cost(conv)]
     if conv.unit_stride and conv.filter_height == conv.filter_width == _FILTER_SIZE:
         algorithms.append(_winograd_cost(conv))
@@ -102,7 +105,7 @@ def applicable_algorithms(conv: ConvShape, device: Device, compute_model: Comput
 
 
 def _op_cost(name: str, conv: ConvShape, flop: float, workspace: int) -> OpCost:
-    """Return the cost of moving input, filters and output once, and writing and reading the workspace."""
+    """Return a convolution's FLOPs and memory traffic: its tensors once, and its workspace written and read."""
     numel = (
         conv.samples * conv.channels * conv.height * conv.width
         + conv.filters * conv.channels * conv.filter_height * conv.filter_width

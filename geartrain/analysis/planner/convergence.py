@@ -23,7 +23,7 @@ _REFERENCE_STRATEGY = "synchronous"
 
 @dataclass(frozen=True, kw_only=True)
 class ConvergenceStats:
-    """Measured steps to a target for several strategies.
+    """The measured number of training steps that each strategy needs to reach a target loss or metric.
 
     Attributes:
         task, target: The task trained and its stopping target.
@@ -51,11 +51,11 @@ class ConvergenceStats:
                 f"the runs in {str(folder)!r} had no target, so they do not show how many steps a strategy needs\n"
                 "  make them with geartrain compare --target-loss X, or --target-metric X"
             )
-        ranks, rows = _comparable_rows(folder, rows)
+        ranks, rows = _results_comparable_to_synchronous(folder, rows)
         steps = {row.strategy: row.steps for row in rows if row.time_to_target is not None}
         return ConvergenceStats(
             task=str(options.get("task")),
-            target=_describe_target(options),
+            target=_describe_stopping_target(options),
             ranks=ranks,
             batch=next(iter(grid["cells"].values()))["batch"],
             date=datetime.fromtimestamp((folder / COMPARISON_RESULTS_FILE).stat().st_mtime, UTC).date().isoformat(),
@@ -95,10 +95,11 @@ def _read_comparison_results(folder: Path) -> list[_ResultRow]:
     return [row for row in rows if row.error is None and row.steps]
 
 
-def _comparable_rows(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, list[_ResultRow]]:
-    """Return the largest world size at which synchronous training reached the target, and its rows.
+def _results_comparable_to_synchronous(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, list[_ResultRow]]:
+    """Select the results whose steps to a target loss or metric can be compared with synchronous training.
 
-    All returned rows are from one cluster.
+    Returns the largest world size at which synchronous training reached the target, and the results at that size, all
+    from one cluster.
     """
     reached = [row for row in rows if row.strategy == _REFERENCE_STRATEGY and row.time_to_target is not None]
     if not reached:
@@ -111,7 +112,7 @@ def _comparable_rows(folder: Path, rows: Sequence[_ResultRow]) -> tuple[int, lis
     return reference.ranks, [row for row in rows if (row.cluster, row.ranks) == (reference.cluster, reference.ranks)]
 
 
-def _describe_target(options: Mapping[str, Any]) -> str:
+def _describe_stopping_target(options: Mapping[str, Any]) -> str:
     parts = [
         f"{name} of {options[f'target_{name}']:g}"
         for name in ("loss", "metric")

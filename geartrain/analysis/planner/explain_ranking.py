@@ -1,4 +1,4 @@
-"""Explain why a candidate is slower than the best one, by step-time component."""
+"""Explain why one training configuration is slower than the best: compute, communication, waiting and so on."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.common.units import format_time
 
-_COMPONENT_LABELS = {
+_STEP_TIME_COMPONENT_LABELS = {
     "exposed_communication": "exposed communication",
     "compute": "computing",
     "wait": "waiting",
@@ -15,7 +15,7 @@ _COMPONENT_LABELS = {
 }
 
 _MIN_REPORTED_SLOWDOWN_FRACTION = 0.1
-"""Smallest fraction of the total gap for which a component is reported."""
+"""A cause of a slowdown, such as communication, is named only if it explains this fraction of the extra time."""
 
 _MIN_SLOWDOWN_SHOWN_AS_FACTOR = 2.0
 """Slowdowns of at least this ratio are shown as a factor instead of a percentage."""
@@ -50,7 +50,7 @@ def explain_slowdown(best: PlanCandidate, other: PlanCandidate) -> str:
 
 
 def _describe_config_differences(best: PlanCandidate, other: PlanCandidate) -> str:
-    """Describe differences in world size, step count and batch size."""
+    """Describe how two training configurations differ in world size, steps to converge and batch size."""
     clauses = []
     if other.ranks != best.ranks:
         clauses.append(f"it has {other.ranks} worker(s)")
@@ -71,11 +71,15 @@ def _checkpointing_text(candidate: PlanCandidate) -> str:
 
 
 def _extra_time_by_component(best: PlanCandidate, other: PlanCandidate) -> list[tuple[str, float]]:
-    """Return (component, extra seconds for the same progress as one step of `best`), largest first."""
+    """Break down how much longer `other` takes than `best` into compute, communication, waiting and so on.
+
+    Returns (component, extra seconds), largest magnitude first, for the training progress that `best` makes in one
+    step.
+    """
     simulated = best.simulated is not None and other.simulated is not None
     scale = other.relative_step_count / best.relative_step_count
     gaps = []
-    for name in _COMPONENT_LABELS:
+    for name in _STEP_TIME_COMPONENT_LABELS:
         best_time, other_time = (_component_time_per_sample(candidate, name, simulated) for candidate in (best, other))
         gaps.append((name, (other_time * scale - best_time) * best.batch))
     return sorted(gaps, key=lambda pair: -abs(pair[1]))
@@ -89,4 +93,4 @@ def _component_time_per_sample(candidate: PlanCandidate, component: str, simulat
 
 
 def _format_time_difference(name: str, seconds: float, direction: str) -> str:
-    return f"{format_time(seconds)} {direction} {_COMPONENT_LABELS[name]}"
+    return f"{format_time(seconds)} {direction} {_STEP_TIME_COMPONENT_LABELS[name]}"

@@ -21,7 +21,7 @@ EXPORTED_SCRIPT_STEPS = 50
 
 @dataclass(frozen=True, kw_only=True)
 class PlanInputNames:
-    """The user's names for the inputs of a plan.
+    """The model and cluster of a plan as the user specified them, for use in exported scripts and commands.
 
     Attributes:
         kind: "workload" or "task".
@@ -58,7 +58,7 @@ def as_command(plan: Plan, names: PlanInputNames) -> str:
 
 
 def as_toml(plan: Plan, names: PlanInputNames) -> str:
-    """Return the plan as TOML, with the strategy as a table that `from_table` can read."""
+    """Return the planned training configuration as TOML. `from_table` can parse its strategy table."""
     best = plan.best
     document = tomlkit.document()
     document[names.kind] = names.with_checkpointing(best.checkpointing)
@@ -79,11 +79,14 @@ def as_toml(plan: Plan, names: PlanInputNames) -> str:
 
 
 def as_python(plan: Plan, names: PlanInputNames) -> str:
-    """Return a script that constructs the strategy and trains the task or predicts the workload."""
+    """Return a Python script that trains with the planned configuration.
+
+    For a workload, which has only shapes, the script predicts the step time instead.
+    """
     spec = plan.best.analytical.spec
     # Resolve model- and cluster-dependent options here, so that all ranks get the same strategy.
     strategy = spec.strategy.resolve_options(spec.workload, spec.placement(), spec.batch, spec.compute_model)
-    return (_TRAINING_TEMPLATE if names.kind == "task" else _PREDICTION_TEMPLATE).format(
+    return (_TRAINING_SCRIPT_TEMPLATE if names.kind == "task" else _PREDICTION_SCRIPT_TEMPLATE).format(
         kind=type(strategy).__name__,
         settings=", ".join(f"{name}={getattr(strategy, name)!r}" for name in _non_default_options(strategy)),
         subject=names.with_checkpointing(plan.best.checkpointing),
@@ -153,7 +156,7 @@ def _non_default_options(strategy: Strategy) -> list[str]:
     ]
 
 
-_TRAINING_TEMPLATE = """\
+_TRAINING_SCRIPT_TEMPLATE = """\
 import geartrain as gt
 
 run = gt.Run(
@@ -169,7 +172,7 @@ if __name__ == "__main__":
     print(run.train(steps={steps}))
 """
 
-_PREDICTION_TEMPLATE = """\
+_PREDICTION_SCRIPT_TEMPLATE = """\
 import geartrain as gt
 
 run = gt.Run(

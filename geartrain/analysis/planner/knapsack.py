@@ -23,7 +23,7 @@ _BISECTION_STEPS = 60
 """Number of bisection steps used to find the Lagrange multiplier."""
 
 _REL_TOL = 1e-12
-"""Relative error of sums of floats."""
+"""Relative tolerance that absorbs floating-point rounding when sums are compared."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class LayerChoice:
 
 @dataclass(frozen=True)
 class KnapsackSolution:
-    """The best choices, one per layer, in order."""
+    """The implementation chosen for each layer, in order, with the resulting time (seconds) and memory (bytes)."""
 
     choices: tuple[LayerChoice, ...]
     seconds: float
@@ -52,7 +52,7 @@ class KnapsackSolution:
 
 @dataclass(frozen=True, slots=True)
 class _PartialSolution:
-    """Choices for a prefix of the layers, stored as a linked list from last to first."""
+    """The implementations chosen for the first few layers, as a linked list from the last to the first."""
 
     seconds: float
     memory: int
@@ -71,7 +71,9 @@ class _PartialSolution:
 def solve_knapsack(
     layers: Sequence[Sequence[LayerChoice]], budget: int, *, shared: bool = False
 ) -> KnapsackSolution | None:
-    """Return the fastest choices that fit `budget`, or None. Ties go to the lower memory use.
+    """Choose one implementation per layer to minimize total time within a memory budget.
+
+    Returns None if nothing fits. Ties go to the lower memory use.
 
     Args:
         layers: Available choices for each layer.
@@ -117,7 +119,10 @@ def _solve_with_shared_buffer(layers: Sequence[Sequence[LayerChoice]], budget: i
 
 
 def _lagrange_multiplier(layers: Sequence[Sequence[LayerChoice]], budget: int) -> float:
-    """Return the smallest multiplier, in seconds per byte, at which the cheapest choices fit."""
+    """Return the smallest penalty on memory, in seconds per byte, that makes the layers fit in `budget`.
+
+    Each layer takes the implementation that minimizes time + penalty * memory.
+    """
 
     def fits(multiplier: float) -> bool:
         return sum(choice.memory for choice in _cheapest_choice_per_layer(layers, multiplier)) <= budget

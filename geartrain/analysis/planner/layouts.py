@@ -1,4 +1,4 @@
-"""The device meshes that the planner tries, and ways to run another strategy across sharded replicas."""
+"""Enumerate the device meshes (combinations of parallel degrees) that the planner tries."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Strategy
 
-_MAX_STAGES = 16
-_MAX_CONTEXT_DEGREE = 8
+_MAX_PIPELINE_STAGES = 16
+_MAX_CONTEXT_PARALLEL_DEGREE = 8
 _MICROBATCHES_PER_STAGE = 8
-"""More would shorten a pipeline's bubble by less than an eighth of a step; they are added if memory requires it."""
+"""Micro-batches per pipeline stage that the planner starts with; it adds more if memory requires it.
+
+More would shorten the pipeline bubble by less than an eighth of a step.
+"""
 
 
 def starting_layouts(
     start: Strategy, workload: Workload, ranks: int, batch: int, devices_per_node: int
 ) -> list[Strategy]:
-    """Return the variants of a strategy to compare before its options are tuned one at a time."""
+    """Return the strategy `start` with each device mesh worth trying, or unchanged if it has none to choose."""
     if not isinstance(start, Parallel | Megatron):
         return [start]
     meshes = list(candidate_meshes(workload, ranks, batch, devices_per_node))
@@ -36,7 +39,10 @@ def starting_layouts(
 
 
 def without_repeated_layouts(candidates: Iterable[PlanCandidate]) -> list[PlanCandidate]:
-    """Return the candidates without those that are just another name for an earlier one's layout."""
+    """Drop candidate configurations that repeat an earlier one's parallel layout under another strategy name.
+
+    Layouts count as equal if their predicted step time, traffic and memory are.
+    """
     first = dict[Hashable, PlanCandidate]()
     for index, candidate in enumerate(candidates):
         step, is_layout = candidate.analytical, isinstance(candidate.strategy, Parallel | ParallelPreset)
@@ -54,9 +60,9 @@ def candidate_meshes(workload: Workload, ranks: int, batch: int, devices_per_nod
     slices = {item.num_slices for item in owners if item.role == "columns"} or {1}
     experts = min((item.num_slices for item in owners if item.role == "experts"), default=1)
     tensor = [tp for tp in _divisors(ranks, max(devices_per_node, 2)) if all(count % tp == 0 for count in slices)]
-    for tp, pp in product(tensor, _divisors(ranks, min(_MAX_STAGES, max(1, len(workload.blocks) // 2)))):
+    for tp, pp in product(tensor, _divisors(ranks, min(_MAX_PIPELINE_STAGES, max(1, len(workload.blocks) // 2)))):
         rest, remainder = divmod(ranks, tp * pp)
-        cp = next((cp for cp in _divisors(rest, _MAX_CONTEXT_DEGREE) if rest // cp <= batch), None)
+        cp = next((cp for cp in _divisors(rest, _MAX_CONTEXT_PARALLEL_DEGREE) if rest // cp <= batch), None)
         if remainder or cp is None:
             continue
         dp, transformer = rest // cp, tp > 1 and bool(workload.sequence_blocks)
@@ -77,7 +83,10 @@ def candidate_meshes(workload: Workload, ranks: int, batch: int, devices_per_nod
 
 
 def over_shards(strategy: Strategy, ranks: int, devices_per_node: int) -> Iterator[Parallel]:
-    """Yield `strategy` across ever fewer and larger sharded replicas, or nothing if it cannot run on shards."""
+    """Yield hybrid configurations that shard the model within groups of ranks and run `strategy` between groups.
+
+    They come in order of increasing group size. Yields nothing if `strategy` does not support sharded parameters.
+    """
     for dp_shard in _divisors(ranks, ranks // 2):
         if dp_shard >= max(2, min(devices_per_node, ranks // 2)):
             with suppress(StrategyError):

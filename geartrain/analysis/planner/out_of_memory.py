@@ -16,11 +16,11 @@ from geartrain.common.units import format_size
 from geartrain.perf.workload.transforms import with_dtype
 from geartrain.strategies import parse
 
-_MAX_REMEDIES = 4
-"""Maximum number of remedies to list."""
+_MAX_MEMORY_SAVING_SUGGESTIONS = 4
+"""Maximum number of memory-saving suggestions in the planner's out-of-memory error."""
 
 _MAX_LISTED_MEMORY_CATEGORIES = 3
-"""Maximum number of memory categories to list."""
+"""Maximum number of memory categories, such as activations, in the planner's out-of-memory error."""
 
 
 def describe_shortage(memory: RankMemory) -> str:
@@ -38,7 +38,10 @@ def required_accumulation_factor(prediction: Prediction) -> float:
 
 
 def no_plan_error(predict: Predictor) -> ConfigurationError:
-    """Return `InsufficientMemoryError` if memory is why no plan exists, else an error listing the rejections."""
+    """Return the exception to raise when the planner finds no usable configuration.
+
+    It is an `InsufficientMemoryError` if memory is the cause. Otherwise it lists why configurations were rejected.
+    """
     request = predict.request
     batch = request.batch or request.ranks
     baseline = predict(reference_strategy(request.ranks), request.ranks, batch)
@@ -51,7 +54,9 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
     limit, device = memory.limit or 0, baseline.spec.placement().device(memory.rank).name
     largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_LISTED_MEMORY_CATEGORIES]
     listed = ", ".join(f"{kind} {format_size(size)}" for kind, size in largest)
-    remedies = sorted(_memory_saving_suggestions(predict, batch), key=lambda remedy: remedy[0] > limit)[:_MAX_REMEDIES]
+    remedies = sorted(_memory_saving_suggestions(predict, batch), key=lambda remedy: remedy[0] > limit)[
+        :_MAX_MEMORY_SAVING_SUGGESTIONS
+    ]
     message = (
         f"{request.workload.name} with {batch // request.ranks} sample(s) for each of {request.ranks} worker(s) needs "
         f"{format_size(memory.total)} on {memory.role} {memory.rank}, and {device} has {format_size(limit)}: "

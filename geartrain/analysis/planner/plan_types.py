@@ -110,12 +110,12 @@ class PlanCandidate:
 
     @property
     def fully_simulated(self) -> bool:
-        """Whether the simulation included all workers and micro-batches."""
+        """Whether this configuration was simulated at full size, not with fewer workers or micro-batches."""
         return self.simulated is not None and self.simulated.spec == self.analytical.spec
 
     @property
     def num_service_ranks(self) -> int:
-        """Number of service ranks in addition to the workers."""
+        """Number of ranks that do not train, such as parameter servers, needed in addition to the workers."""
         return len(self.analytical.spec.services)
 
     @property
@@ -125,7 +125,7 @@ class PlanCandidate:
 
     @property
     def score(self) -> float:
-        """Seconds per sample, scaled by `relative_step_count`. Lower is better."""
+        """Seconds per sample, times the steps needed to converge relative to synchronous SGD. Lower is better."""
         return self.step_time / self.batch * self.relative_step_count
 
 

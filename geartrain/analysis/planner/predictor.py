@@ -39,7 +39,7 @@ class Predictor:
         return self._cache[key]
 
     def reject(self, candidate: object, reason: str) -> None:
-        """Record why a candidate is excluded. Only the first reason is kept."""
+        """Record why the planner excludes a training configuration, unless it already has a reason."""
         self.rejected.setdefault(str(candidate), reason)
 
     def _predict(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str) -> Prediction | None:

@@ -20,7 +20,7 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import checkpointable_blocks, input_bytes
 
 MEMORY_HEADROOM_FRACTION = 0.02
-"""Fraction of memory reserved for strategy buffers and allocator overhead; chosen."""
+"""Fraction of device memory reserved for strategy buffers and allocator overhead (a heuristic)."""
 
 RECOMPUTE_CHOICE_NAME = "recompute"
 
@@ -70,7 +70,10 @@ def select_recomputed_blocks(
 def _prefer_earliest_blocks(
     choices: Sequence[tuple[LayerChoice, LayerChoice]], chosen: Sequence[LayerChoice]
 ) -> list[int]:
-    """Return the block indices to recompute; among equal blocks the first, which backward reaches last."""
+    """Return the indices of the model blocks whose activations are recomputed.
+
+    Among blocks of equal cost the earliest are taken, because the backward pass reaches them last.
+    """
     remaining = Counter(
         pair for pair, choice in zip(choices, chosen, strict=True) if choice.name == RECOMPUTE_CHOICE_NAME
     )

@@ -22,7 +22,7 @@ _REL_TOL = 1e-9
 
 
 def speedup(devices: int, overhead: float) -> float:
-    """Return the speedup of `devices` devices over one.
+    """Return the speedup of `devices` devices over one, by Amdahl's law.
 
     Args:
         overhead: R, the ratio of serial to parallelizable time.
@@ -31,7 +31,7 @@ def speedup(devices: int, overhead: float) -> float:
 
 
 def efficiency(devices: int, overhead: float) -> float:
-    """Return the speedup per device."""
+    """Return the scaling efficiency by Amdahl's law: the speedup over one device divided by `devices`."""
     return (1 + overhead) / (1 + devices * overhead)
 
 
@@ -71,7 +71,7 @@ def min_servers(
     duplex: bool = False,
     largest_share: float | None = None,
 ) -> int | None:
-    """Return the fewest servers with which pushes and pulls fully overlap compute, or None.
+    """Return the fewest parameter servers that hide gradient pushes and weight pulls behind compute, or None.
 
     Args:
         size: Total parameter bytes.

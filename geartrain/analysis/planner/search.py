@@ -39,9 +39,9 @@ from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Strategy
 
 _MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
-"""Minimum throughput ratio that justifies using more workers."""
+"""The planner uses more workers only if that multiplies the throughput by at least this factor."""
 _MAX_SIMULATED_WORKERS = 16
-"""Largest world size for trying strategies that have no analytical model and need simulation; chosen."""
+"""Largest world size at which the planner tries strategies that must be simulated for lack of a cost formula."""
 
 
 def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan:
@@ -64,16 +64,16 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
     if ranks != request.ranks:
         tried = feasible_batch_plans(predict, ranks)
         candidates = search(predict, ranks, shortlist_batches(tried))
-    candidates = _with_smaller_batch(predict, candidates, tried)
+    candidates = _retry_search_with_smaller_batch(predict, candidates, tried)
     inexact = [
-        *_inexact_candidates(predict, candidates[0]),
-        *(_inexact_candidates(predict, best_with_all) if ranks != request.ranks else ()),
+        *_convergence_changing_candidates(predict, candidates[0]),
+        *(_convergence_changing_candidates(predict, best_with_all) if ranks != request.ranks else ()),
     ]
-    measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_step_counts(request)]
+    measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_steps_to_converge(request)]
     ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.score)
     ranked = simulation_rerank.rerank_by_simulation(ranked, predict, progress)
     best = ranked[0]
-    faster, slower = _split_faster_slower([candidate for candidate in inexact if candidate not in measured], best)
+    faster, slower = _split_by_faster_than_best([candidate for candidate in inexact if candidate not in measured], best)
     return Plan(
         request=request,
         best=best,
@@ -87,7 +87,10 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
 
 
 def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list[PlanCandidate]:
-    """Return the best fitting candidate of each strategy equivalent to synchronous training, best first."""
+    """Return each strategy's fastest configuration that fits in memory, fastest first.
+
+    Only strategies that produce the same weights as synchronous training are searched.
+    """
     for name, reason in search_space.incomparable_strategies().items():
         predict.reject(name, reason)
     batch_configs = [
@@ -99,7 +102,7 @@ def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list
 def _search_at_batch_sizes(
     predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
 ) -> list[PlanCandidate]:
-    """Search all strategies at the given (batch size, checkpointing) pairs."""
+    """Return each strategy's best configuration over the given (batch size, activation checkpointing) pairs."""
     candidates = []
     for start in search_space.starting_strategies(ranks, predict.request.workload):
         trials = (_tune_best_layout(predict, start, ranks, *config) for config in batch_configs)
@@ -112,7 +115,10 @@ def _search_at_batch_sizes(
 def _tune_best_layout(
     predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
 ) -> PlanCandidate | None:
-    """Tune the best of a strategy's starting layouts, or the first if none fits as it is."""
+    """Pick the fastest device mesh for the strategy `start`, then tune its other options.
+
+    If no mesh fits in memory before tuning, the first one is tuned.
+    """
     request = predict.request
     starts = layouts.starting_layouts(start, request.workload, ranks, batch, request.cluster.nodes[0].devices_per_node)
     trials = {
@@ -121,10 +127,10 @@ def _tune_best_layout(
         if (trial := _evaluate_candidate(predict, strategy, ranks, batch, checkpointing))
     }
     starts = sorted(trials, key=lambda strategy: trials[strategy].score) or starts
-    return _tune_options(predict, starts[0], ranks, batch, checkpointing) if starts else None
+    return _tune_strategy_options(predict, starts[0], ranks, batch, checkpointing) if starts else None
 
 
-def _with_smaller_batch(
+def _retry_search_with_smaller_batch(
     predict: Predictor, candidates: list[PlanCandidate], tried: Sequence[BatchPlan]
 ) -> list[PlanCandidate]:
     """Repeat the search at a smaller batch size if the best strategy is nearly as fast there."""
@@ -132,7 +138,7 @@ def _with_smaller_batch(
     for batch_plan in tried:
         if batch_plan.global_batch_size >= best.batch:
             break
-        smaller = _tune_options(
+        smaller = _tune_strategy_options(
             predict, best.strategy, best.ranks, batch_plan.global_batch_size, batch_plan.checkpointing
         )
         if smaller is None or smaller.analytical.efficiency < min(
@@ -147,17 +153,20 @@ def _with_smaller_batch(
 
 
 def _fallback_batch_sizes(request: PlanRequest, ranks: int) -> list[tuple[int, str]]:
-    """Return the batches to try if synchronous training does not fit: the given or the smallest one."""
+    """Return the (global batch size, checkpointing) pairs to try if plain data parallelism runs out of memory.
+
+    The batch size is the requested one, or else one sample per worker.
+    """
     return [
         (request.batch or ranks, checkpointing)
         for checkpointing in (DEFAULT_CHECKPOINTING, *(["blocks"] if request.allow_recompute else []))
     ]
 
 
-def _tune_options(
+def _tune_strategy_options(
     predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
 ) -> PlanCandidate | None:
-    """Tune a strategy one option at a time. Return None if no variant fits."""
+    """Search for a strategy's fastest option values, one option at a time. Return None if none fit in memory."""
     best = _evaluate_candidate(predict, start, ranks, batch, checkpointing)
     for option, values in search_space.searchable_options(start):
         if option == "servers":
@@ -193,7 +202,10 @@ def _server_counts_to_try(predict: Predictor, ranks: int, batch: int, checkpoint
 def _evaluate_candidate(
     predict: Predictor, strategy: Strategy, ranks: int, batch: int, checkpointing: str, factor: float = 1.0
 ) -> PlanCandidate | None:
-    """Return a candidate, adding micro-batches if needed to fit; None if it is invalid or too large."""
+    """Predict the cost of one training configuration, using more micro-batches if it would run out of memory.
+
+    Returns None if it is invalid or still does not fit.
+    """
     prediction = predict(strategy, ranks, batch, checkpointing)
     if prediction is None:
         return None
@@ -211,7 +223,7 @@ def _evaluate_candidate(
 
 
 def _choose_num_workers(predict: Predictor, best: PlanCandidate) -> int:
-    """Choose the number of workers, given the best candidate that uses all of them."""
+    """Choose how many workers to train with, given the best configuration that uses all available ones."""
     request = predict.request
     if request.min_efficiency and best.analytical.efficiency < request.min_efficiency:
         return _max_efficient_workers(predict, best)
@@ -260,17 +272,20 @@ def _evaluate_on_fewer_workers(
 
 
 def _smaller_world_sizes(request: PlanRequest) -> list[int]:
-    """Powers of two below the number of workers."""
+    """Return the smaller world sizes to try: the powers of two below the number of available workers."""
     return [2**power for power in range(request.ranks.bit_length()) if 2**power < request.ranks]
 
 
-def _relative_step_counts(request: PlanRequest) -> dict[str, float]:
+def _relative_steps_to_converge(request: PlanRequest) -> dict[str, float]:
     return dict(request.statistics.relative_step_counts) if request.statistics else {}
 
 
-def _inexact_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCandidate]:
-    """Evaluate convergence-changing strategies at the size of `best`, with measured or default options."""
-    factors = _relative_step_counts(predict.request)
+def _convergence_changing_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCandidate]:
+    """Predict the strategies that change convergence, at the world size and batch size of `best`.
+
+    Each is tried with its default options, and with any options whose convergence was measured.
+    """
+    factors = _relative_steps_to_converge(predict.request)
     names = {text: text.partition(":")[0] for text in factors}
     known = [text for text, name in names.items() if name in search_space.convergence_changing_strategies()]
     for text in (text for text, name in names.items() if name not in STRATEGY_REGISTRY):
@@ -284,7 +299,9 @@ def _inexact_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCan
         if not parse(text).has_analytical_model:
             predict.reject(text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that")
             del texts[text]
-    candidates = (_evaluate_inexact(predict, parse(text), best, factors.get(text, 1.0)) for text in texts)
+    candidates = (
+        _evaluate_convergence_changing_strategy(predict, parse(text), best, factors.get(text, 1.0)) for text in texts
+    )
     min_efficiency = predict.request.min_efficiency
     return [
         candidate
@@ -293,10 +310,13 @@ def _inexact_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCan
     ]
 
 
-def _evaluate_inexact(
+def _evaluate_convergence_changing_strategy(
     predict: Predictor, strategy: Strategy, best: PlanCandidate, factor: float
 ) -> PlanCandidate | None:
-    """Evaluate a strategy at the size of `best`. If it does not fit, use the smallest sharded replicas that do."""
+    """Predict a strategy that changes convergence, at the world size and batch size of `best`.
+
+    If it runs out of memory, each model replica is sharded over the smallest group of ranks in which it fits.
+    """
     size = best.ranks, best.batch, best.checkpointing
     if not strategy.has_analytical_model and not _evaluate_candidate(predict, reference_strategy(best.ranks), *size):
         predict.reject(strategy, "it keeps the whole model on each worker, where synchronous training does not fit")
@@ -308,10 +328,13 @@ def _evaluate_inexact(
     return next(filter(None, (_evaluate_candidate(predict, variant, *size) for variant in sharded)), None)
 
 
-def _split_faster_slower(
+def _split_by_faster_than_best(
     unknown: Sequence[PlanCandidate], best: PlanCandidate
 ) -> tuple[list[PlanCandidate], list[PlanCandidate]]:
-    """Split candidates into those faster per sample than `best` and the rest at the largest world size."""
+    """Split configurations with unmeasured convergence into (faster per sample than `best`, not faster).
+
+    Each list has one entry per strategy. The second includes only configurations with the most workers.
+    """
     faster = [
         candidate
         for candidate in _best_per_strategy(unknown)

@@ -19,13 +19,13 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parse import build_strategy
 
-_INCOMPARABLE_REASONS: Mapping[str, str] = {
+_EXCLUSION_REASON_BY_REQUIREMENT: Mapping[str, str] = {
     "aggregating_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",
     "dynamic_batch_size": (
         "the number of samples in its steps depends on timing, so they cannot be compared with the others"
     ),
 }
-"""Maps a strategy requirement to the reason why it makes step times incomparable."""
+"""Explains why the planner does not rank strategies that have one of these requirements, by requirement."""
 
 _INITIAL_STRATEGY_CONFIGS: Mapping[str, Sequence[str]] = {
     "spp": ("spp:pp=2,schedule=1f1b",),
@@ -34,22 +34,29 @@ _INITIAL_STRATEGY_CONFIGS: Mapping[str, Sequence[str]] = {
     "zero3": (),
     "megatron": (),
 }
-"""Non-default starting points of the search, each a separate row of the plan.
+"""The configurations from which the planner starts tuning a strategy, where these are not its defaults.
 
-The rows of `fsdp` cover `hsdp` and `zero3`. The row of `parallel` covers combined kinds of parallelism.
+Each is ranked separately. An empty entry skips the strategy: tuning `fsdp` covers `hsdp` and `zero3`, and `parallel`
+covers combined kinds of parallelism.
 """
 
 _INITIAL_SEQUENCE_PARALLEL_CONFIGS = {
     "tensor_parallel": ("tensor_parallel:sequence_parallel=true",),
     "megatron": ("megatron:framework=eager",),
 }
-"""Starting points for transformers: all rows assume the same eager kernels, so that only their layouts differ."""
+"""The configurations from which tuning starts if the model supports sequence parallelism.
 
-_LAYOUT_OPTIONS = ("dp_shard", "fsdp", "partition", "tp")
-"""Options that are tuned only if the starting point sets them."""
+All assume the same eager kernels, so that they differ only in how they are parallelized.
+"""
+
+_SHARDING_OPTION_NAMES = ("dp_shard", "fsdp", "partition", "tp")
+"""Sharding and partitioning options that the planner tunes only if the initial configuration sets them."""
 
 _MAX_RANKS_BY_STRATEGY: Mapping[str, int] = {"spp": 16}
-"""Largest world size at which to try strategies whose own planning would take minutes beyond it."""
+"""Largest world size at which the planner tries each strategy whose own partitioning search is slow.
+
+Beyond it, that search would take minutes.
+"""
 
 
 def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
@@ -84,12 +91,16 @@ def supports_world_size(strategy: Strategy, ranks: int) -> bool:
 
 
 def searchable_options(start: Strategy) -> Iterator[tuple[str, Sequence[str]]]:
-    """Yield (option, values to try) for a search that begins at `start`."""
+    """Yield (option name, values to try) for each option of the strategy `start` that the planner tunes."""
     current, defaults = format_options(start), format_options(type(start)())
     for option, values in start.search_space.items():
         if isinstance(start, Parallel) and (option == "schedule") != (start.pp > 1):
             continue  # A pipeline keeps its parameters and gradients unsharded, and nothing else has a schedule.
-        if start.name == "tensor_parallel" or option not in _LAYOUT_OPTIONS or current[option] != defaults[option]:
+        if (
+            start.name == "tensor_parallel"
+            or option not in _SHARDING_OPTION_NAMES
+            or current[option] != defaults[option]
+        ):
             yield option, values
 
 
@@ -103,11 +114,11 @@ def sync_equivalent_strategies() -> list[str]:
 
 
 def incomparable_strategies() -> dict[str, str]:
-    """Return, by strategy name, why its step time cannot be compared with the others."""
+    """Return the strategies that the planner cannot rank by step time, as a map from name to reason."""
     return {
         name: reason
         for name, entry in STRATEGY_REGISTRY.items()
-        for requirement, reason in _INCOMPARABLE_REASONS.items()
+        for requirement, reason in _EXCLUSION_REASON_BY_REQUIREMENT.items()
         if getattr(entry.kind.requirements, requirement)
     }
 

@@ -19,7 +19,10 @@ MAX_SIMULATED_RANKS = 64
 """Maximum number of workers to simulate."""
 
 MAX_SIMULATED_MESSAGES = 50_000
-"""Maximum simulated messages per step, unless two nodes send more; about ten seconds per candidate."""
+"""Messages per step above which a job is scaled down before simulation, though not below two nodes.
+
+Simulating this many takes about ten seconds.
+"""
 
 NUM_SIMULATED_STEPS = 2
 """Number of simulated steps, including one warm-up step."""
@@ -28,7 +31,10 @@ NUM_SIMULATED_STEPS = 2
 def rerank_by_simulation(
     ranked: Sequence[PlanCandidate], predict: Predictor, progress: ProgressFn
 ) -> list[PlanCandidate]:
-    """Simulate and re-sort the top candidates of `ranked` (best first). The rest follow unchanged."""
+    """Refine the step times of the first few configurations in `ranked` by simulation, and sort them again.
+
+    The others follow unchanged.
+    """
     top = list[PlanCandidate]()
     for candidate in ranked:
         if sum(earlier.simulated is not None for earlier in top) == predict.request.num_simulated:

@@ -21,7 +21,7 @@ from geartrain.perf.cluster.spec import Cluster
 from geartrain.strategies import parse
 
 _MAX_BISECTION_STEPS = 40
-"""Maximum number of predictions in a break-even search."""
+"""Maximum bisection steps when searching for a break-even hardware value, such as a link bandwidth."""
 
 _BISECTION_STOP_RATIO = 1.0002
 """The break-even search stops when the ratio of its bounds falls below this."""
@@ -31,7 +31,7 @@ _MIN_REPORTED_TIME_SAVING = 0.005
 
 _DOUBLE_BATCH_LABEL = "twice the batch"
 
-_BOTTLENECK_TEMPLATES: Mapping[Bottleneck, str] = {
+_BOTTLENECK_MESSAGE_TEMPLATES: Mapping[Bottleneck, str] = {
     "compute": "compute: {share:.0%} of the step",
     "memory traffic": "memory bandwidth: {share:.0%} of the step is compute that waits for device memory",
     "launches": "kernel launches: {share:.0%} of the step is compute, most of it launch overhead",
@@ -55,20 +55,23 @@ def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explan
     analytical = [other if other.estimator == "analytical model" else predict(other.spec) for other in others]
     improvements = [
         item
-        for item in (*gains.values(), *(_strategy_improvement(base, other) for other in analytical))
+        for item in (*gains.values(), *(_gain_from_other_strategy(base, other) for other in analytical))
         if item.gain >= _MIN_REPORTED_TIME_SAVING
     ]
     improvements.sort(key=lambda item: -item.gain)
     if bound == "memory":
         return Explanation(bound, fraction, _describe_memory_shortage(prediction), tuple(improvements))
-    sentence = _BOTTLENECK_TEMPLATES[bound].format(share=fraction)
+    sentence = _BOTTLENECK_MESSAGE_TEMPLATES[bound].format(share=fraction)
     if bound in ("bandwidth", "latency"):
-        sentence += _describe_best_alternative(base, analytical) + _describe_break_even(base)
+        sentence += _describe_best_alternative(base, analytical) + _describe_break_even_bandwidth(base)
     return Explanation(bound, fraction, sentence + _describe_best_improvement(improvements), tuple(improvements))
 
 
 def _describe_best_improvement(improvements: Sequence[Improvement]) -> str:
-    """Describe the best improvement. A larger batch changes training, so it is listed separately."""
+    """Describe the change that would speed up a run most.
+
+    A larger batch also affects convergence, so it is mentioned separately.
+    """
     best = next((item for item in improvements if item.change != _DOUBLE_BATCH_LABEL), None)
     batch = next((item for item in improvements if item.change == _DOUBLE_BATCH_LABEL), None)
     text = f"; best upgrade: {best.change}, {best.gain:.0%} less time per sample" if best else ""
@@ -101,13 +104,16 @@ def find_break_even_value(
 
 
 def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, Improvement]]:
-    """Yield (changed key, improvement) for faster links, faster devices and a doubled batch."""
+    """Predict the time saved by faster links, faster devices and a doubled batch; yield (parameter, saving)."""
     spec = base.spec
-    for key, factor, description in _link_upgrades(spec):
+    for key, factor, description in _link_upgrades_to_try(spec):
         current = get_cluster_value(spec.cluster, key)
         if current:
-            yield key, _cluster_improvement(base, description, with_cluster_value(spec.cluster, key, current * factor))
-    yield "device", _cluster_improvement(base, "devices twice as fast", with_faster_devices(spec.cluster, 2.0))
+            yield (
+                key,
+                _gain_from_changed_cluster(base, description, with_cluster_value(spec.cluster, key, current * factor)),
+            )
+    yield "device", _gain_from_changed_cluster(base, "devices twice as fast", with_faster_devices(spec.cluster, 2.0))
     try:
         doubled = predict(replace(spec, batch=2 * spec.batch))
     except ConfigurationError:  # some strategies accept only the batch size they were planned for
@@ -116,7 +122,7 @@ def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, Improvement]]
         yield "batch", Improvement(_DOUBLE_BATCH_LABEL, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time))
 
 
-def _link_upgrades(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
+def _link_upgrades_to_try(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
     placement = spec.placement()
     if placement.num_nodes > 1:
         yield "links.bandwidth", 2.0, "twice the network bandwidth"
@@ -126,12 +132,12 @@ def _link_upgrades(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
         yield "intra_node.latency", 0.5, "half the latency inside nodes"
 
 
-def _cluster_improvement(base: Prediction, description: str, cluster: Cluster) -> Improvement:
+def _gain_from_changed_cluster(base: Prediction, description: str, cluster: Cluster) -> Improvement:
     other = predict(replace(base.spec, cluster=cluster))
     return Improvement(description, other.step_time, 1 - other.step_time / base.step_time)
 
 
-def _strategy_improvement(base: Prediction, other: Prediction) -> Improvement:
+def _gain_from_other_strategy(base: Prediction, other: Prediction) -> Improvement:
     return Improvement(str(other.spec.strategy), other.step_time, 1 - other.step_time / base.step_time)
 
 
@@ -163,7 +169,10 @@ def _find_bottleneck(
 
 
 def _compute_bottleneck(base: Prediction) -> Bottleneck:
-    """Return which helps most: doubling FLOP/s, doubling memory bandwidth or halving launch overhead."""
+    """Return what limits a device's compute time: FLOP/s, memory bandwidth or kernel launch overhead.
+
+    It is the one that saves the most time when improved by a factor of two.
+    """
     device = base.spec.cluster.nodes[0].device
     kinds: tuple[tuple[Bottleneck, str, float], ...] = (
         ("compute", "device.flops", 2.0),
@@ -171,13 +180,13 @@ def _compute_bottleneck(base: Prediction) -> Bottleneck:
         ("launches", "device.launch_overhead", device.launch_overhead / 2),
     )
     gains = {
-        kind: _cluster_improvement(base, key, with_cluster_value(base.spec.cluster, key, value)).gain
+        kind: _gain_from_changed_cluster(base, key, with_cluster_value(base.spec.cluster, key, value)).gain
         for kind, key, value in kinds
     }
     return max(gains, key=lambda kind: gains[kind])
 
 
-def _describe_break_even(base: Prediction) -> str:
+def _describe_break_even_bandwidth(base: Prediction) -> str:
     """Describe the link bandwidth at which the multi-node run is as fast as a single node."""
     spec = base.spec
     single_node, bandwidth = single_node_spec(spec), get_cluster_value(spec.cluster, "links.bandwidth")
@@ -193,7 +202,10 @@ def _describe_break_even(base: Prediction) -> str:
 
 
 def single_node_spec(spec: RunSpec) -> RunSpec | None:
-    """Scale the run and its batch down to the first node. Return None if it already fits or cannot run there."""
+    """Return the same run on only the first node, with the global batch reduced in proportion.
+
+    Returns None if the run already uses one node or cannot run there.
+    """
     devices = spec.cluster.nodes[0].devices_per_node
     if devices >= spec.ranks:
         return None
@@ -207,7 +219,10 @@ def single_node_spec(spec: RunSpec) -> RunSpec | None:
 
 
 def _describe_best_alternative(base: Prediction, others: Sequence[Prediction]) -> str:
-    """Describe the exposed communication of the fastest other strategy, if it beats `base`."""
+    """Return text such as " (12% with dear)": the fastest other strategy's share of non-overlapped communication.
+
+    It is empty unless that strategy is faster than `base`.
+    """
     best = min(others, key=lambda item: item.step_time, default=base)
     if best.step_time >= base.step_time * (1 - _MIN_REPORTED_TIME_SAVING):
         return ""

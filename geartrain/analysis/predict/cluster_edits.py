@@ -60,7 +60,7 @@ def _scale_node_speed(override: NodeOverride, factor: float) -> NodeOverride:
     return override if override.speed is None else override.model_copy(update={"speed": override.speed * factor})
 
 
-def _link_setter(name: str) -> ClusterSetter:
+def _make_link_field_setter(name: str) -> ClusterSetter:
     def change(cluster: Cluster, value: float) -> Cluster:
         topology = cluster.topology
         if isinstance(topology, Matrix):
@@ -72,7 +72,7 @@ def _link_setter(name: str) -> ClusterSetter:
     return change
 
 
-def _intra_node_setter(name: str) -> ClusterSetter:
+def _make_intra_node_link_setter(name: str) -> ClusterSetter:
     def change(cluster: Cluster, value: float) -> Cluster:
         intra_node = cluster.topology.intra_node
         if intra_node is None:
@@ -95,7 +95,7 @@ def _with_topology(cluster: Cluster, **update: Any) -> Cluster:
     return cluster.model_copy(update={"topology": cluster.topology.model_copy(update=update)})
 
 
-def _device_setter(update: Callable[[Device, float], dict[str, Any]]) -> ClusterSetter:
+def _make_device_field_setter(update: Callable[[Device, float], dict[str, Any]]) -> ClusterSetter:
     def change(cluster: Cluster, value: float) -> Cluster:
         groups = tuple(
             group.model_copy(update={"device": group.device.model_copy(update=update(group.device, value))})
@@ -107,25 +107,27 @@ def _device_setter(update: Callable[[Device, float], dict[str, Any]]) -> Cluster
 
 
 CLUSTER_SETTERS: Mapping[str, ClusterSetter] = {
-    "links.bandwidth": _link_setter("bandwidth"),
-    "links.latency": _link_setter("latency"),
-    "intra_node.bandwidth": _intra_node_setter("bandwidth"),
-    "intra_node.latency": _intra_node_setter("latency"),
-    "device.flops": _device_setter(lambda device, factor: {"flops": {k: v * factor for k, v in device.flops.items()}}),
-    "device.memory_bandwidth": _device_setter(lambda _, value: {"memory_bandwidth": value}),
-    "device.memory": _device_setter(lambda _, value: {"memory": int(value)}),
-    "device.launch_overhead": _device_setter(lambda _, value: {"launch_overhead": value}),
+    "links.bandwidth": _make_link_field_setter("bandwidth"),
+    "links.latency": _make_link_field_setter("latency"),
+    "intra_node.bandwidth": _make_intra_node_link_setter("bandwidth"),
+    "intra_node.latency": _make_intra_node_link_setter("latency"),
+    "device.flops": _make_device_field_setter(
+        lambda device, factor: {"flops": {k: v * factor for k, v in device.flops.items()}}
+    ),
+    "device.memory_bandwidth": _make_device_field_setter(lambda _, value: {"memory_bandwidth": value}),
+    "device.memory": _make_device_field_setter(lambda _, value: {"memory": int(value)}),
+    "device.launch_overhead": _make_device_field_setter(lambda _, value: {"launch_overhead": value}),
     "core.oversubscription": _set_oversubscription,
 }
-"""Maps a key to the function that sets it on all nodes or links."""
+"""Maps a hardware parameter, such as "links.bandwidth", to a function that sets it throughout a cluster."""
 
 _KEYS_ALLOWING_ZERO = ("links.latency", "intra_node.latency", "device.launch_overhead")
 
 
 def get_cluster_value(cluster: Cluster, key: str) -> float | None:
-    """Return the value of a `CLUSTER_SETTERS` key on the first node or link.
+    """Return a hardware parameter, such as "links.bandwidth", of the cluster's first node or link.
 
-    Returns 1 for a factor, and None if the cluster has no such field.
+    Returns 1 for "device.flops", which is a multiplier, and None if the cluster has no such field.
     """
     topology, device = cluster.topology, cluster.nodes[0].device
     section, _, name = key.partition(".")

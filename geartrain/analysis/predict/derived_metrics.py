@@ -9,9 +9,10 @@ from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 
 
 def step_overhead(spec: RunSpec, placement: Placement, hidden: float) -> float:
-    """Return the measured seconds per step beyond compute and exposed communication; 0 if unmeasured.
+    """Return the seconds per step lost to the training loop and to communication that slows down compute.
 
-    overlap slowdown * hidden communication + training loop overhead
+    This is the loop's overhead plus a slowdown factor times `hidden`, the seconds of communication overlapped with
+    compute. Both constants come from calibration and are 0 if unmeasured.
     """
     return placement.overlap_slowdown * hidden + spec.compute_model.loop_overhead
 
@@ -80,5 +81,5 @@ def price_per_step(placement: Placement, step_time: float) -> float | None:
 
 
 def _used_nodes(placement: Placement) -> list[int]:
-    """The nodes that workers and services are on."""
+    """Return the indices of the nodes that host a worker or a service rank, such as a parameter server."""
     return sorted(set(placement.nodes) - {SWITCH_NODE_INDEX})

@@ -36,7 +36,7 @@ class RankMemory:
 
     @property
     def shortage(self) -> tuple[int, int, str] | None:
-        """(bytes needed, bytes available, location) if the rank does not fit, else None."""
+        """(bytes needed, bytes available, device or host) if the rank runs out of memory, else None."""
         on_host = sum(self.host.values())
         if self.host_limit is not None and on_host > self.host_limit:
             return on_host, self.host_limit, "its share of the host"
@@ -44,7 +44,7 @@ class RankMemory:
 
 
 def rank_memory(cost: Cost, placement: Placement) -> tuple[RankMemory, ...]:
-    """Return the peak memory of every worker and of every service that `cost` covers.
+    """Return the predicted peak memory of each worker, and of each server rank that `cost` has an estimate for.
 
     Analytical models give the peak of the fullest worker, which is an upper bound for the others.
     """

@@ -1,4 +1,4 @@
-"""Predict several runs and explain each against other strategies on the same cluster and world size."""
+"""Predict the step times of several runs, with their bottlenecks and comparisons between their strategies."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ JSON_FORMAT_VERSION = 1
 """Version of the `--json` output format."""
 
 DEFAULT_ALTERNATIVE_STRATEGIES = "synchronous,dear"
-"""Strategies that a lone prediction is compared with; they give the same weights after every step."""
+"""Strategies shown for comparison if the user predicts only one. Both compute exact synchronous SGD."""
 
 MAX_EXPLAINED_WORKERS = 4096
-"""Largest world size that gets an explanation; chosen to keep it within seconds.
+"""Largest world size for which a prediction includes a bottleneck analysis.
 
-An explanation needs dozens of predictions, each linear in the number of ranks.
+The limit keeps the analysis within seconds: it needs dozens of predictions, each linear in the number of ranks.
 """
 
 
@@ -43,7 +43,7 @@ class FailedPrediction:
 
 @dataclass(frozen=True, repr=False)
 class Predictions(Result):
-    """A sequence of `Prediction`s.
+    """The predicted step costs of several training runs, as a sequence that prints as a table.
 
     Attributes:
         predictions: Successful predictions, in input order.
@@ -66,7 +66,7 @@ class Predictions(Result):
         return prediction_display_items(self.predictions, [str(entry) for entry in self.failed])
 
     def records(self) -> list[dict[str, Any]]:
-        """Return one dict per prediction, as in `Prediction.records`."""
+        """Return one dict of predicted times, traffic and memory per run, for a CSV file or data frame."""
         return [record for entry in self.predictions for record in entry.records()]
 
     def files(self) -> Mapping[str, bytes]:
@@ -96,7 +96,7 @@ class Predictions(Result):
 
 
 def predict_one(spec: RunSpec, *, simulated: bool = False) -> Prediction:
-    """Predict one run, with notes but no explanation. Raises `GeartrainError` if that is impossible."""
+    """Predict one run's step cost, without a bottleneck analysis. Raises `GeartrainError` if that is impossible."""
     prediction = simulate(spec) if simulated else predict(spec)
     unexplained = (f"what bounds a step is worked out for up to {MAX_EXPLAINED_WORKERS:,} workers",)
     notes = (
@@ -158,7 +158,7 @@ def _predict_alternative_strategies(spec: RunSpec) -> list[Prediction]:
 
 
 def _embedding_skew_warnings(spec: RunSpec) -> tuple[str, ...]:
-    """Return a warning if embedding lookups are skewed but the compute model has no cache."""
+    """Return a warning if some embedding rows are looked up far more often, but caching is not modeled."""
     kernels = (kernel for layer in spec.workload.layers for kernel in layer.forward_kernels)
     if spec.compute_model.models_lookup_cache or not any(kernel.lookup and kernel.lookup.skew for kernel in kernels):
         return ()

@@ -18,7 +18,7 @@ from geartrain.perf.trace.run_files import pretty_json
 
 Estimator = Literal["analytical model", "simulated"]
 
-_RECORD_FIELDS = (
+_EXPORTED_PREDICTION_FIELDS = (
     "step_time",
     "compute",
     "exposed_communication",
@@ -35,7 +35,7 @@ _RECORD_FIELDS = (
     "energy",
     "price",
 )
-"""Attributes that `records()` copies unchanged."""
+"""Attributes of `Prediction` that become columns of its CSV file and data frame without conversion."""
 
 
 TABLE_LEGEND = """\
@@ -113,7 +113,7 @@ class Prediction(Result):
                 "workers": spec.ranks,
                 "batch": spec.batch,
                 "estimator": self.estimator,
-                **{name: getattr(self, name) for name in _RECORD_FIELDS},
+                **{name: getattr(self, name) for name in _EXPORTED_PREDICTION_FIELDS},
                 "memory": worst.total,
                 "memory_limit": worst.limit,
                 "bound": self.explanation.bound if self.explanation else None,
@@ -259,7 +259,7 @@ def _table_title(predictions: Sequence[Prediction]) -> str:
 
 
 def _format_memory(memory: Sequence[RankMemory]) -> str:
-    """Format the fullest rank's memory use and capacity, such as "2.1 of 16 GB"."""
+    """Format the memory use and capacity of the rank closest to its limit, such as "2.1 of 16 GB"."""
     worst = most_memory_constrained_rank(memory)
     capacity = f" of {format_size(worst.limit)}" if worst.limit else ""
     return f"{format_size(worst.total)}{capacity}{'' if worst.fits else ' !'}"

@@ -35,12 +35,12 @@ class RunSpec:
 
     @property
     def executed_workload(self) -> Workload:
-        """The workload in the dtype that the strategy computes in, on which MFU and efficiency are based."""
+        """The workload converted to the dtype that the strategy computes in. MFU and efficiency are based on it."""
         return with_param_dtype(self.workload, getattr(self.strategy, "param_dtype", None))
 
     @property
     def services(self) -> tuple[ServicePlacement, ...]:
-        """The service ranks that the strategy needs in addition to the workers."""
+        """The non-training ranks, such as parameter servers, that the strategy needs in addition to the workers."""
         return tuple(self.strategy.roles(self.ranks).services)
 
     def placement(self) -> Placement:

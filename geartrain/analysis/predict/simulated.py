@@ -40,7 +40,9 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         )
     placement = spec.placement()
     warmup = WARMUP_STEPS + spec.strategy.profiling_steps
-    record = run_on_meta_tensors(spec, warmup + _round_up_to_cycles(steps - WARMUP_STEPS, spec.strategy.cycle_steps))
+    record = run_on_meta_tensors(
+        spec, warmup + _round_steps_up_to_period(steps - WARMUP_STEPS, spec.strategy.cycle_steps)
+    )
     breakdown = break_down_run(record)
     mean = mean_step(breakdown, warmup)
     assert mean is not None, "a run that came to its end has steps"
@@ -97,6 +99,6 @@ def _meta_tensor_task(workload: Workload) -> WorkloadTask:
     return WorkloadTask(workload)
 
 
-def _round_up_to_cycles(steps: int, cycle: int) -> int:
+def _round_steps_up_to_period(steps: int, cycle: int) -> int:
     """Round `steps` up to a positive multiple of `cycle`."""
     return cycle * max(1, -(-steps // cycle))

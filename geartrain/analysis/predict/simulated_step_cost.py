@@ -41,10 +41,11 @@ _cache: LRUCache[Cost] = LRUCache(512)
 def simulate_step_cost(
     strategy: Strategy, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
 ) -> Cost:
-    """Return the equivalent of `Strategy.cost`, with the same arguments, from a simulated run.
+    """Estimate the time, traffic and memory of a step by simulation, for a strategy without a cost formula.
 
-    Times and traffic are averaged over two cycles, after two warm-up steps plus `profiling_steps`. Memory is that of
-    a plain step plus the peak of the strategy's own tensors on rank 0.
+    The arguments and result are those of `Strategy.cost`. Times and traffic are averaged over two of the strategy's
+    communication periods, after two warm-up steps plus its `profiling_steps`. Memory is that of a plain training step
+    plus the peak of the strategy's own tensors on rank 0.
 
     Raises:
         StrategyError: If the strategy's communication cannot be determined from shapes.
@@ -90,7 +91,10 @@ def _simulate(
 
 
 class _MetaTrainingProgram:
-    """Per-rank program. Rank 0 returns the strategy's peak bytes and how many of them are gradients."""
+    """Per-rank program that trains on meta tensors to estimate a strategy's cost.
+
+    Rank 0 returns the peak bytes that the strategy allocates, and how many of them are gradients.
+    """
 
     seed = 0
 

@@ -37,7 +37,10 @@ COLORS = {
     "wait": "#dccb60",
     **{f"c{index}": color for index, color in enumerate(PALETTE)},
 }
-"""All chart colors by CSS variable name. Pages match on the values to apply dark mode, so they must be distinct."""
+"""All chart colors by CSS variable name.
+
+They must be distinct, because the report's dark mode finds the elements to recolor by their color value.
+"""
 
 PHASE_COLORS = {"compute": PALETTE[0], "exposed communication": COLORS["exposed"], "wait": COLORS["wait"]}
 """Colors of the phases of a training step, in stacking order."""
@@ -207,14 +210,14 @@ def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: 
         "color": _categorical_encoding("name", styles, PALETTE) | {"legend": {"labelExpr": _WRAP_LABEL_EXPRESSION}},
     }
     layers = [
-        _mark_layer(points, {"type": "line"}, detail={"field": "line"}, strokeDash=dash, **shared),
-        _mark_layer(
+        _single_mark_chart(points, {"type": "line"}, detail={"field": "line"}, strokeDash=dash, **shared),
+        _single_mark_chart(
             markers, {"type": "point", "size": 45}, shape=shape, opacity=_unscaled_encoding("opacity"), **shared
         ),
     ]
     if bands:
         area = {"type": "area", "fillOpacity": 0.2}
-        layers.insert(0, _mark_layer(bands, area, y2={"field": "y2"}, detail={"field": "line"}, **shared))
+        layers.insert(0, _single_mark_chart(bands, area, y2={"field": "y2"}, detail={"field": "line"}, **shared))
     return _overlay_layers(layers, title, height=200)
 
 
@@ -245,14 +248,16 @@ def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHAS
     y = {"field": "row", "type": "ordinal", "axis": None}
     color = _color_map("phase", colors) | {"legend": {"direction": "horizontal"} if len(colors) > 1 else None}
     layers = [
-        _mark_layer(segments, {"type": "bar", "size": 15}, x=x, x2={"field": "x2"}, y=y, color=color),
-        _mark_layer(labels, {"type": "text", "align": "left", "x": 0, "dy": -16}, y=y, text={"field": "label"}),
-        _mark_layer(labels, {"type": "text", "align": "right", "x": "width", "dy": -16}, y=y, text={"field": "total"}),
+        _single_mark_chart(segments, {"type": "bar", "size": 15}, x=x, x2={"field": "x2"}, y=y, color=color),
+        _single_mark_chart(labels, {"type": "text", "align": "left", "x": 0, "dy": -16}, y=y, text={"field": "label"}),
+        _single_mark_chart(
+            labels, {"type": "text", "align": "right", "x": "width", "dy": -16}, y=y, text={"field": "total"}
+        ),
     ]
     if estimates:
         diamond = {"type": "point", "size": 130, "fill": COLORS["text"], "stroke": COLORS["card"], "opacity": 1}
         shape = _categorical_encoding("source", {"analytical model": 0}, ["diamond"]) | {"legend": _TOP_LEGEND}
-        layers.append(_mark_layer(estimates, diamond, x=x, y=y, shape=shape))
+        layers.append(_single_mark_chart(estimates, diamond, x=x, y=y, shape=shape))
     return _overlay_layers(layers, height=42 * len(bars))
 
 
@@ -261,7 +266,9 @@ def bar_chart(bars: Sequence[tuple[str, float, str]], axis: ChartAxis) -> alt.La
     rows = [{"label": label, "x": value, "tooltip": tooltip} for label, value, tooltip in bars]
     x = _axis_encoding("x", axis, [value for _, value, _ in bars])
     y = {"field": "label", "type": "nominal", "sort": None, "title": None}
-    return _overlay_layers([_mark_layer(rows, {"type": "bar", "color": PALETTE[2]}, x=x, y=y)], height=18 * len(bars))
+    return _overlay_layers(
+        [_single_mark_chart(rows, {"type": "bar", "color": PALETTE[2]}, x=x, y=y)], height=18 * len(bars)
+    )
 
 
 def histogram_chart(
@@ -279,7 +286,7 @@ def histogram_chart(
     x = {"field": "x", "type": "ordinal", "title": x_title, "scale": {"domain": domain}, "axis": {"labelAngle": 0}}
     y = {"field": "y", "type": "quantitative", "title": y_title, "axis": {"tickMinStep": 1}}
     return _overlay_layers(
-        [_mark_layer(rows, {"type": "bar"}, x=x, y=y, color=_color_map("category", colors))], height=170
+        [_single_mark_chart(rows, {"type": "bar"}, x=x, y=y, color=_color_map("category", colors))], height=170
     )
 
 
@@ -314,7 +321,9 @@ def heatmap_chart(
     color = _color_map("category", colors) if colors else alt.value(PALETTE[0])
     rect = {"type": "rect", "stroke": COLORS["card"], "strokeWidth": 0.5}
     layers = [
-        _mark_layer([vars(cell) for cell in cells], rect, x=x, y=y, color=color, opacity=_unscaled_encoding("opacity"))
+        _single_mark_chart(
+            [vars(cell) for cell in cells], rect, x=x, y=y, color=color, opacity=_unscaled_encoding("opacity")
+        )
     ]
     cell_width, cell_height = (WIDTH_PIXELS - 60) / len(columns), min(34, WIDTH_PIXELS / len(rows))
     longest = max((len(line) for cell in cells for line in cell.label.splitlines()), default=0)
@@ -331,7 +340,9 @@ def heatmap_chart(
         dy = -6 if any("\n" in cell.label for cell in cells) else 0
         text = {"type": "text", "lineBreak": "\n", "fontSize": 11, "dy": dy}
         layers.append(
-            _mark_layer(labels, text, x=x, y=y, text={"field": "label"}, fill=_unscaled_encoding("fill", "nominal"))
+            _single_mark_chart(
+                labels, text, x=x, y=y, text={"field": "label"}, fill=_unscaled_encoding("fill", "nominal")
+            )
         )
     chart = _overlay_layers(layers, height=round(cell_height * len(rows)))
     chart.params = [
@@ -370,9 +381,11 @@ def predicted_vs_measured_chart(points: Sequence[PredictedVsMeasuredPoint], tole
     color = _categorical_encoding("group", groups, PALETTE)
     style = {"fill": color, "stroke": color, "shape": _categorical_encoding("group", groups, _MARKER_SHAPES)}
     layers = [
-        _mark_layer(band, {"type": "area", "color": PALETTE[2], "opacity": 0.16}, x=x, y=y, y2={"field": "y2"}),
-        _mark_layer([{"x": time, "y": time} for time in limits], {"type": "line", "color": COLORS["muted"]}, x=x, y=y),
-        _mark_layer(
+        _single_mark_chart(band, {"type": "area", "color": PALETTE[2], "opacity": 0.16}, x=x, y=y, y2={"field": "y2"}),
+        _single_mark_chart(
+            [{"x": time, "y": time} for time in limits], {"type": "line", "color": COLORS["muted"]}, x=x, y=y
+        ),
+        _single_mark_chart(
             rows,
             {"type": "point", "size": 60, "opacity": 1},
             x=x,
@@ -399,7 +412,7 @@ def stack_charts(charts: Mapping[str, alt.LayerChart]) -> alt.VConcatChart:
     return stacked
 
 
-def _mark_layer(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any], **encoding: Any) -> alt.Chart:
+def _single_mark_chart(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any], **encoding: Any) -> alt.Chart:
     """Return a chart with one mark type. A "tooltip" field also becomes the ARIA label, which pages show on hover."""
     import altair as alt
 
@@ -458,7 +471,7 @@ def _axis_encoding(field: str, axis: ChartAxis, values: Iterable[float]) -> dict
     factor, unit = display_unit(axis.quantity, max(values, default=0.0))
     title = axis.title + (f" ({unit})" if unit else "") + (", log scale" if axis.log else "")
     guide: dict[str, Any] = {"title": title, "tickCount": 5, "labelExpr": f"format(datum.value / {factor}, ',.6~r')"}
-    ticks = list(axis.ticks) or (_log_ticks(min(values), max(values), factor) if axis.log and values else [])
+    ticks = list(axis.ticks) or (_log_axis_ticks(min(values), max(values), factor) if axis.log and values else [])
     if ticks:
         guide["values"] = ticks
         del guide["tickCount"]
@@ -466,15 +479,18 @@ def _axis_encoding(field: str, axis: ChartAxis, values: Iterable[float]) -> dict
     return {"field": field, "type": "quantitative", "scale": scale, "axis": guide}
 
 
-def _log_ticks(low: float, high: float, unit: float) -> list[float]:
-    """Return ticks that are round in the display unit. Vega's own are round in bytes, which is wrong for Gbit/s."""
+def _log_axis_ticks(low: float, high: float, unit: float) -> list[float]:
+    """Return log-axis ticks that are round numbers in the displayed unit, such as Gbit/s for data in bytes/s."""
     powers = range(math.floor(math.log10(low / unit)), math.ceil(math.log10(high / unit)) + 1)
     ticks = [digit * 10.0**power * unit for power in powers for digit in ((1,) if high > 300 * low else (1, 2, 5))]
     return ticks if high > 5 * low else []
 
 
 def _categorical_encoding(field: str, indices: Mapping[str, int], choices: Sequence[Any]) -> dict[str, Any]:
-    """Return an encoding that assigns `choices[indices[value]]` to each value of `field`."""
+    """Return an Altair encoding that gives each category of `field` a fixed color, shape or dash pattern.
+
+    The category `value` gets `choices[indices[value]]`.
+    """
     scale = {"domain": list(indices), "range": [choices[index % len(choices)] for index in indices.values()]}
     return {"field": field, "type": "nominal", "scale": scale, "title": None}
 

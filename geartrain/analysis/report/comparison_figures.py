@@ -28,7 +28,7 @@ class LineStyles:
         return cls(list(dict.fromkeys(run.strategy for run in runs)), sorted({run.workers for run in runs}))
 
     def make_series(self, run: SavedRun, points: Sequence[tuple[float, float]]) -> LineSeries:
-        """Return a line through `points` in the style of `run`."""
+        """Return a chart line through `points`, colored by the run's strategy and dashed by its worker count."""
         return LineSeries(
             name=run.strategy,
             points=points,
@@ -89,7 +89,10 @@ def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
 def _scaling_series(
     runs: Sequence[SavedRun], styles: LineStyles, metric: Callable[[SavedRun, float], float]
 ) -> list[LineSeries]:
-    """Return `metric(run, step_time)` for each strategy: solid for the runs, dashed for the analytical model."""
+    """Return chart lines of `metric` against worker count for each strategy.
+
+    Solid lines show the runs' results, and dashed lines the analytical predictions.
+    """
     series = []
     for color, name in enumerate(styles.strategies):
         for dash, variant in enumerate(("run", "analytical model")):
@@ -108,7 +111,7 @@ def _scaling_series(
 
 
 def loss_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
-    """Return figures of the loss against time and steps, and of the consensus distance if it was logged."""
+    """Return charts of the loss against time and steps and, if logged, of how far the replicas drift apart."""
     runs = [run for run in group.runs if len(run.curve) > 1]
     if not runs:
         return [FigureView(_title("Loss", group), "No loss: workloads do not train.")]

@@ -58,7 +58,7 @@ def _fault_interval(fault: JsonObject, run_end: float) -> TimelineInterval:
 
 
 def _training_intervals(steps: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
-    """Yield one interval for each sequence of back-to-back steps."""
+    """Yield one timeline bar for each stretch of training steps that ran without a pause."""
     sequences: list[list[JsonObject]] = []
     for step in sorted(steps, key=lambda step: float(step["begin"])):
         if not sequences or step["begin"] > sequences[-1][-1]["end"] + _MAX_STEP_GAP_SECONDS:

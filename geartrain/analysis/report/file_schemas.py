@@ -23,7 +23,7 @@ def _non_negative(value: float, validate: ValidatorFunctionWrapHandler) -> float
 
 
 NonNegative = Annotated[float, Field(le=1e30), WrapValidator(_non_negative)]
-"""A number of seconds, bytes or items."""
+"""A float that pydantic validates as non-negative, for durations, byte sizes and counts."""
 
 
 @with_config(ConfigDict(extra="allow"))
@@ -164,7 +164,7 @@ class _TraceEventSchema(_ExtraKeysSchema):
 
 
 class TraceSchema(_ExtraKeysSchema):
-    """trace.json.gz, in Chrome trace format. Times are in microseconds."""
+    """Schema of trace.json.gz, a run's timeline in Chrome trace format. Times are in microseconds."""
 
     traceEvents: list[_TraceEventSchema]
 
@@ -181,7 +181,8 @@ class _GridOptionsSchema(_ExtraKeysSchema, total=False):
 class GridSchema(_ExtraKeysSchema):
     """Schema of grid.json, which holds the options and run configurations of a strategy comparison.
 
-    `asked` has the user's options. `compare --resume` checks those not listed here against its own.
+    The `asked` field has the user's options. This schema validates only some of them; `compare --resume` checks the
+    rest.
     """
 
     format: Literal[2]

@@ -47,7 +47,7 @@ REPORT_FILE = "report.html"
 
 @dataclass(frozen=True)
 class RunDetailsView:
-    """Report content for a single run."""
+    """The summary, notes, figures and configuration that the HTML report shows for one training run."""
 
     name: str
     summary: str
@@ -94,7 +94,10 @@ def write_report(
 
 
 def report_html(runs: Sequence[SavedRun], validations: Sequence[SavedValidation] = ()) -> str:
-    """Return the report as an HTML document. Runs that belong to a validation appear only in its section."""
+    """Return an HTML report of saved training runs and simulator validations.
+
+    Runs made by `geartrain validate` appear only in the section on that validation.
+    """
     validated = {folder for validation in validations for folder in validation.run_folders}
     runs = [run for run in runs if run.folder is None or run.folder.resolve() not in validated]
     groups, styles, checks = group_runs(runs), LineStyles.from_runs(runs), checks_from_runs(runs)

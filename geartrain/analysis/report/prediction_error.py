@@ -48,7 +48,7 @@ class PredictionCheck:
 
 @dataclass(frozen=True, kw_only=True)
 class SavedValidationSection:
-    """One section of validation.json: a table, notes, and the numbers of new and known missed thresholds."""
+    """One result table saved by `geartrain validate`, with its notes and counts of failed accuracy checks."""
 
     name: str
     title: str
@@ -61,7 +61,7 @@ class SavedValidationSection:
 
     @property
     def total_misses(self) -> int:
-        """The number of missed thresholds, including known misses."""
+        """The number of failed accuracy checks, including those documented as expected failures."""
         return self.missed + self.known_misses
 
 
@@ -113,7 +113,7 @@ def _read_validation(folder: Path, runs: Mapping[Path, SavedRun]) -> SavedValida
 def _parse_prediction_checks(
     entries: Sequence[JsonObject], folder: Path, runs: Mapping[Path, SavedRun]
 ) -> Iterator[PredictionCheck]:
-    """Yield the entries that have both a prediction and a measurement. The section's notes list the rest."""
+    """Parse the saved validation cases, skipping those that lack a predicted or a measured time."""
     for entry in entries:
         predicted, measured = entry["simulated"], entry["measured"]
         if not predicted or not measured or not measured["step_time"]:
@@ -143,7 +143,10 @@ def _find_simulated_and_measured_runs(folders: JsonObject, root: Path, runs: Map
 
 
 def checks_from_runs(runs: Sequence[SavedRun]) -> list[PredictionCheck]:
-    """Pair simulated and measured runs of the same configuration and return their times. Host load is not known."""
+    """Pair simulated and measured runs of the same configuration and return their step time breakdowns.
+
+    Saved runs do not record host load, so no measurement is flagged as unreliable.
+    """
     engines = {pair.measured.engine for pair in pair_runs(runs)}
     return [
         PredictionCheck(
@@ -163,7 +166,7 @@ def trusted_checks(checks: Sequence[PredictionCheck]) -> list[PredictionCheck]:
 
 
 def median_error(checks: Sequence[PredictionCheck], phase: str) -> float:
-    """Return the median absolute error of `phase` as a fraction of the step time."""
+    """Return the median absolute error in the predicted time of `phase`, such as compute, over the step time."""
     return statistics.median(abs(check.error(phase)) for check in checks)
 
 

@@ -1,4 +1,4 @@
-"""Rank the runs of a comparison by speed or by time to target."""
+"""Rank the runs of a comparison by speed, or by the time they take to reach a target loss or metric."""
 
 from __future__ import annotations
 
@@ -19,18 +19,21 @@ def sort_best_first(runs: Sequence[SavedRun]) -> list[SavedRun]:
     If any run of a group reached the target, the time to target decides. Otherwise the runs with the most workers come
     first, and among them the fastest.
     """
-    return [run for group in group_runs(runs) for run in _sort_group(group)]
+    return [run for group in group_runs(runs) for run in _sort_comparable_runs(group)]
 
 
 def best_runs(runs: Sequence[SavedRun]) -> list[SavedRun]:
-    """Return the best run of each group that has a winner."""
-    leaders = [_sort_group(group)[0] for group in group_runs(runs) if group.has_winner]
+    """Return the best run for each combination of task, cluster and engine where a winner can be declared."""
+    leaders = [_sort_comparable_runs(group)[0] for group in group_runs(runs) if group.has_winner]
     return [run for run in leaders if run.step_time and not run.error]
 
 
 def ranking_figure(group: RunGroup) -> FigureView:
-    """Return a bar chart of the time to target if any run reached it, else of the step time with the most workers."""
-    runs = [run for run in _sort_group(group) if run in group.completed_runs]
+    """Return a bar chart that ranks runs by the time they took to reach the target loss or metric.
+
+    If none reached it, the chart ranks the runs at the largest world size by step time.
+    """
+    runs = [run for run in _sort_comparable_runs(group) if run in group.completed_runs]
     if group.runs_reaching_target:
         title, caption = "Time to target", "Training time until each run reached the target, shortest first."
         bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.has_seeds) for run in runs]
@@ -46,7 +49,7 @@ def ranking_figure(group: RunGroup) -> FigureView:
     return FigureView(title, caption, chart)
 
 
-def _sort_group(group: RunGroup) -> list[SavedRun]:
+def _sort_comparable_runs(group: RunGroup) -> list[SavedRun]:
     if group.runs_reaching_target:
         return sorted(
             group.runs, key=lambda run: (run.time_to_target is None, run.time_to_target or time_per_sample(run))

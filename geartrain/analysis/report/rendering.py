@@ -51,7 +51,7 @@ def render_svg(chart: alt.LayerChart | alt.VConcatChart) -> str:
 
 @cache
 def _renderer_pid() -> int:
-    """Return the ID of the process that rendered the first chart. Forked children inherit the cached value."""
+    """Return the ID of the process that rendered the first chart, so that a forked child can detect the fork."""
     return os.getpid()
 
 

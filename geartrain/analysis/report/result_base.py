@@ -136,7 +136,7 @@ def as_text(parts: Iterable[DisplayItem]) -> str:
 
 
 def _cli_flags_to_argument_names(part: DisplayItem) -> DisplayItem:
-    """Replace command-line flags with Python argument names, except in tables and code."""
+    """Reword a message for Python users by replacing CLI flags with argument names. Tables and code are kept."""
     return (
         part if isinstance(part, Table) or part.style == "code" else replace(part, text=flags_to_arguments(part.text))
     )

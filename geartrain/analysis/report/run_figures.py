@@ -28,7 +28,7 @@ MAX_PLOTTED_LINKS = 16
 """Maximum number of links in the traffic chart. The busiest ones are shown."""
 
 MAX_WAIT_HEATMAP_CELLS = 500
-"""Maximum number of filled cells in the wait matrix. All pairs of 64 ranks would take megabytes."""
+"""Maximum number of rank pairs in the heatmap of wait times. All pairs of 64 ranks would take megabytes."""
 
 MAX_HISTOGRAM_BINS = 24
 

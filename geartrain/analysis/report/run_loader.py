@@ -196,7 +196,7 @@ def read_run(folder: Path) -> SavedRun:
     summary, config, ranks = raw.get("summary", {}), raw.get("config", {}), raw.get("ranks", [])
     rows = list(read_step_records(folder))
     return SavedRun(
-        **_summary_fields(summary),
+        **_parse_run_summary(summary),
         subject=config.get("subject", ""),
         batch=config.get("batch"),
         max_bytes_sent=summary.get("busiest_rank_sends"),
@@ -207,13 +207,13 @@ def read_run(folder: Path) -> SavedRun:
         ranks=ranks,
         waits=raw.get("waits", []),
         link_bytes=raw.get("link_bytes", {}),
-        notes=list(_check_files(folder, raw.get("files", {}))),
+        notes=list(_check_run_file_integrity(folder, raw.get("files", {}))),
         raw_json=raw,
         folder=folder,
     )
 
 
-def _check_files(folder: Path, checksums: Mapping[str, str]) -> Iterator[str]:
+def _check_run_file_integrity(folder: Path, checksums: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each data file of a run that does not match its schema or its recorded checksum."""
     parsers: dict[str, Callable[[Path], Iterable[Any]]] = {STEPS_FILE: _parse_steps, TRACE_FILE: _parse_trace}
     for name, parse in parsers.items():
@@ -254,7 +254,7 @@ def read_trace(run: SavedRun) -> JsonObject | None:
         return None
 
 
-def _summary_fields(summary: JsonObject) -> dict[str, Any]:
+def _parse_run_summary(summary: JsonObject) -> dict[str, Any]:
     """Parse the `SavedRun` fields that appear both in compare.json and in the summary of run.json."""
     variation = "".join(f", {name} {summary[name]}" for name in ("lr_scale", "seed") if name in summary)
     return {
@@ -282,13 +282,16 @@ def _summary_fields(summary: JsonObject) -> dict[str, Any]:
 
 
 def _read_comparison_index(folder: Path) -> Iterator[SavedRun]:
-    """Yield a failed placeholder for each run that compare.json lists, in order."""
+    """Yield a `SavedRun` for each entry of a comparison's compare.json, in order.
+
+    Each is marked as failed, because the report shows it only if the run's own files are missing.
+    """
     path = folder / COMPARISON_FILE
     if not path.is_file():
         return
     for cell in validate_json(list[RunSummarySchema], _read_file(path), repr(str(path)), "list of results", TaskError):
         error = cell.get("error") or "it left no files: it failed at its start, or never ran"
-        yield SavedRun(**_summary_fields(cell), error=error)
+        yield SavedRun(**_parse_run_summary(cell), error=error)
 
 
 def loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list[LossPoint]:

@@ -19,7 +19,7 @@ _Column = tuple[str, Callable[[SavedRun], str | None]]
 
 _MAX_EXPANDED_ROWS = 12
 
-_SETUP_COLUMNS: tuple[_Column, ...] = (
+_ENGINE_AND_CLUSTER_COLUMNS: tuple[_Column, ...] = (
     ("engine", lambda run: run.engine or None),
     ("cluster", lambda run: run.cluster or None),
 )
@@ -29,7 +29,7 @@ _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
     ("hidden comm.", lambda run: _format_optional(run.hidden_communication, format_table_time)),
     ("residual memory", lambda run: _format_optional(run.residual_bytes, format_size)),
 )
-_EXTRA_COLUMNS: tuple[_Column, ...] = (
+_DETAIL_TABLE_COLUMNS: tuple[_Column, ...] = (
     ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_count)),
     ("messages", lambda run: _format_optional(run.messages, "{:.4g}".format)),
     ("analytical model", lambda run: _format_optional(run.analytical_step_time, format_table_time)),
@@ -65,7 +65,7 @@ class RunsTableView:
 
 
 def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
-    """Return tables with one row per run. The best run of each group comes first and has a star."""
+    """Return the report's tables with one row per run. Among comparable runs, the best is first and starred."""
     ordered, best = sort_best_first(runs), best_runs(runs)
     main, extra = _select_columns(runs)
     failures: dict[str, list[str]] = {}
@@ -77,16 +77,19 @@ def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
 
 
 def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Column]]:
-    """Return the columns that follow the strategy in the main table and in the extra table."""
-    varying = [(name, getter) for name, getter in _SETUP_COLUMNS if len(set(map(getter, runs))) > 1]
-    constant = [column for column in _SETUP_COLUMNS if column not in varying]
+    """Choose the columns of the report's two tables of runs: (key results, collapsed details).
+
+    The first column of both, the strategy name, is not included.
+    """
+    varying = [(name, getter) for name, getter in _ENGINE_AND_CLUSTER_COLUMNS if len(set(map(getter, runs))) > 1]
+    constant = [column for column in _ENGINE_AND_CLUSTER_COLUMNS if column not in varying]
     identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
     metric_name = next((run.metric_name for run in runs if run.metric is not None), "metric")
     main: list[_Column] = [
         ("step time", lambda run: _format_optional(run.step_time, format_table_time)),
-        ("compute", lambda run: _format_phase(run.compute, run)),
-        ("exposed comm.", lambda run: _format_phase(run.exposed, run)),
-        ("wait", lambda run: _format_phase(run.wait, run)),
+        ("compute", lambda run: _format_step_phase_time(run.compute, run)),
+        ("exposed comm.", lambda run: _format_step_phase_time(run.exposed, run)),
+        ("wait", lambda run: _format_step_phase_time(run.wait, run)),
         ("efficiency", lambda run: _format_optional(run.efficiency, "{:.1%}".format)),
         ("sent per worker", lambda run: _format_optional(run.bytes_sent, format_size)),
         ("final loss", lambda run: _format_optional(run.final_loss, "{:.4f}".format)),
@@ -94,13 +97,13 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
         ("time to target", lambda run: _format_optional(run.time_to_target, format_table_time)),
     ]
     compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
-    return identifying + main, [*identifying, *compression, *_EXTRA_COLUMNS, *constant]
+    return identifying + main, [*identifying, *compression, *_DETAIL_TABLE_COLUMNS, *constant]
 
 
 def _build_table(columns: Sequence[_Column], runs: Sequence[SavedRun], best: Sequence[SavedRun]) -> TableView:
-    """Return a table without the empty columns, with a footnote that explains why they are empty."""
+    """Return an HTML table of `runs`, omitting columns that have no values and saying why in a footnote."""
     filled = [(name, getter) for name, getter in columns if any(map(getter, runs))]
-    classes = {name: None if name in dict(_SETUP_COLUMNS) else "numeric" for name, _ in filled}
+    classes = {name: None if name in dict(_ENGINE_AND_CLUSTER_COLUMNS) else "numeric" for name, _ in filled}
     headers = [
         CellView("strategy"),
         *(CellView(name, classes[name], COLUMN_DEFINITIONS.get(name)) for name, _ in filled),
@@ -119,5 +122,5 @@ def _format_optional(value: float | None, formatter: Callable[[float], str]) -> 
     return None if value is None else formatter(value)
 
 
-def _format_phase(seconds: float, run: SavedRun) -> str | None:
+def _format_step_phase_time(seconds: float, run: SavedRun) -> str | None:
     return None if run.step_time is None else format_table_time(seconds)

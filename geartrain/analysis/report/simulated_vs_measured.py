@@ -31,7 +31,7 @@ class RunPair:
         return f"{run.strategy}, {run.cluster}, {format_workers(run.workers)}{subject}"
 
     def phase_times(self) -> dict[str, tuple[float, float]]:
-        """Return the predicted and the measured seconds per step for each phase."""
+        """Return (predicted, measured) seconds for the whole step and its compute, communication and wait parts."""
         predicted, measured = (
             (run.step_time or 0.0, run.compute, run.exposed, run.wait) for run in (self.predicted, self.measured)
         )
@@ -52,16 +52,19 @@ def pair_runs(runs: Sequence[SavedRun]) -> list[RunPair]:
     for engines in groups.values():
         predicted = engines.pop(PREDICTING_ENGINE, None)
         if predicted:
-            pairs += [RunPair(_median_run(predicted), _median_run(measured)) for measured in engines.values()]
+            pairs += [
+                RunPair(_run_with_median_step_time(predicted), _run_with_median_step_time(measured))
+                for measured in engines.values()
+            ]
     return pairs
 
 
-def _median_run(runs: Sequence[SavedRun]) -> SavedRun:
+def _run_with_median_step_time(runs: Sequence[SavedRun]) -> SavedRun:
     return sorted(runs, key=lambda run: run.step_time or 0.0)[(len(runs) - 1) // 2]
 
 
 def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
-    """Return the same steps of both runs on one time axis, or None if either has no trace."""
+    """Return a timeline of the same steps in a simulated and a measured run, or None if either has no trace."""
     runs = (pair.predicted, pair.measured)
     traces = [read_trace(run) for run in runs]
     timelines = _build_timelines(runs, traces, max_intervals // 2, None)

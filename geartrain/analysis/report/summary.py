@@ -43,14 +43,14 @@ class RunGroup:
 
     @property
     def has_seeds(self) -> bool:
-        """Whether the runs are repetitions with several seeds, of which the best may just be lucky."""
+        """Whether the runs repeat configurations with several seeds, so that the best single run may be chance."""
         return any("seed" in (run.raw_json.get("summary") or ()) for run in self.runs)
 
     @property
     def has_winner(self) -> bool:
-        """Whether the first-ranked run can be called the best.
+        """Whether these runs can be ranked fairly enough for the report to name a best one.
 
-        Step time decides only among strategies that compute the same weights as a single process.
+        A shorter step time counts only if all strategies compute the same weights as single-process training.
         """
         runs = self.completed_runs
         is_decided = bool(self.runs_reaching_target) or not any(run.changes_convergence for run in runs)
@@ -93,7 +93,7 @@ def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
 
     Sentences about all runs are appended to the last group.
     """
-    paragraphs = [_summarize_group(group) for group in group_runs(runs) if group.completed_runs] or [
+    paragraphs = [_summarize_comparable_runs(group) for group in group_runs(runs) if group.completed_runs] or [
         ["No run finished, so there is nothing to compare."]
     ]
     paragraphs[-1] += [
@@ -102,8 +102,8 @@ def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
     return paragraphs
 
 
-def _summarize_group(group: RunGroup) -> list[str]:
-    """Describe the first run to reach the target, and the fastest run with the most workers."""
+def _summarize_comparable_runs(group: RunGroup) -> list[str]:
+    """Describe which run reached the target loss or metric first, and which is fastest at the largest world size."""
     max_workers = max(run.workers for run in group.completed_runs)
     candidates = sorted((run for run in group.completed_runs if run.workers == max_workers), key=time_per_sample)
     fastest, cluster_label = candidates[0], group.title or candidates[0].cluster or "this machine"
@@ -133,7 +133,7 @@ def _summarize_group(group: RunGroup) -> list[str]:
 
 
 def _describe_time_to_target(group: RunGroup, cluster_label: str) -> list[str]:
-    """Return a sentence on the first run to reach the target, or an empty list if none did."""
+    """Return a sentence on the run that reached the target loss or metric first, or an empty list if none did."""
     if not group.runs_reaching_target:
         return []
     best = min(group.runs_reaching_target, key=lambda run: run.time_to_target or 0.0)

@@ -12,7 +12,7 @@ from geartrain.analysis.report.template_views import TimelineView
 from geartrain.common.units import format_size
 
 MAX_TIMELINE_RANKS = 64
-"""Maximum number of ranks that are all shown. Larger runs are sampled by wait time."""
+"""Largest world size for which a timeline shows every rank. Beyond it, ranks are sampled by wait time."""
 
 MAX_TIMELINE_STEPS = 3
 """Maximum number of steps in a timeline. The warm-up step is skipped unless it is the only one."""
@@ -20,7 +20,7 @@ MAX_TIMELINE_STEPS = 3
 _RANKS_SHOWN_PER_CATEGORY = 4  # taken from each of: shortest, median and longest waits, and non-workers
 _MAX_RANKS_TO_SHOW_BACKGROUND_TASKS = 16
 _STEP_NAME_PATTERN = re.compile(r"step (\d+)")
-_KIND_BY_THREAD = {"compute": "compute", "wait": "wait", "exposed communication": "exposed"}
+_INTERVAL_KIND_BY_TRACE_THREAD = {"compute": "compute", "wait": "wait", "exposed communication": "exposed"}
 _MAX_INTERVALS_PER_PAGE = 32_000
 _MAX_INTERVALS_PER_TIMELINE = 8_000  # a screen cannot resolve more
 _LEGEND = {
@@ -66,7 +66,7 @@ class TimelineRow:
     label: str = ""
 
     def intervals_of_kind(self, kind: str) -> list[TimelineInterval]:
-        """Return the list that holds the intervals of `kind`."""
+        """Return this rank's mutable list of timeline intervals in which `kind`, such as "compute", is stored."""
         return {"in_flight": self.in_flight, "background": self.background, "step": self.steps, "span": self.steps}.get(
             kind, self.main
         )
@@ -202,7 +202,7 @@ def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
             continue
         thread = threads.get((event["pid"], event["tid"]), "")
         begin = round(event["ts"] * 1000)
-        kind = _KIND_BY_THREAD.get(thread) or ("in_flight" if thread.startswith("communication") else "")
+        kind = _INTERVAL_KIND_BY_TRACE_THREAD.get(thread) or ("in_flight" if thread.startswith("communication") else "")
         name = str(event.get("name", ""))
         kind = kind or (
             "background"
@@ -221,7 +221,10 @@ def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
 def _select_time_window(
     events: Sequence[_ChromeTraceEvent], max_intervals: int, max_steps: int
 ) -> tuple[int, int, int, str]:
-    """Return the begin, end, step count and description of a window with at most `max_intervals` events."""
+    """Choose the time range of a trace to display, so that it has at most `max_intervals` events.
+
+    Returns (begin, end, number of training steps, description).
+    """
     steps: dict[int, list[_ChromeTraceEvent]] = defaultdict(list)
     for event in events:
         match = _STEP_NAME_PATTERN.fullmatch(event.name) if event.kind == "step" else None
@@ -234,17 +237,17 @@ def _select_time_window(
         selected = [event for number in numbers[:count] for event in steps[number]]
         begin, end = min(event.begin for event in selected), max(event.end for event in selected)
         description = f"step {numbers[0]}" if count == 1 else f"steps {numbers[0]} to {numbers[count - 1]}"
-        if _count_overlapping(events, begin, end) <= max_intervals:
+        if _count_events_in_window(events, begin, end) <= max_intervals:
             return begin, end, count, description
     if not numbers:
         begin, end, description = min(e.begin for e in events), max(e.end for e in events), "the run"
-    fits = _count_overlapping(events, begin, end) <= max_intervals
-    while _count_overlapping(events, begin, end) > max_intervals and end > begin + 1:
+    fits = _count_events_in_window(events, begin, end) <= max_intervals
+    while _count_events_in_window(events, begin, end) > max_intervals and end > begin + 1:
         end = begin + (end - begin) // 2
     return begin, end, min(1, len(numbers)), description if fits else f"the first part of {description}"
 
 
-def _count_overlapping(events: Sequence[_ChromeTraceEvent], begin: int, end: int) -> int:
+def _count_events_in_window(events: Sequence[_ChromeTraceEvent], begin: int, end: int) -> int:
     return sum(event.begin < end and event.end > begin for event in events)
 
 

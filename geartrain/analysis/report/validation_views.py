@@ -24,7 +24,7 @@ ERROR_TOLERANCE = 0.12
 """Largest relative step time error that a validation accepts."""
 
 MAX_PAIRED_TIMELINES = 12
-"""Maximum number of configurations with timelines. Those with the largest errors are shown."""
+"""Maximum number of simulated-versus-measured timelines in a report. The least accurate are shown."""
 
 MAX_EXPANDED_NOTES = 24
 MAX_EXPANDED_ROWS = 40
@@ -51,7 +51,7 @@ class AccuracyView:
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationSectionView:
-    """Report content for one section of a validation. The notes are collapsible only if they have a heading."""
+    """Template data for one result table of `geartrain validate`. Notes are collapsible if they have a heading."""
 
     title: str
     accuracy: AccuracyView | None
@@ -81,9 +81,9 @@ def validation_view(validation: SavedValidation) -> ValidationView:
 
 
 def section_view(section: SavedValidationSection) -> ValidationSectionView:
-    """Return the report content for one section of a validation.
+    """Return the HTML template data for one result table of `geartrain validate`.
 
-    If it has unexplained failures, its table starts expanded, or its notes if the table is long.
+    If checks failed unexpectedly, the table is initially expanded; if the table is long, its notes are instead.
     """
     is_long, missed = len(section.rows) > MAX_EXPANDED_ROWS, f"{section.total_misses} missed"
     return ValidationSectionView(
@@ -199,7 +199,10 @@ def _predicted_vs_measured_figure(checks: Sequence[PredictionCheck]) -> FigureVi
 
 
 def _phase_error_figure(checks: Sequence[PredictionCheck]) -> FigureView:
-    """Return a table of the errors by phase, separately for trusted and for host-bound measurements."""
+    """Return a table of the prediction errors in step, compute, communication and wait time.
+
+    Measurements that were distorted by the host's CPU load are listed separately.
+    """
     host_bound = [check for check in checks if check.untrusted_reason is not None]
     rows = []
     for suffix, members in (("", trusted_checks(checks)), (" (host-bound)", host_bound)):

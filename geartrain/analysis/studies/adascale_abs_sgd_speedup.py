@@ -14,12 +14,14 @@ def adascale_gain(noise: float, scale: float) -> float:
 
 
 def throughput_gain(speeds: Sequence[float], communication: float) -> float:
-    """Return ABS-SGD's throughput relative to evenly split synchronous SGD, for short micro-batches.
+    """Return the throughput of ABS-SGD, which gives faster devices more samples, relative to synchronous SGD.
+
+    For W devices and short micro-batches, against an evenly split batch:
 
         (sum_i v_i) / (W min v) * (1 + A / t)
 
     Args:
-        speeds: v_i of the devices.
+        speeds: v_i, the compute speed of each device.
         communication: A/t, the all-reduce time divided by the slowest worker's compute time.
     """
     return sum(speeds) / (len(speeds) * min(speeds)) * (1 + communication)

@@ -1,4 +1,4 @@
-"""Model APAM's speedup as a queue of workers served by one master, fitted to two table rows.
+"""Model the speedup of APAM (asynchronous AMSGrad) as workers queuing at a master, fitted to published data.
 
     t_g    seconds a worker takes per gradient, including its messages
     s      seconds the master takes for an update and a reply

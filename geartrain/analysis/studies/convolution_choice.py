@@ -20,19 +20,19 @@ from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute import ROOFLINE
 
 K80_DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_bandwidth=240e9, source="recalled")
-_PARAM_COPIES = 3
+_PARAM_SIZED_BUFFERS_IN_MEMORY = 3
 
 
 def workspace_budget(*, workload: str, samples: int) -> int:
-    """Return the bytes left for workspaces; negative if the batch does not fit."""
+    """Return the GPU bytes left for convolution workspaces at batch size `samples`; negative if it does not fit."""
     spec = get_workload(workload)
     activation_bytes = samples * sum(layer.activation for layer in spec.layers)
-    return K80_DEVICE.memory - round(activation_bytes) - _PARAM_COPIES * spec.gradient_bytes
+    return K80_DEVICE.memory - round(activation_bytes) - _PARAM_SIZED_BUFFERS_IN_MEMORY * spec.gradient_bytes
 
 
 @lru_cache
 def best_algorithms(workload: str, samples: int) -> KnapsackSolution:
-    """Return the fastest forward algorithms whose workspaces all fit at once."""
+    """Return the fastest forward algorithm for each convolution such that all workspaces fit in GPU memory."""
     free_bytes = workspace_budget(workload=workload, samples=samples)
     layers = [
         applicable_algorithms(conv, K80_DEVICE, ROOFLINE) for conv in iter_convolutions(get_workload(workload), samples)
@@ -46,18 +46,18 @@ def best_algorithms(workload: str, samples: int) -> KnapsackSolution:
 
 
 def time_without_workspace(*, workload: str, samples: int) -> float:
-    """Return the forward seconds of all convolutions if none uses a workspace."""
+    """Return the total forward seconds of a model's convolutions with algorithms that need no scratch memory."""
     layers = iter_convolutions(get_workload(workload), samples)
     return sum(applicable_algorithms(conv, K80_DEVICE, ROOFLINE)[0].seconds for conv in layers)
 
 
 def num_convs_using_workspace(*, workload: str, samples: int) -> float:
-    """Return the number of convolutions that use an algorithm with a workspace."""
+    """Return how many of a model's convolutions get a fast algorithm that needs scratch memory (Winograd, FFT)."""
     return float(sum(choice.memory > 0 for choice in best_algorithms(workload, samples).choices))
 
 
 def fast_layers_ratio(*, workload: str, samples: int, base: int) -> float:
-    """Return the ratio of `num_convs_using_workspace` at batch size `samples` to that at batch size `base`."""
+    """Return how many convolutions use Winograd or FFT at batch size `samples`, divided by that number at `base`."""
     return num_convs_using_workspace(workload=workload, samples=samples) / num_convs_using_workspace(
         workload=workload, samples=base
     )

@@ -1,4 +1,6 @@
-"""Model DeAR's speedup, for all-reduces that take a + b * bytes and for ideally divisible transfers.
+"""Model the speedup of DeAR, which overlaps reduce-scatter with backward and all-gather with the next forward.
+
+One model has all-reduce times linear in the bytes; the other has transfers that can be split at no cost.
 
 Source: derived from the authors' code of Zhang et al., 2023, arXiv 2302.12445.
 """
@@ -34,7 +36,7 @@ def ideal_step_time(
 
 
 def ideal_gain(all_reduce: float, forward: float = 1.0, backward: float = 2.0) -> float:
-    """Return DeAR's speedup over wait-free backpropagation (WFBP) according to `ideal_step_time`."""
+    """Return DeAR's speedup over overlapping all-reduce with backward only, if transfers can be split freely."""
     times = (forward, backward, all_reduce)
     return ideal_step_time("wfbp", *times) / ideal_step_time("dear", *times)
 

@@ -89,7 +89,7 @@ MODELS: Mapping[str, DLRMConfig] = {
         tables=(EmbeddingLookup(rows=80_000, width=128, per_sample=100),) * 8,
     ),
 }
-"""Model presets. The lookups per sample of "ddp" are unknown, so those of "default" are used."""
+"""DLRM configurations by name. The one named "ddp" borrows its unknown lookups per sample from "default"."""
 
 
 # Kernels
@@ -108,9 +108,10 @@ def elementwise_time(chip: MeasuredGPU, numel: float, nbytes: float, flop: float
 def embedding_time(
     chip: MeasuredGPU, tables: Sequence[EmbeddingLookup], samples: int, *, backward: bool = False
 ) -> float:
-    """Return the seconds to look up and sum rows of identical tables. Backward reads and writes them.
+    """Return the GPU seconds to look up and sum rows of equally sized embedding tables.
 
-    The cache is shared by as many tables as the resident warps, one per sample, work on at once.
+    The backward pass both reads and writes the rows. Each GPU warp handles one sample, and the cache is divided among
+    the tables that the resident warps work on at once.
     """
     table, moves = tables[0], 2 if backward else 1
     concurrent_tables = math.ceil(chip.num_sms * _WARPS_PER_SM / samples)
@@ -171,7 +172,7 @@ def _mlp_backward_times(widths: Sequence[int], chip: MeasuredGPU, samples: int) 
 
 
 def simulate_step(model: DLRMConfig, chip: MeasuredGPU, samples: int, host: float) -> tuple[float, float]:
-    """Return (step time including the host, sum of device times), in seconds.
+    """Return a DLRM step's seconds as (time including CPU launch overhead, sum of GPU kernel times).
 
     Args:
         host: seconds that the host takes for each kernel.
@@ -187,7 +188,7 @@ def simulate_step(model: DLRMConfig, chip: MeasuredGPU, samples: int, host: floa
 
 
 def kernels_error(*, model: str, chip: str, samples: int, fitted_samples: int, fitted_error: float) -> float:
-    """Return the relative error of summing kernel times, against the step time including the host.
+    """Return the relative error of estimating a DLRM step as the sum of its GPU kernels, ignoring CPU overhead.
 
     Args:
         fitted_samples, fitted_error: A batch size and its known error, used to fit the host overhead.
@@ -222,8 +223,9 @@ TABLE_SHARDING_COST_FNS: Mapping[str, Callable[[EmbeddingLookup], float]] = {
 
 
 def shard_tables(tables: Sequence[EmbeddingLookup], ranks: int, by: str) -> list[list[EmbeddingLookup]]:
-    """Assign tables to ranks by a `TABLE_SHARDING_COST_FNS` rule, "naive" (round-robin) or "naive_chunk"
-    (contiguous).
+    """Assign embedding tables to ranks, and return each rank's tables.
+
+    `by` is "naive" (round-robin), "naive_chunk" (contiguous), or a key of `TABLE_SHARDING_COST_FNS` (greedy balancing).
     """
     if by == "naive":
         return [list(tables[rank::ranks]) for rank in range(ranks)]

@@ -1,17 +1,20 @@
-"""Cycle time, traffic and balanced ratio of gear training, with one worker per gear and ideal links."""
+"""Time and traffic formulas for gear training, a pipeline whose stages ("gears") update at different rates.
+
+They assume one worker per stage and ideal links.
+"""
 
 from __future__ import annotations
 
 
 def two_gear_cycle_time(*, forward: float, backward: float, top: float, ratio: int) -> float:
-    """Return the seconds per cycle of two streaming gears (stages) with zero communication cost.
+    """Return the seconds per cycle of two-stage gear training with streaming and free communication.
 
         T = a_f + max(R (a_f + a_b), R b) + a_b
 
     Args:
-        forward, backward: a_f and a_b, the bottom gear's seconds per micro-batch.
-        top: b, the top gear's forward and backward time.
-        ratio: R, the gear ratio.
+        forward, backward: a_f and a_b, the seconds per micro-batch of the first (bottom) pipeline stage.
+        top: b, the forward plus backward seconds of the second (top) stage.
+        ratio: R, the gear ratio: the number of micro-batches sent to the top stage per cycle.
     """
     return forward + max(ratio * (forward + backward), ratio * top) + backward
 

@@ -12,7 +12,7 @@ from geartrain.perf.cluster.spec import Matrix as MatrixTopology
 from geartrain.strategies.decentralized.gossipfl.peer_selection import ExchangeTimeMatrix, PeerSelector, RankPairs
 
 _NUM_NETWORKS_AND_STEPS = {"fast": (10, 60), "random": (100, 6), "ring": (600, 1)}
-"""(number of random networks, steps on each) for each selection rule."""
+"""How many (random networks, gossip steps per network) to average over, for each way of selecting peers."""
 
 
 def slowest_pair_bandwidth(
@@ -23,7 +23,9 @@ def slowest_pair_bandwidth(
     above: float = 3.0,
     back: int = 10,
 ) -> float:
-    """Return the bandwidth of the slowest pair, averaged over steps, in the unit of the links.
+    """Return the link bandwidth of the slowest pair of workers in a gossip step, averaged over steps.
+
+    The result has the unit of the bandwidths that `links` selects.
 
     Args:
         pairs: "fast" for GossipFL's peer selection, "random" for any peers, or "ring" for adjacent workers.
@@ -40,7 +42,7 @@ def slowest_pair_bandwidth(
         bandwidths, selection_bandwidths = (
             _random_bandwidths(workers, seed)
             if links == "drawn"
-            else _site_bandwidths(by_half=links == "sites by half")
+            else _wide_area_bandwidth_matrices(by_half=links == "sites by half")
         )
         peers = PeerSelector(
             selection_bandwidths > above if pairs == "fast" else selection_bandwidths >= 0, window=back - 1, seed=seed
@@ -58,8 +60,12 @@ def _random_bandwidths(workers: int, seed: int) -> tuple[ExchangeTimeMatrix, Exc
 
 
 @cache
-def _site_bandwidths(*, by_half: bool) -> tuple[ExchangeTimeMatrix, ExchangeTimeMatrix]:
-    """Return the matrices of effective pair bandwidths and of those used for peer selection."""
+def _wide_area_bandwidth_matrices(*, by_half: bool) -> tuple[ExchangeTimeMatrix, ExchangeTimeMatrix]:
+    """Return the pairwise bandwidths, in MB/s, between the 14 locations of the `sites-14` cluster preset.
+
+    The first matrix has each pair's slower direction. The second is used to select gossip peers: it is the same or,
+    with `by_half`, has the direction from the higher index to the lower.
+    """
     topology = load_cluster("sites-14").topology
     assert isinstance(topology, MatrixTopology), "sites are joined by links of their own"
     directed = np.array([[(rate or 0.0) / 1e6 for rate in row] for row in topology.bandwidth])

@@ -32,7 +32,7 @@ _CALIBRATION_GPU, _MEASURED_STEP_TIMES = "v100", {16: 66.6e-3, 64: 214.5e-3}
 
 
 def step_time(*, device: str, workload: str, batch: int) -> float:
-    """Return the seconds per step on one device according to the fitted roofline."""
+    """Return the seconds per training step on one GPU, by a roofline model fitted to published ResNet-50 times."""
     if device not in PEAK_FLOPS_AND_BANDWIDTH:
         raise UnknownNameError("device with measured peaks", device, PEAK_FLOPS_AND_BANDWIDTH)
     efficiency, launch = fit_roofline()
@@ -40,7 +40,7 @@ def step_time(*, device: str, workload: str, batch: int) -> float:
 
 
 def profiled_step_time(*, profile: str, workload: str, batch: int) -> float:
-    """Return the seconds per step on one device according to its bundled profile."""
+    """Return the seconds per training step on one GPU, from the kernel timing profile shipped with the package."""
     model = ProfiledCompute(load_profile(profile))
     return step_times(get_workload(workload), model.profile.device, batch, model).total
 
@@ -60,10 +60,10 @@ def _roofline_step_time(device: str, workload: str, batch: int, efficiency: floa
 
 @lru_cache
 def fit_roofline() -> tuple[float, float]:
-    """Return the (fraction of peak, seconds per launch) that reproduce both measured step times.
+    """Fit a roofline model to the published ResNet-50 step times on a V100 at two batch sizes.
 
-    Launch overhead adds the same to both steps, so their difference gives the fraction; one step then gives the
-    overhead.
+    Returns (achieved fraction of peak, seconds per kernel launch). Launch overhead adds the same to both step times, so
+    their difference gives the fraction; one of them then gives the overhead.
     """
     (small, first), (large, second) = sorted(_MEASURED_STEP_TIMES.items())
 

@@ -30,7 +30,7 @@ from geartrain.perf.compute.compute import ROOFLINE, step_times
 DevicePair = tuple[int, int]
 
 LINK_EFFICIENCY = 0.85
-"""Fraction of link bandwidth that a collective achieves; chosen, as the paper's values were not seen."""
+"""Fraction of link bandwidth that a collective achieves. It is an assumption, not a value from the paper."""
 
 _LINK_LATENCY = "5 us"
 _IMAGE_BYTES = 3 * 224 * 224 * 4
@@ -77,7 +77,7 @@ _GPU_SPECS: Mapping[str, Mapping[str, Any]] = {
 }
 
 _GPU_PRICES_USD = {"v100": 10_000.0, "2080ti": 1_300.0}
-"""USD of a device in 2019, by the first author's guide to servers."""
+"""Price of each GPU in 2019 in USD, from a guide to GPU servers by the first author of Ren et al. (2019)."""
 
 
 def get_machine(name: str) -> GPUServer:
@@ -89,7 +89,7 @@ def get_machine(name: str) -> GPUServer:
 
 @lru_cache
 def _count_disjoint_rings(links: tuple[tuple[DevicePair, int], ...], members: tuple[int, ...]) -> int:
-    """Return the maximum number of link-disjoint rings through all `members`."""
+    """Return how many all-reduce rings through the GPUs `members` can run at once without sharing a link."""
     count = dict(links)
     first, *others = members
     cycles = []
@@ -99,20 +99,23 @@ def _count_disjoint_rings(links: tuple[tuple[DevicePair, int], ...], members: tu
             edges = [_sorted_device_pair(a, b) for a, b in pairwise(stops)]
             if all(count.get(edge) for edge in edges):
                 cycles.append(edges)
-    return _max_cycle_packing(cycles, count)
+    return _max_rings_on_free_links(cycles, count)
 
 
 def _sorted_device_pair(a: int, b: int) -> DevicePair:
     return (a, b) if a < b else (b, a)
 
 
-def _max_cycle_packing(cycles: Sequence[Sequence[DevicePair]], free_links: Mapping[DevicePair, int]) -> int:
-    """Return how many cycles fit on the free links; a cycle may be used repeatedly."""
+def _max_rings_on_free_links(cycles: Sequence[Sequence[DevicePair]], free_links: Mapping[DevicePair, int]) -> int:
+    """Return how many of the GPU rings `cycles` can run at once, given the free links between each GPU pair.
+
+    The same ring may count several times.
+    """
     best = 0
     for index, edges in enumerate(cycles):
         if all(free_links.get(edge, 0) for edge in edges):
             rest = {pair: number - edges.count(pair) for pair, number in free_links.items()}
-            best = max(best, 1 + _max_cycle_packing(cycles[index:], rest))
+            best = max(best, 1 + _max_rings_on_free_links(cycles[index:], rest))
     return best
 
 
@@ -150,7 +153,7 @@ def _intra_node_bandwidth(server: GPUServer, members: tuple[int, ...]) -> float:
 
 
 def _equivalent_star_cluster(machine_name: str, ranks: int) -> Cluster:
-    """Return an equivalent star cluster whose links have the machine's bus bandwidth."""
+    """Model a GPU server as devices on one switch, with links as fast as the server's collective bus bandwidth."""
     server = get_machine(machine_name)
     rate = bus_bandwidth(machine_name=machine_name, ranks=max(ranks, 2), reached=LINK_EFFICIENCY)
     return resolve_cluster(
@@ -232,7 +235,10 @@ def multiprocess_speedup(*, machine_name: str, ranks: int, workload: str, sample
 
 
 def multiprocess_speedup_ratio(*, machine_name: str, ranks: int, base: int, workload: str, samples: int) -> float:
-    """Return `multiprocess_speedup` on `ranks` devices divided by that on `base` devices."""
+    """Return how the advantage of one process per GPU over a single process grows from `base` to `ranks` GPUs.
+
+    The result is the ratio of the two speedups.
+    """
     more, fewer = (
         multiprocess_speedup(machine_name=machine_name, ranks=n, workload=workload, samples=samples)
         for n in (ranks, base)
@@ -241,7 +247,10 @@ def multiprocess_speedup_ratio(*, machine_name: str, ranks: int, base: int, work
 
 
 def precision_gain_ratio(*, machine_name: str, ranks: int, workload: str, samples: int, base: int) -> float:
-    """Return the fp16-over-fp32 speedup at per-device batch size `samples` divided by that at `base`."""
+    """Return how much more fp16 helps at per-device batch size `samples` than at batch size `base`.
+
+    The result is the ratio of the two speedups over fp32.
+    """
     gains = []
     for count in (samples, base):
         fast, slow = (

@@ -1,4 +1,4 @@
-"""Krasulina's rule for streaming PCA, as evaluated in the survey of learning from data streams."""
+"""Reproduce a published experiment on distributed streaming PCA with Krasulina's stochastic update rule."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FEATURE_STD_DEVS = torch.tensor([0.2, 0.4, 0.6, 0.8, 1.0], dtype=torch.float64)
 
 
 class PrincipalDirection(nn.Module):
-    """A learnable 5-dimensional vector, initialized to a random unit vector."""
+    """The learnable estimate of the first principal component: a 5-vector, initially random with unit length."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -56,7 +56,10 @@ def gaussian_samples(samples: int, data: int) -> Tensor:
 
 @cache
 def first_principal_component(samples: int, data: int) -> Tensor:
-    """Return the empirical first principal component, of shape `(5,)`, as in the authors' code."""
+    """Return the first principal component of the synthetic Gaussian data set, of shape `(5,)`.
+
+    It is computed from the samples, as in the code of the reproduced paper.
+    """
     rows = gaussian_samples(samples, data)
     _, vectors = torch.linalg.eigh(rows.T @ rows)
     first: Tensor = vectors[:, -1]

@@ -1,4 +1,4 @@
-"""Predict the HWScaling paper's results: sharded training of Llama-like models on three GPU generations.
+"""Predict the results of Fernandez et al. (2024): sharded training of Llama models on three GPU generations.
 
     fitted     matmul efficiency, from the MFU at the best TP degree on 256 devices: 40.77 % for H100,
                59.67 % for A100
@@ -26,13 +26,16 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 MATMUL_EFFICIENCY: Mapping[str, float] = {"v100": 0.717, "a100": 0.717, "h100": 0.5226}
-"""The fitted fraction of peak FLOP/s of each GPU generation. V100 has no known MFU and uses A100's."""
+"""Fraction of peak FLOP/s that matmuls reach on each GPU, fitted to published MFU. V100 reuses A100's value."""
 
 _SEQ_LEN = 4096
 _SEQUENCES_PER_DEVICE = 2  # for weak scaling
 _TP_DEGREES = (1, 2, 4, 8)
-_MAX_EXPOSED = 0.05
-"""Communication counts as hidden below this fraction of a step, since the first all-gather never overlaps; chosen."""
+_NEGLIGIBLE_COMMUNICATION_FRACTION = 0.05
+"""Non-overlapped communication below this fraction of the step time is treated as negligible.
+
+It is a heuristic, and above zero because FSDP's first all-gather can never overlap with compute.
+"""
 
 
 @lru_cache(maxsize=128)
@@ -57,7 +60,7 @@ def predict_step(
         if generation not in MATMUL_EFFICIENCY:
             raise UnknownNameError("generation", generation, MATMUL_EFFICIENCY)
     spec = RunSpec(
-        workload=_llama(size, "fp16" if devices == "v100" else "bf16"),
+        workload=_llama_workload(size, "fp16" if devices == "v100" else "bf16"),
         cluster=load_cluster(f"dgx-{devices}"),
         strategy=Parallel(
             dp_shard=dp_shard,
@@ -74,13 +77,13 @@ def predict_step(
     return predict(spec)
 
 
-def _llama(size: str, dtype: str = "bf16") -> Workload:
+def _llama_workload(size: str, dtype: str = "bf16") -> Workload:
     return get_workload(f"llama2-{size}:dtype={dtype},attention=fused")
 
 
 def flop_per_token(*, size: str = "7b") -> float:
-    """Return the traced forward and backward FLOPs per token."""
-    return _llama(size).model_flop / _SEQ_LEN
+    """Return the forward plus backward FLOPs per token of the Llama 2 model of the given size."""
+    return _llama_workload(size).model_flop / _SEQ_LEN
 
 
 def token_rate(*, mfu: float, devices: str, size: str = "7b") -> float:
@@ -89,7 +92,7 @@ def token_rate(*, mfu: float, devices: str, size: str = "7b") -> float:
 
 
 def best_mfu(*, devices: str, ranks: int = 256, efficiency_of: str | None = None) -> float:
-    """Return the MFU of the 7B model at the best TP degree; see `predict_step`."""
+    """Return the predicted model FLOPs utilization of Llama 2 7B at its best tensor-parallel degree."""
     return max(predict_step(ranks, devices, tp=tp, efficiency_of=efficiency_of).mfu or 0.0 for tp in _TP_DEGREES)
 
 
@@ -98,14 +101,14 @@ def max_ranks_with_hidden_gathers(*, devices: str = "h100", size: str = "7b") ->
     ranks = 8
     while ranks < 4096:
         step = predict_step(2 * ranks, devices, size=size)
-        if step.exposed_communication > _MAX_EXPOSED * step.step_time:
+        if step.exposed_communication > _NEGLIGIBLE_COMMUNICATION_FRACTION * step.step_time:
             break
         ranks *= 2
     return float(ranks)
 
 
 def throughput_change(*, ranks: int, base: int, devices: str = "h100") -> float:
-    """Return the relative change in per-device throughput from `base` to `ranks` (7B, fully sharded)."""
+    """Return the relative change in per-GPU throughput of Llama 2 7B with FSDP from `base` to `ranks` GPUs."""
     return predict_step(base, devices).step_time / predict_step(ranks, devices).step_time - 1
 
 
@@ -115,7 +118,10 @@ def throughput_gain(*, ranks: int, base: int, devices: str = "h100") -> float:
 
 
 def power_ratio() -> float:
-    """Return per-device power at large scale relative to small: 1, as collectives draw full power."""
+    """Return a GPU's power draw in a job with many GPUs divided by its draw in a job with few.
+
+    This is always 1: larger jobs spend more time in collectives, but a GPU is assumed to draw full power in them.
+    """
     return 1.0
 
 
@@ -125,11 +131,14 @@ def tokens_per_joule(*, ranks: int, base: int, devices: str = "h100") -> float:
 
 
 def tp_speedup(*, tp: int, ranks: int, over: int = 1, devices: str = "h100") -> float:
-    """Return the 7B model's speedup at TP degree `tp` over degree `over`, at equal ranks and batch."""
+    """Return the speedup of Llama 2 7B at tensor-parallel degree `tp` over degree `over`, on the same GPUs.
+
+    The batch size is the same too.
+    """
     return predict_step(ranks, devices, tp=over).step_time / predict_step(ranks, devices, tp=tp).step_time
 
 
 def strong_mfu(*, ranks: int, batch: int = 32, devices: str = "h100", size: str = "7b") -> float:
-    """Return the MFU of the best layout for a fixed global batch of `batch` sequences."""
+    """Return Llama 2's MFU under strong scaling (a fixed global batch), at the best tensor and pipeline degrees."""
     degrees = [(tp, pp) for tp, pp in product(_TP_DEGREES, repeat=2) if 1 <= ranks // (tp * pp) <= batch]
     return max(predict_step(ranks, devices, size=size, tp=tp, pp=pp, batch=batch).mfu or 0.0 for tp, pp in degrees)

@@ -1,4 +1,4 @@
-"""Simulate the two lemmas of LargeScaleArchs: speedup with a serial part, and parameter servers.
+"""Check two scaling formulas by simulation: Amdahl's law, and the number of parameter servers needed.
 
     devices    each computes 1 / G of the work; a barrier and the serial part follow
     servers    while computing, a worker pushes one gradient shard to each of N servers, and pulls as many
@@ -47,7 +47,7 @@ def speedup(*, devices: int, overhead: float) -> float:
 
 
 def efficiency(*, devices: int, overhead: float) -> float:
-    """Return the simulated speedup per device."""
+    """Return the simulated scaling efficiency: the speedup over one device divided by `devices`."""
     return speedup(devices=devices, overhead=overhead) / devices
 
 
@@ -63,7 +63,7 @@ def _step_time_with_serial_part(devices: int, overhead: float) -> float:
 
 
 def round_time(*, workload: str, workers: int, servers: int, bandwidth: float, compute: float) -> float:
-    """Return the simulated seconds of a round in which pushes and pulls overlap compute.
+    """Return the simulated seconds of a parameter-server step whose pushes and pulls overlap with compute.
 
     Args:
         workload: Workload whose parameters are sent.
@@ -77,7 +77,7 @@ def round_time(*, workload: str, workers: int, servers: int, bandwidth: float, c
 
 
 def fewest_servers(*, workload: str, workers: int, bandwidth: float, compute: float) -> float:
-    """Return the fewest servers, up to one per worker, with which a simulated round is compute-bound."""
+    """Return the fewest parameter servers, up to one per worker, that hide all communication in a simulation."""
     for servers in range(1, workers + 1):
         seconds = round_time(workload=workload, workers=workers, servers=servers, bandwidth=bandwidth, compute=compute)
         if seconds <= compute * (1 + _REL_TOL):

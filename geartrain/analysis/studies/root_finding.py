@@ -1,4 +1,4 @@
-"""Fits one constant of a study to a published figure."""
+"""Root finding, used to tune one constant of a performance model until it reproduces a published number."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Reproduce SPP's examples: list scheduling with given times, and the benefit of device ordering.
+"""Reproduce examples from the paper on the SPP pipeline planner.
 
-iteration_time      T under list scheduling, in seconds
-fraction_of_bound   T / ((M + 4N - 4) C + max A), at most 1
-order_gain          T of the best plan in device-index order / T of the best plan in SPP's order
+The functions give the time of a pipeline iteration under list scheduling, its ratio to the paper's upper bound, and the
+speedup from SPP's ordering of devices. The bound is (M + 4N - 4) C + max A, for M micro-batches, N stages, a time C per
+micro-batch on the slowest stage or channel, and per-stage all-reduce times A.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def iteration_time(
 def fraction_of_bound(
     *, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int
 ) -> float:
-    """Return the iteration time divided by its upper bound. Arguments are as in `iteration_time`."""
+    """Return a pipeline's iteration time divided by the worst-case bound from the SPP paper; at most 1.
+
+    The arguments are those of `iteration_time`.
+    """
     times = _microbatch_times(forward, backward, channel)
     return list_schedule(times, num_microbatches).total / times.makespan_bound(num_microbatches)
 
@@ -55,7 +58,7 @@ def order_gain(
     stages: int,
     num_microbatches: int,
 ) -> float:
-    """Return the speedup of SPP's device ordering over ordering devices by index.
+    """Return the speedup from assigning pipeline stages to devices in the SPP planner's order instead of by index.
 
     Args:
         work: Forward seconds per block and micro-batch; backward takes twice as long.
@@ -76,7 +79,7 @@ def order_gain(
 
 
 def _best_partition_time(costs: UniformStageCosts, order: Sequence[int], stages: int, micro_batches: int) -> float:
-    """Partition the model by dynamic programming and return its list-scheduled iteration time."""
+    """Split the model into pipeline stages by dynamic programming, and return the seconds per iteration."""
     plan, _ = partition_stages(costs, order, stages, micro_batches, replicate=False)
     chunks = plan.chunks
     work = [costs.compute_times(span, plan.ranks_of(chunk)) for chunk, span in enumerate(chunks)]

@@ -1,4 +1,4 @@
-"""Bandwidth limits of SwitchML: aggregation rate, training throughput and gain over a ring."""
+"""Throughput formulas for SwitchML, which sums gradients in the network switch, and its gain over a ring."""
 
 from __future__ import annotations
 

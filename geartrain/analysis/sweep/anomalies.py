@@ -17,7 +17,10 @@ _PLATEAU_TOLERANCE = 0.005
 """Relative range of step times below which a curve counts as flat."""
 
 _UNEXPECTED_TREND_TOLERANCE = 1e-3
-"""Smallest relative change in the wrong direction that is reported. Planners cause smaller ones by rounding."""
+"""Smallest relative step time change that is flagged if counterintuitive, such as slower with faster links.
+
+Rounding in the planners causes smaller ones.
+"""
 
 _EXPECTED_STEP_TIME_TREND: Mapping[str, int] = {
     "links.bandwidth": -1,
@@ -37,7 +40,10 @@ _STEP_TIME_COMPONENTS = ("compute", "exposed_communication", "wait", "bubble", "
 
 
 def find_anomalies(grid: SweepGrid) -> Iterator[str]:
-    """Yield a warning for each anomaly of a strategy along an axis. Identical warnings are merged."""
+    """Yield a warning wherever a swept parameter has no effect on step time, plateaus, or acts the wrong way.
+
+    Identical warnings are merged.
+    """
     for axis_index, axis in enumerate(grid.axes):
         slices_by_message: dict[str, list[Mapping[str, AxisValue]]] = {}
         for fixed, points in _slices_along_axis(grid, axis_index):
@@ -47,11 +53,11 @@ def find_anomalies(grid: SweepGrid) -> Iterator[str]:
                 for message in _curve_anomalies(axis, name, valid, report_plateau=len(grid.axes) == 1):
                     slices_by_message.setdefault(message, []).append(fixed)
         for message, slices in slices_by_message.items():
-            yield message + _describe_slices(grid, axis_index, slices)
+            yield message + _describe_other_axis_values(grid, axis_index, slices)
 
 
 def _slices_along_axis(grid: SweepGrid, axis_index: int) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
-    """Yield each value of the other axis together with the points along axis `axis_index`."""
+    """Split a sweep into curves along axis `axis_index`; yield (fixed value of the other parameter, points)."""
     others = [axis for index, axis in enumerate(grid.axes) if index != axis_index]
     if not others:
         yield {}, list(grid.points)
@@ -60,7 +66,7 @@ def _slices_along_axis(grid: SweepGrid, axis_index: int) -> Iterator[tuple[Mappi
         yield {others[0].key: value}, [point for point in grid.points if point.coords[others[0].key] == value]
 
 
-def _describe_slices(grid: SweepGrid, axis_index: int, slices: Sequence[Mapping[str, AxisValue]]) -> str:
+def _describe_other_axis_values(grid: SweepGrid, axis_index: int, slices: Sequence[Mapping[str, AxisValue]]) -> str:
     if len(grid.axes) == 1:
         return ""
     other = grid.axes[1 - axis_index]
@@ -72,12 +78,12 @@ def _describe_slices(grid: SweepGrid, axis_index: int, slices: Sequence[Mapping[
 def _curve_anomalies(
     axis: SweepAxis, name: str, curve: Sequence[tuple[AxisValue, Prediction]], report_plateau: bool
 ) -> Iterator[str]:
-    """Yield the warnings for one strategy's predictions along one axis."""
+    """Yield warnings if one strategy's step time ignores a swept parameter, plateaus, or moves the wrong way."""
     if len(curve) < 2:
         return
     times = [prediction.step_time for _, prediction in curve]
     if axis.key not in SWEEPABLE_RUN_PARAMETERS and _relative_range(times) < _EQUAL_TOLERANCE:
-        reason = _explain_no_effect(axis, [prediction for _, prediction in curve])
+        reason = _explain_why_parameter_has_no_effect(axis, [prediction for _, prediction in curve])
         yield f"changing {axis.key} had no effect on {name}: {reason}"
         return
     if not axis.is_numeric:
@@ -107,7 +113,10 @@ def _plateau_start(times: Sequence[float]) -> int | None:
 def _describe_unexpected_trend(
     axis: SweepAxis, name: str, curve: Sequence[tuple[AxisValue, Prediction]], direction: int
 ) -> Iterator[str]:
-    """Describe the largest step time change in the unexpected direction, and the phase that changed most."""
+    """Describe the largest counterintuitive step time change in a sweep, such as slower with more bandwidth.
+
+    Also names the part of the step, such as compute or communication, that changed most.
+    """
     pairs = [(curve[index], curve[index + 1]) for index in range(len(curve) - 1)]
     (low, before), (high, after) = max(pairs, key=lambda pair: -direction * _relative_change(pair[0][1], pair[1][1]))
     change = _relative_change(before, after)
@@ -127,7 +136,7 @@ def _relative_change(before: Prediction, after: Prediction) -> float:
     return after.step_time / before.step_time - 1
 
 
-def _explain_no_effect(axis: SweepAxis, curve: Sequence[Prediction]) -> str:
+def _explain_why_parameter_has_no_effect(axis: SweepAxis, curve: Sequence[Prediction]) -> str:
     prediction, key = curve[0], axis.key
     placement = prediction.spec.placement()
     if key.startswith(STRATEGY_OPTION_PREFIX):

@@ -1,11 +1,11 @@
 """Parse `--vary KEY=VALUES` into the axes of a sweep.
 
-links.rate=1Gbit/s..100Gbit/s        25 log-spaced values
-links.rate=1Gbit/s..100Gbit/s:7      7 log-spaced values
-links.latency=0us..1ms:5             evenly spaced, because the range starts at zero
-ranks=2..1024                        integers and sizes double from the first to the last
-ranks=2,3,12                         an explicit list
-strategy.bucket_size=1MiB..64MiB     an option of every strategy that has it
+links.bandwidth=1Gbit/s..100Gbit/s     25 log-spaced values
+links.bandwidth=1Gbit/s..100Gbit/s:7   7 log-spaced values
+links.latency=0us..1ms:5               evenly spaced, because the range starts at zero
+ranks=2..1024                          integers and sizes double from the first to the last
+ranks=2,3,12                           an explicit list
+strategy.bucket_size=1MiB..64MiB       an option of every strategy that has it
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from geartrain.perf.cluster.spec import Cluster
 AxisValue = float | int | str
 
 DEFAULT_NUM_VALUES = 25
-"""Number of values in a range that does not specify a count."""
+"""Number of values to sweep in a range `LOW..HIGH` that does not specify a count."""
 
 MAX_NUM_VALUES = 10_000
 
@@ -35,7 +35,7 @@ SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker")
 STRATEGY_OPTION_PREFIX = "strategy."
 """Prefix of the keys that sweep a strategy option."""
 
-_QUANTITY_BY_KEY: Mapping[str, QuantityName] = {
+_UNIT_KIND_BY_PARAMETER: Mapping[str, QuantityName] = {
     "links.bandwidth": "rate",
     "links.latency": "time",
     "intra_node.bandwidth": "rate",
@@ -62,7 +62,7 @@ class SweepAxis:
 
     @property
     def is_integer(self) -> bool:
-        """Whether all values are integers, in which case crossover points are integers too."""
+        """Whether the swept parameter takes only integer values, as a worker count does."""
         return all(isinstance(value, int) for value in self.values)
 
     @property
@@ -106,7 +106,7 @@ def parse_sweep_axis(text: str) -> SweepAxis:
     if ".." in rest:
         return _parse_range(key, rest)
     parsed = [_parse_value(part.strip(), key) for part in rest.split(",")]
-    quantity = _common_quantity(key, rest, [quantity for _, quantity in parsed])
+    quantity = _common_unit_kind(key, rest, [quantity for _, quantity in parsed])
     values = tuple(dict.fromkeys(value for value, _ in parsed))
     numbers = [value for value in values if not isinstance(value, str)]
     if numbers and len(numbers) < len(values):
@@ -156,7 +156,7 @@ def _parse_range(key: str, text: str) -> SweepAxis:
         _parse_value(low_text.strip(), key),
         _parse_value(high_text.strip(), key),
     )
-    quantity = _common_quantity(key, text, [low_quantity, high_quantity])
+    quantity = _common_unit_kind(key, text, [low_quantity, high_quantity])
     if isinstance(low, str) or isinstance(high, str):
         raise ConfigurationError(f"--vary {key}={text}: a range goes from a number to a number")
     if not low < high:
@@ -217,9 +217,12 @@ def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
     return text, None
 
 
-def _common_quantity(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
-    """Return the quantity that all values share. Raises `UnitError` if they differ or do not suit `key`."""
-    expected = _QUANTITY_BY_KEY.get(key)
+def _common_unit_kind(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
+    """Return the kind of unit (time, size, rate) shared by all values of the swept parameter `key`.
+
+    Raises `UnitError` if their units differ in kind or do not suit the parameter.
+    """
+    expected = _UNIT_KIND_BY_PARAMETER.get(key)
     if key in CLUSTER_SETTERS or key in SWEEPABLE_RUN_PARAMETERS:
         wrong = next((quantity for quantity in quantities if quantity != expected), expected)
         if wrong != expected or (None in quantities and expected):

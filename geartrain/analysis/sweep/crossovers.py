@@ -1,4 +1,4 @@
-"""Find the values on a sweep's first axis at which one strategy overtakes another, or overtakes a single node."""
+"""Find the values of a swept parameter at which a strategy becomes faster than another, or than one node."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ _BISECTION_STOP_RATIO = 1.0005
 """Bisection stops when the ratio of the upper to the lower bound falls below this value."""
 
 AxisPredictor = Callable[[AxisValue], Prediction]
-"""A function from a value of the first axis to the prediction at that value."""
+"""A function that predicts a training step for a given value of the first swept parameter."""
 
 
 def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling: bool) -> Iterator[Crossover]:
-    """Yield the crossovers between adjacent points of a numeric first axis, by bisecting the analytical model.
+    """Yield the values of the first swept parameter at which a strategy overtakes another, or a single node.
+
+    Each is located by bisecting the analytical model between adjacent sweep points. The parameter must be numeric.
 
     Args:
         grid: The evaluated sweep.
@@ -41,7 +43,7 @@ def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling
         baseline = _one_node_predictor(base_specs[0], grid.axes, fixed, weak_scaling)
         for index, name in enumerate(grid.strategies):
             for before, after in pairwise(points):
-                yield from _one_node_crossovers(
+                yield from _single_node_break_even_points(
                     axis, fixed, (before, after), (index, name), (baseline, predictors[index])
                 )
 
@@ -65,7 +67,7 @@ def _strategy_crossovers(
     yield Crossover(axis.key, position, grid.strategies[first], grid.strategies[second], fixed)
 
 
-def _one_node_crossovers(
+def _single_node_break_even_points(
     axis: SweepAxis,
     fixed: Mapping[str, AxisValue],
     endpoints: tuple[SweepPoint, SweepPoint],
@@ -73,7 +75,7 @@ def _one_node_crossovers(
     predictors: tuple[AxisPredictor, AxisPredictor],
 ) -> Iterator[Crossover]:
     index, name = strategy
-    is_faster = [_beats_one_node(point, index) for point in endpoints]
+    is_faster = [_is_faster_than_single_node(point, index) for point in endpoints]
     if None in is_faster or is_faster[0] == is_faster[1]:
         return
     baseline, predictor = predictors
@@ -85,7 +87,7 @@ def _one_node_crossovers(
     yield Crossover(axis.key, _bisect(axis, *endpoints, order_unchanged), *names, fixed)
 
 
-def _beats_one_node(point: SweepPoint, index: int) -> bool | None:
+def _is_faster_than_single_node(point: SweepPoint, index: int) -> bool | None:
     """Return whether strategy `index` is faster than a single node, or None if either has no prediction."""
     prediction = point.predictions[index]
     if isinstance(prediction, str) or point.single_node_baseline is None:
@@ -117,7 +119,10 @@ def _one_node_predictor(
 def _bisect(
     axis: SweepAxis, before: SweepPoint, after: SweepPoint, order_unchanged: Callable[[AxisValue], bool]
 ) -> float:
-    """Return the axis value at which `order_unchanged` becomes false; on an integer axis, the first such value."""
+    """Bisect between two sweep points for the parameter value at which two configurations swap speed ranking.
+
+    That is where `order_unchanged` becomes false; for an integer parameter, the first such value.
+    """
     low, high = (float(point.coords[axis.key]) for point in (before, after))
     try:
         for _ in range(_MAX_BISECTIONS):

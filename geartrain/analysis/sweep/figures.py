@@ -1,4 +1,4 @@
-"""Figures of a sweep: curves along the first axis, and a map of the fastest strategy over two axes."""
+"""Charts of a sweep: curves against one swept parameter, and a heatmap of the fastest strategy over two."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from geartrain.analysis.report.template_views import FigureView
 from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, SweepGrid, SweepPoint
 
 MAX_PLOTTED_SLICES = 4
-"""Maximum number of values of the second axis that get their own charts."""
+"""In a two-parameter sweep, the maximum number of values of the second parameter that get their own charts."""
 
 _THROUGHPUT_CAPTION = "Higher is better. The dashed line is a single node with the same batch size per device."
 _EXPOSED_COMMUNICATION_CAPTION = "Fraction of the step in which the slowest worker waits for data in flight."
@@ -32,7 +32,7 @@ _HEATMAP_CAPTION = (
 
 
 def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
-    """Return figures of throughput and exposed communication along the first axis, if that axis is numeric."""
+    """Return charts of throughput and non-overlapped communication against the first swept parameter, if numeric."""
     axis = grid.axes[0]
     if not axis.is_numeric:
         return []
@@ -93,7 +93,7 @@ def fastest_strategy_heatmap(grid: SweepGrid) -> FigureView | None:
     rows = {value: index for index, value in enumerate(reversed(y.values))}
     cells, colors = [], {}
     for point in grid.points:
-        name, letter, color, fits = _winner_style(grid, point)
+        name, letter, color, fits = _fastest_strategy_cell_style(grid, point)
         category = f"{letter}: {name}"
         colors[category] = color
         location = "; ".join(f"{axis.key} {axis.format_value(point.coords[axis.key])}" for axis in grid.axes)
@@ -111,8 +111,8 @@ def fastest_strategy_heatmap(grid: SweepGrid) -> FigureView | None:
     return FigureView("Fastest strategy", _HEATMAP_CAPTION, chart)
 
 
-def _winner_style(grid: SweepGrid, point: SweepPoint) -> tuple[str, str, str, bool]:
-    """Return the name, letter and color of the fastest choice at `point`, and whether it fits into memory."""
+def _fastest_strategy_cell_style(grid: SweepGrid, point: SweepPoint) -> tuple[str, str, str, bool]:
+    """Return a heatmap cell's (name, letter, color, fits in memory) for the fastest strategy at a sweep point."""
     index = point.fastest_strategy_index
     if index is None:
         return "no prediction", "-", COLORS["grid"], True

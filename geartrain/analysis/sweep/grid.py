@@ -24,7 +24,7 @@ PredictFn = Callable[[RunSpec], Prediction]
 
 @dataclass(frozen=True)
 class SweepPoint:
-    """The predictions at one combination of axis values.
+    """Each strategy's predicted step cost at one combination of swept parameter values.
 
     Attributes:
         coords: The value of each axis, by key.
@@ -51,7 +51,7 @@ class SweepPoint:
 
 @dataclass(frozen=True)
 class Crossover:
-    """An axis value at which one strategy, or the single-node baseline, overtakes another.
+    """A value of a swept parameter at which one strategy, or the single-node baseline, overtakes another.
 
     Attributes:
         axis_key: Key of the axis.
@@ -70,7 +70,10 @@ class Crossover:
 
 @dataclass(frozen=True)
 class SweepGrid:
-    """All points of a sweep, sorted by the first axis and then the second, with crossovers and warnings."""
+    """The predictions of a parameter sweep, with the values at which strategies overtake each other and warnings.
+
+    Points are sorted by the first swept parameter, then by the second.
+    """
 
     axes: tuple[SweepAxis, ...]
     strategies: tuple[str, ...]
@@ -79,7 +82,7 @@ class SweepGrid:
     warnings: tuple[str, ...] = ()
 
     def slices(self) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
-        """Yield each value of the second axis, by key, together with the points along the first axis."""
+        """Yield one curve per value of the second swept parameter, as ({name: value}, points along the first)."""
         if len(self.axes) == 1:
             yield {}, list(self.points)
             return
@@ -96,7 +99,10 @@ def evaluate_grid(
     weak_scaling: bool,
     on_point_done: Callable[[], None],
 ) -> SweepGrid:
-    """Predict every strategy at every point, without crossovers or warnings. See `run_sweep` for the arguments."""
+    """Predict every strategy at every combination of swept parameter values.
+
+    The grid's `crossovers` and `warnings` are left empty. See `run_sweep` for the arguments.
+    """
     points = []
     for values in product(*(axis.values for axis in axes)):
         coords = {axis.key: value for axis, value in zip(axes, values, strict=True)}
@@ -108,14 +114,17 @@ def evaluate_grid(
 def apply_sweep_values(
     spec: RunSpec, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], weak_scaling: bool
 ) -> RunSpec:
-    """Return `spec` with all axis values applied. Ranks come first, because the global batch depends on them."""
+    """Return the run `spec` with the swept parameters set to the values in `coords`.
+
+    The number of ranks is set first, because the global batch size depends on it.
+    """
     for axis in sorted(axes, key=lambda axis: axis.key != "ranks"):
         spec = _apply_sweep_value(spec, axis, coords[axis.key], weak_scaling)
     return spec
 
 
 def _apply_sweep_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> RunSpec:
-    """Return `spec` with one axis value applied. A strategy that lacks a swept option is left unchanged."""
+    """Return the run `spec` with one swept parameter set. A strategy option that it lacks is ignored."""
     if axis.key == "ranks":
         batch = spec.batch * int(value) // spec.ranks if weak_scaling else spec.batch
         return replace(spec, ranks=int(value), batch=batch)

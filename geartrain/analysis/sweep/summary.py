@@ -1,4 +1,4 @@
-"""Generate a sweep's summary text: the fastest strategy in each range, and the break-even with a single node."""
+"""Summarize a sweep in words: which strategy is fastest where, and when several nodes beat a single one."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
 from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, Crossover, SweepGrid, SweepPoint
 
 MAX_SUMMARIZED_SLICES = 6
-"""If the second axis has more values than this, only the first, middle and last are summarized."""
+"""If the second swept parameter has more values than this, only its first, middle and last are summarized."""
 
 
 def summarize_sweep(grid: SweepGrid) -> list[str]:
-    """Return sentences on the fastest strategies along the first axis and their break-even with a single node."""
+    """Return sentences on which strategy is fastest as the first swept parameter varies, and when one node wins."""
     slices = list(grid.slices())
     shown = slices if len(slices) <= MAX_SUMMARIZED_SLICES else [slices[0], slices[len(slices) // 2], slices[-1]]
-    return [sentence for fixed, points in shown for sentence in _summarize_slice(grid, fixed, points)]
+    return [sentence for fixed, points in shown for sentence in _summarize_along_first_axis(grid, fixed, points)]
 
 
-def _summarize_slice(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Sequence[SweepPoint]) -> Iterator[str]:
+def _summarize_along_first_axis(
+    grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Sequence[SweepPoint]
+) -> Iterator[str]:
     axis = grid.axes[0]
     prefix = "".join(f"At {other.key} {other.format_value(fixed[other.key])}: " for other in grid.axes[1:])
     crossovers = [crossover for crossover in grid.crossovers if crossover.other_axis_value == fixed]
-    yield prefix + _describe_winners(
+    yield prefix + _describe_fastest_strategies(
         grid,
         axis,
         points,
@@ -44,7 +46,7 @@ def _summarize_slice(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Se
         yield f"{prefix}break-even with one node: {clauses}."
 
 
-def _describe_winners(
+def _describe_fastest_strategies(
     grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint], crossovers: Sequence[Crossover]
 ) -> str:
     winners = [winner for winner, _ in groupby(points, key=lambda point: point.fastest_strategy_index)]
@@ -54,7 +56,10 @@ def _describe_winners(
     if len(winners) == 1:
         return f"fastest at every value of {axis.key}: {names[0]}."
     if len(crossovers) != len(winners) - 1:  # string axes and failed predictions have no crossovers
-        clauses = [f"{name} at {axis.format_value(value)}" for name, value in _winner_by_value(grid, axis, points)]
+        clauses = [
+            f"{name} at {axis.format_value(value)}"
+            for name, value in _fastest_strategy_by_axis_value(grid, axis, points)
+        ]
         return f"fastest: {', '.join(clauses)}."
     clauses = [f"{names[0]} up to {axis.key} {axis.format_value(_as_axis_value(axis, crossovers[0].value))}"]
     clauses += [
@@ -64,7 +69,9 @@ def _describe_winners(
     return f"fastest: {', '.join(clauses)}, {names[-1]} beyond."
 
 
-def _winner_by_value(grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint]) -> Iterator[tuple[str, AxisValue]]:
+def _fastest_strategy_by_axis_value(
+    grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint]
+) -> Iterator[tuple[str, AxisValue]]:
     for point in points:
         name = "nothing" if point.fastest_strategy_index is None else grid.strategies[point.fastest_strategy_index]
         yield name, point.coords[axis.key]
@@ -79,7 +86,10 @@ def _as_axis_value(axis: SweepAxis, position: float) -> AxisValue:
 
 
 def describe_crossover(grid: SweepGrid, crossover: Crossover) -> str:
-    """Return a sentence such as "ranks 16: dear is faster below, synchronous above"."""
+    """Describe the swept value at which one strategy overtakes another.
+
+    For example: "ranks 16: dear is faster below, synchronous above".
+    """
     axis = grid.axes[0]
     suffix = "".join(
         f", {other.key} {other.format_value(crossover.other_axis_value[other.key])}" for other in grid.axes[1:]

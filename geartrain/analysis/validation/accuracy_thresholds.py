@@ -46,7 +46,10 @@ class ThresholdCheck:
 
 
 def unreliable_measurement_reason(outcome: CaseOutcome, trust: MeasurementReliabilityLimits) -> str | None:
-    """Return why a case is untrustworthy, or None. Real runs are rejected only if they failed."""
+    """Return why a measured run is unfit for judging the simulator, such as an overloaded host, or None.
+
+    Runs on the real engine are unfit only if they failed.
+    """
     if outcome.failed or outcome.relative_step_time_error is None:
         return "failed"
     if outcome.case.engine == "real":
@@ -77,7 +80,10 @@ def kendall_tau(xs: Sequence[float], ys: Sequence[float]) -> float | None:
 
 
 def misordered_pairs(measured: Sequence[float], simulated: Sequence[float], tie: float) -> list[tuple[int, int]]:
-    """Pairs (i, j) in which i was measured faster by more than `tie`, and j simulated faster."""
+    """Return the index pairs (i, j) that the simulator ranks the wrong way round.
+
+    In each, i was measured faster than j by more than the tolerance `tie`, but j was simulated faster.
+    """
     return [
         (i, j)
         for i, j in itertools.permutations(range(len(measured)), 2)
@@ -92,7 +98,7 @@ def check_thresholds(
     checks: list[ThresholdCheck] = []
     for grid in dict.fromkeys(outcome.case.grid for outcome in outcomes if outcome.case.judged):
         grid_outcomes = [outcome for outcome in outcomes if outcome.case.grid == grid]
-        checks += _check_grid(
+        checks += _check_accuracy_of_case_grid(
             grid,
             grid_outcomes,
             [outcome for outcome in grid_outcomes if unreliable_measurement_reason(outcome, trust) is None],
@@ -101,7 +107,7 @@ def check_thresholds(
     return checks
 
 
-def _check_grid(
+def _check_accuracy_of_case_grid(
     grid: str, all_cells: Sequence[CaseOutcome], trusted: Sequence[CaseOutcome], thresholds: AccuracyThresholds
 ) -> list[ThresholdCheck]:
     fraction = len(trusted) / len(all_cells)
@@ -150,7 +156,7 @@ def _check_grid(
 
 
 def group_by_setup(outcomes: Iterable[CaseOutcome]) -> dict[tuple[str, str, str, int], list[CaseOutcome]]:
-    """Group outcomes whose cases differ only in strategy."""
+    """Group validation results that share a grid, task, cluster and worker count, and differ only in strategy."""
     groups: dict[tuple[str, str, str, int], list[CaseOutcome]] = {}
     for outcome in outcomes:
         groups.setdefault(outcome.case.setup_key, []).append(outcome)

@@ -35,7 +35,7 @@ from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 
 VALIDATION_CONFIG_FILE = "emulated-grid.toml"
-"""Name of the grid file in the studies folder."""
+"""Name of the bundled TOML file that lists the configurations on which the simulator is validated."""
 
 STUDIES_DIR = Path(__file__).parents[1] / "studies"
 """Folder of the bundled validation files."""
@@ -55,7 +55,7 @@ class MeasurementReliabilityLimits(FrozenSpec):
 
 
 class AccuracyThresholds(FrozenSpec):
-    """Thresholds that a validation grid must meet, as fractions.
+    """Accuracy that simulated step times must reach against measured ones to pass validation, as fractions.
 
     Attributes:
         trustworthy: Minimum fraction of trustworthy cases.
@@ -86,7 +86,9 @@ class TaskOptions(FrozenSpec):
 
 
 class ValidationGridOptions(FrozenSpec):
-    """One `[[grid]]` table of a validation file.
+    """A set of simulator validation cases: all combinations of some tasks, strategies, workers and bandwidths.
+
+    It is one `[[grid]]` table of a validation file.
 
     Attributes:
         steps: Steps per run; the first third is warm-up.
@@ -110,7 +112,7 @@ class ValidationGridOptions(FrozenSpec):
 
 
 class ValidationConfig(FrozenSpec):
-    """The parsed contents of a validation grid file."""
+    """A parsed TOML file of the configurations to both simulate and measure, and the accuracy required."""
 
     seed: Annotated[int, Field(ge=0, le=MAX_SEED)] = 0
     trust: MeasurementReliabilityLimits = MeasurementReliabilityLimits()
@@ -122,7 +124,7 @@ class ValidationConfig(FrozenSpec):
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationCase:
-    """One configuration that runs twice: on the simulated engine and on `engine`."""
+    """A training configuration that is both simulated and measured on `engine`, to check the simulator."""
 
     grid: str
     engine: Literal["emulated", "real"]
@@ -137,17 +139,17 @@ class ValidationCase:
 
     @property
     def compute(self) -> str:
-        """Name of the compute model that sets simulated compute times and emulated devices' sleep times."""
+        """Name of the model that estimates operator times, for both the simulated and the emulated devices."""
         return "roofline" if self.engine == "emulated" else "measured"
 
     @property
     def setup_key(self) -> tuple[str, str, str, int]:
-        """Key shared by cases that differ only in strategy."""
+        """Key that groups validation cases which differ only in strategy, so that their rankings can be compared."""
         return self.grid, self.task, self.cluster.name, self.workers
 
     @property
     def name(self) -> str:
-        """A file name that is unique within the grid file."""
+        """A unique name for this validation case that can be used as a file name."""
         text = f"{self.grid}--{self.task}--{self.cluster.name}--{self.workers}--{self.strategy}"
         return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
 
@@ -166,16 +168,16 @@ def load_validation_config(path: Path) -> ValidationConfig:
 
 
 def list_cases(file: ValidationConfig, engine: str, quick: bool) -> list[ValidationCase]:
-    """Return the cases of all grids for `engine` whose `quick` flag matches, in file order."""
+    """Return the validation cases to measure on `engine`, from the quick set or the full one, in file order."""
     grids = [grid for grid in file.grid if grid.engine == engine and grid.quick == quick]
-    all_cases = [case for grid in grids for case in _expand_grid(file, grid)]
+    all_cases = [case for grid in grids for case in _expand_grid_into_cases(file, grid)]
     for name, count in Counter(case.name for case in all_cases).items():
         if count > 1:
             raise ConfigurationError(f"the grids hold {name!r} twice; leave one of them")
     return all_cases
 
 
-def _expand_grid(file: ValidationConfig, grid: ValidationGridOptions) -> Iterator[ValidationCase]:
+def _expand_grid_into_cases(file: ValidationConfig, grid: ValidationGridOptions) -> Iterator[ValidationCase]:
     task_options = {options.task: options for options in file.task}
     for task in grid.tasks:
         if task not in task_options:

@@ -64,12 +64,14 @@ if TYPE_CHECKING:
 
 STEP_TIME_FIELDS = ("step_time", "compute", "exposed_communication", "wait")
 CASE_RESULTS_DIR, RUNS_DIR = "cells", "runs"
-"""Subfolders of the output directory."""
+"""Subfolders of a validation's output: one for the result of each case, one for the runs' own files."""
 
 _STARTUP_SECONDS = 4.0  # to start and stop an emulated run; measured with 4 to 12 nodes
 _CLUSTER_FOR_EMULATION_CHECK = "ethernet-1g"  # can be emulated on any host that supports emulation
 _WARMUP_ALL_REDUCES, _TIMED_ALL_REDUCES = 10, 40  # small all-reduces
-_WARMUP_DIVISOR = 3  # a third of the steps, rounded up: with eight workers, steps 2 and 3 are sometimes slow
+_TOTAL_TO_WARMUP_STEPS_RATIO = (
+    3  # a third of the steps, rounded up: with eight workers, steps 2 and 3 are sometimes slow
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,9 +89,9 @@ class MeanStepBreakdown:
 
 @dataclass(frozen=True, kw_only=True)
 class CaseOutcome:
-    """Simulated and measured results of one validation case; see the module docstring for the fields.
+    """The simulated and the measured step time breakdown of one training configuration.
 
-    A field is None if a run failed or it does not apply.
+    The module docstring describes the fields. A field is None if a run failed or it does not apply.
     """
 
     case: ValidationCase
@@ -108,7 +110,10 @@ class CaseOutcome:
 
     @property
     def errors(self) -> dict[str, float]:
-        """Phase -> (simulated - measured) / measured step time; empty when one of both is missing."""
+        """The simulator's error in step, compute, communication and wait time, by name.
+
+        Each is (simulated - measured) / measured step time. Empty if either run has no result.
+        """
         if self.simulated is None or self.measured is None or self.measured.step_time <= 0:
             return {}
         pairs = {phase: (getattr(self.simulated, phase), getattr(self.measured, phase)) for phase in STEP_TIME_FIELDS}
@@ -117,7 +122,7 @@ class CaseOutcome:
         }
 
     def as_json(self) -> dict[str, Any]:
-        """Return the JSON object saved for this validation case, which omits whether its measurement is reliable."""
+        """Return the simulated and measured results as a JSON object, without a verdict on their reliability."""
         case = self.case
         return {
             "grid": case.grid,
@@ -144,7 +149,7 @@ class CaseOutcome:
 def case_config(case: ValidationCase) -> dict[str, Any]:
     """Return the complete configuration of a case as a JSON-compatible dict."""
     values = {**vars(case), "strategy": str(case.strategy), "cluster": case.cluster.model_dump(mode="json")}
-    values |= {"compute": case.compute, "warm_up": f"1/{_WARMUP_DIVISOR}"}
+    values |= {"compute": case.compute, "warm_up": f"1/{_TOTAL_TO_WARMUP_STEPS_RATIO}"}
     result: dict[str, Any] = to_jsonable(values)
     return result
 
@@ -306,7 +311,7 @@ class _RecordingEngine(Engine):
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
-        """See `Engine.run`."""
+        """Run `main` on the wrapped engine, and keep the run's record in `self.record`."""
         self.record = self._inner.run(main, cluster, workers=workers, services=services, seed=seed, meta=meta)
         return self.record
 
@@ -317,7 +322,7 @@ def mean_step_breakdown(record: RunRecord | None) -> MeanStepBreakdown | None:
         return None
     breakdown = break_down_run(record)
     finished = list(breakdown.finished_steps().values())
-    warm_up = min(-(-len(finished) // _WARMUP_DIVISOR), max(len(finished) - 1, 0))
+    warm_up = min(-(-len(finished) // _TOTAL_TO_WARMUP_STEPS_RATIO), max(len(finished) - 1, 0))
     mean = mean_step(breakdown, warm_up)
     if mean is None:
         return None
@@ -339,7 +344,7 @@ def mean_step_breakdown(record: RunRecord | None) -> MeanStepBreakdown | None:
 
 @functools.cache
 def cached_task_workload(task: str) -> Workload:
-    """Return the traced workload of the task named `task`."""
+    """Trace one training step of the task named `task` and return its `Workload`, cached by name."""
     return task_workload(_load_task(task))
 
 
@@ -365,7 +370,7 @@ def busiest_link_seconds(case: ValidationCase, record: RunRecord) -> float | Non
 
 
 def estimate_duration(case: ValidationCase) -> float:
-    """Estimate the wall-clock seconds of a case from its analytical model."""
+    """Estimate the wall-clock seconds needed to run a validation case, from its predicted step time."""
     cell = ComparisonCell(case.strategy, case.cluster, case.workers)
     step = case.strategy.cost(cached_task_workload(case.task), cell.placement(), case.batch).step_time
     return 2 * _STARTUP_SECONDS + case.steps * step
@@ -394,7 +399,7 @@ def _run_folder_name(case: ValidationCase) -> str:
 
 
 def _load_task(name: str) -> Task:
-    """Load a task named in a grid file."""
+    """Load a training task by the name that a validation config file gives."""
     check_task_named_by_data(name)
     with treat_code_as_untrusted():
         return get_task(name)

@@ -1,4 +1,4 @@
-"""Allow-list of prediction functions that study files may name. Others require `--trust`."""
+"""Functions that a TOML file of published results may call to predict them. Others require `--trust`."""
 
 from __future__ import annotations
 

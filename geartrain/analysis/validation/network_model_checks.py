@@ -31,7 +31,7 @@ from geartrain.perf.cluster.topology import Topology, build_topology
 from geartrain.perf.comm.collectives import plan_collective
 
 MAX_RELATIVE_ERROR = 1e-9
-"""Largest relative error that passes; residual capacities lose digits after hundreds of flows."""
+"""Largest relative error allowed in the network model's checks; rounding accumulates over hundreds of flows."""
 
 NUM_TRAFFIC_PATTERNS, NUM_QUICK_TRAFFIC_PATTERNS = 60, 8
 """Number of random traffic patterns per topology and check."""
@@ -69,7 +69,7 @@ class RandomTopology:
         return [link.capacity for link in self.topology.links]
 
     def route(self, source: int, target: int) -> tuple[int, ...]:
-        """The links from one node to another."""
+        """Return the indices of the network links on the path from node `source` to node `target`."""
         return self.topology.route(source, 0, target, 0).links
 
     def min_capacity(self, links: Sequence[int]) -> float:
@@ -77,7 +77,7 @@ class RandomTopology:
 
 
 def check_network(quick: bool) -> ValidationSection:
-    """Run every check on every kind of topology, with fixed seeds.
+    """Check the simulator's transfer times and fair bandwidth sharing on seeded random topologies and traffic.
 
     Args:
         quick: Use about an eighth of the traffic patterns.
@@ -149,8 +149,8 @@ def _random_star_topology(rng: random.Random) -> RandomTopology:
     return RandomTopology(topology, [(source, 0) for source in range(1, num_nodes)], rate, rate)
 
 
-def _heterogeneous_star(rng: random.Random) -> RandomTopology:
-    """Build a star with random bandwidths per link and direction; node 0's downlink is the slowest."""
+def _star_topology_with_unequal_links(rng: random.Random) -> RandomTopology:
+    """Build a single-switch network with random bandwidths per link and direction, slowest into node 0."""
     num_nodes, rate = rng.randint(3, 12), _random_bandwidth(rng)
     overrides = [
         LinkOverride(node=node, direction=direction, bandwidth=rate * rng.uniform(1.0, 30.0))
@@ -171,7 +171,7 @@ def _random_two_level_topology(rng: random.Random) -> RandomTopology:
 
 
 def _large_tree_topology(rng: random.Random) -> RandomTopology:
-    """Build a tree large enough to exercise the vectorized solver."""
+    """Build a two-level switch network large enough to exercise the vectorized bandwidth-sharing solver."""
     return _tree_topology(8, 16, _random_bandwidth(rng), 4.0)
 
 
@@ -184,7 +184,7 @@ def _tree_topology(per_leaf: int, leaves: int, rate: float, oversubscription: fl
 
 
 def _random_mesh_topology(rng: random.Random) -> RandomTopology:
-    """Build a full mesh whose bottleneck is several concurrent flows between one pair."""
+    """Build a random network with a link between every two nodes, one of which is the contended bottleneck."""
     num_nodes = rng.randint(2, 6)
     rates = [[None if i == j else _random_bandwidth(rng) for j in range(num_nodes)] for i in range(num_nodes)]
     latencies = [[None if i == j else 0.0 for j in range(num_nodes)] for i in range(num_nodes)]
@@ -196,7 +196,7 @@ def _random_mesh_topology(rng: random.Random) -> RandomTopology:
 
 _TOPOLOGIES: Mapping[str, Callable[[random.Random], RandomTopology]] = {
     "star": _random_star_topology,
-    "star, unequal links": _heterogeneous_star,
+    "star, unequal links": _star_topology_with_unequal_links,
     "two levels, oversubscribed": _random_two_level_topology,
     "matrix": _random_mesh_topology,
 }
@@ -206,7 +206,7 @@ _TOPOLOGIES: Mapping[str, Callable[[random.Random], RandomTopology]] = {
 
 
 def _check_disjoint_flows(scenario: RandomTopology, rng: random.Random) -> tuple[int, float]:
-    """Check flows that start at random times and share no link."""
+    """Check simulated against exact durations for network transfers that start at random and share no link."""
     used_links: set[int] = set()
     transfers, expected = [], []
     for source, target in _random_node_pairs(scenario, rng, 30):
@@ -216,11 +216,11 @@ def _check_disjoint_flows(scenario: RandomTopology, rng: random.Random) -> tuple
             start, size = rng.uniform(0.0, 1.0), _random_message_bytes(rng)
             transfers.append(ScheduledFlow(start, dict.fromkeys(links, size)))
             expected.append(size / scenario.min_capacity(links))
-    return len(transfers), _duration_error(scenario, transfers, expected)
+    return len(transfers), _max_flow_duration_error(scenario, transfers, expected)
 
 
 def _check_shared_bottleneck(scenario: RandomTopology, rng: random.Random) -> tuple[int, float]:
-    """Check flows that start together and share one bottleneck throughout."""
+    """Check simulated against exact durations for network transfers that start together and share one link."""
     sizes = sorted(_random_message_bytes(rng) for _ in scenario.bottleneck_pairs)
     transfers = [
         ScheduledFlow(0.0, dict.fromkeys(scenario.route(*pair), size))
@@ -231,15 +231,15 @@ def _check_shared_bottleneck(scenario: RandomTopology, rng: random.Random) -> tu
         end += (size - before) / min(scenario.max_flow_rate, scenario.bottleneck_capacity / (len(sizes) - done))
         before = size
         expected.append(end)
-    return len(transfers), _duration_error(scenario, transfers, expected)
+    return len(transfers), _max_flow_duration_error(scenario, transfers, expected)
 
 
-def _check_fairness(scenario: RandomTopology, rng: random.Random) -> tuple[int, float]:
+def _check_max_min_fairness(scenario: RandomTopology, rng: random.Random) -> tuple[int, float]:
     return _check_random_flows(scenario, rng, rng.randint(5, 40))
 
 
 def _check_random_flows(scenario: RandomTopology, rng: random.Random, num_flows: int) -> tuple[int, float]:
-    """Check fairness for mostly overlapping random messages and occasional ring all-reduces."""
+    """Check that bandwidth is shared max-min fairly among random concurrent messages and ring all-reduces."""
     transfers = []
     for source, target in _random_node_pairs(scenario, rng, num_flows):
         size = _random_message_bytes(rng)
@@ -258,7 +258,7 @@ def _check_random_flows(scenario: RandomTopology, rng: random.Random, num_flows:
 _CHECKS: Mapping[str, Callable[[RandomTopology, random.Random], tuple[int, float]]] = {
     "no link shared: analytical model": _check_disjoint_flows,
     "one link decides: analytical model": _check_shared_bottleneck,
-    "fair at every change": _check_fairness,
+    "fair at every change": _check_max_min_fairness,
 }
 
 
@@ -283,7 +283,9 @@ def _uncontended_time(scenario: RandomTopology, transfer: ScheduledFlow) -> floa
     return max(load / scenario.topology.links[link].capacity for link, load in transfer.bytes_by_link.items())
 
 
-def _duration_error(scenario: RandomTopology, transfers: Sequence[ScheduledFlow], expected: Sequence[float]) -> float:
+def _max_flow_duration_error(
+    scenario: RandomTopology, transfers: Sequence[ScheduledFlow], expected: Sequence[float]
+) -> float:
     ends = simulate_flows(scenario.capacities, transfers)
     return max(
         abs(end - transfer.start - seconds) / (transfer.start + seconds)
@@ -306,7 +308,10 @@ class FairnessChecker:
     max_violation: float = 0.0
 
     def check_rates(self, rates: Mapping[int, float], transfers: Sequence[ScheduledFlow]) -> None:
-        """Check the current `rates`, which map a transfer's index to bytes per second on its busiest link."""
+        """Record how far the current transfer rates exceed link capacities or violate max-min fairness.
+
+        `rates` maps a transfer's index to bytes per second on its busiest link.
+        """
         used = [0.0] * len(self.capacities)
         fastest = [0.0] * len(self.capacities)
         for index, rate in rates.items():

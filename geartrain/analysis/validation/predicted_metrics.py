@@ -56,7 +56,7 @@ _WORKLOAD_KEYS = ("name", "parameters", "tensors", "forward", "backward")
 
 @dataclass(frozen=True, kw_only=True)
 class ExperimentSetup:
-    """A training run described by the plain values of a study file.
+    """The training setup of a paper's experiment, as the plain values written in its TOML file.
 
     Args:
         strategy: A string such as "synchronous:bucket_size=none", or a table with `name`.
@@ -130,7 +130,10 @@ def step_time(**setup: Any) -> float:
 
 
 def memory(**setup: Any) -> float:
-    """Return the peak bytes of the fullest worker. Raises `ConfigurationError` with `simulate=True`."""
+    """Return the highest predicted peak memory of any worker, in bytes.
+
+    Raises `ConfigurationError` with `simulate=True`.
+    """
     nbytes = estimate_step(parse_setup(setup)).memory
     if nbytes is None:
         raise ConfigurationError("memory is what analytical models say; leave `simulate` out of the figure's setting")
@@ -180,12 +183,16 @@ def exposed_share(**setup: Any) -> float:
 
 
 def bytes_per_step(*, of: TrafficScope = "worker", **setup: Any) -> float:
-    """Return the bytes sent per step by the mean worker, the busiest rank (services too) or all ranks."""
+    """Return the bytes sent per training step.
+
+    `of` selects the mean over workers ("worker"), the rank that sends the most, servers included ("busiest"), or the
+    total ("all").
+    """
     return _traffic_metric(setup, of, "nbytes")
 
 
 def messages_per_step(*, of: TrafficScope = "worker", **setup: Any) -> float:
-    """Return the messages sent per step; `of` is as in `bytes_per_step`."""
+    """Return the messages sent per step by the mean worker, the busiest rank or all ranks, as `of` selects."""
     return _traffic_metric(setup, of, "messages")
 
 
@@ -227,7 +234,7 @@ def compute_ratio(*, a: str | Mapping[str, Any], b: str | Mapping[str, Any], dty
 
 
 def traffic_factor(*, collective: str, ranks: int, size: int, algorithm: str | None = None) -> float:
-    """Return the busiest rank's bytes in its busier direction, divided by the collective's size.
+    """Return the most bytes that any rank sends or receives in a collective, divided by the collective's size.
 
     Bus bandwidth is this factor times size over time.
 
@@ -254,7 +261,10 @@ def bus_bandwidth(
 
 
 def parse_setup(values: Mapping[str, Any]) -> ExperimentSetup:
-    """Build a setup. Raises `UnknownNameError` for unknown keys and `ConfigurationError` for missing ones."""
+    """Build an `ExperimentSetup` from a mapping of its fields.
+
+    Raises `UnknownNameError` for unknown keys and `ConfigurationError` for missing ones.
+    """
     known = [field.name for field in fields(ExperimentSetup)]
     for key in values:
         if key not in known:
@@ -291,7 +301,10 @@ def _deep_merge(base: Any, changes: Any) -> Any:
 
 
 def synthetic_workload(table: Mapping[str, Any]) -> Workload:
-    """Build a workload of identical one-tensor layers from a table; see `ExperimentSetup`."""
+    """Build a stand-in model of identical one-tensor layers from a parameter count and FLOPs per sample.
+
+    See `ExperimentSetup` for the keys of `table`.
+    """
     for key in table:
         if key not in _WORKLOAD_KEYS:
             raise UnknownNameError("key of a workload", key, _WORKLOAD_KEYS)
@@ -359,7 +372,7 @@ def _simulate_step(spec: RunSpec, steps: int) -> StepEstimate:
 
 
 def _traffic_per_step(record: RunRecord, steps: int) -> list[Traffic]:
-    """Return each rank's traffic per step. Services are counted while any worker is training."""
+    """Return each rank's bytes and messages per step. Server ranks are counted while any worker is training."""
     marked = [log.steps for log in record.logs if log.steps]
     window = min(marks[0].begin for marks in marked), max(marks[-1].end for marks in marked)
     sent = []

@@ -37,8 +37,11 @@ HOLDS, MISSED, KNOWN_MISS, UNPREDICTED = "holds", "missed", "missed, as known", 
 
 TABLE_COLUMNS = ("paper", "figure", "evidence", "predicted by", "bar", "published", "predicted", "error [%]", "verdict")
 
-_IMPLIED_OPPOSITE_BOUND_FACTOR = 10.0
-"""Factor between a one-sided bound and its implied opposite bound."""
+_MAX_FACTOR_BEYOND_PUBLISHED_BOUND = 10.0
+"""Limits how far a prediction may exceed a paper's one-sided claim and still count as agreeing.
+
+By default, "at least x" accepts up to this factor times x, and "at most x" down to x divided by it.
+"""
 
 TABLE_LEGEND = (
     "Published and predicted: SI units. Error: (predicted - published) / size of published. Predicted by: code that "
@@ -121,24 +124,24 @@ class PublishedFigure(FrozenSpec):
 
     @property
     def accepted_range(self) -> tuple[float, float]:
-        """The smallest and largest prediction that count as agreement."""
+        """The smallest and largest predictions that count as agreeing with the published number."""
         slack = (self.tolerance or 0.0) * abs(self.published)
         low, high = self.published - slack, self.published + slack
         if self.kind == "at_least":
             return (
                 low,
-                self.published * _IMPLIED_OPPOSITE_BOUND_FACTOR if self.other_bound is None else self.other_bound,
+                self.published * _MAX_FACTOR_BEYOND_PUBLISHED_BOUND if self.other_bound is None else self.other_bound,
             )
         if self.kind == "at_most":
             return (
-                self.published / _IMPLIED_OPPOSITE_BOUND_FACTOR if self.other_bound is None else self.other_bound,
+                self.published / _MAX_FACTOR_BEYOND_PUBLISHED_BOUND if self.other_bound is None else self.other_bound,
                 high,
             )
         return low, high
 
     @property
     def evidence_kind(self) -> str:
-        """The kind of evidence: "fitted", "derived", "measured" or "bound"."""
+        """The kind of published number: "measured", "bound", "derived" (by formula) or "fitted" (used for tuning)."""
         if self.fitted:
             return "fitted"
         if self.origin == "derived":
@@ -147,13 +150,13 @@ class PublishedFigure(FrozenSpec):
 
     @property
     def predicted_by(self) -> str:
-        """Source of the prediction: "commands" for core code, or "formula" for paper-specific code."""
+        """Which code predicts this number: "commands" (the general model) or "formula" (written for one paper)."""
         is_core = self.predict.startswith("geartrain.") and not self.predict.startswith("geartrain.analysis.studies.")
         return "commands" if is_core else "formula"
 
     @property
     def tolerance_text(self) -> str:
-        """The accepted range, formatted for the report."""
+        """The range of predictions that count as agreeing with the published number, formatted for the report."""
         low, high = self.accepted_range
         if self.kind != "equal":
             return f"{low:.4g} to {high:.4g}"
@@ -165,7 +168,7 @@ class PublishedFigure(FrozenSpec):
         return low <= predicted <= high
 
     def predicted(self) -> float:
-        """Call the function named by `predict` and return its value. Its exceptions propagate."""
+        """Compute geartrain's prediction of this published number. Exceptions of the function `predict` propagate."""
         with treat_code_as_untrusted():
             value = resolve_function(self.predict)(**self.args)
         if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
@@ -174,7 +177,7 @@ class PublishedFigure(FrozenSpec):
 
 
 class PaperFigures(FrozenSpec):
-    """The published figures of one paper.
+    """The numerical results published in one paper, to be compared with geartrain's predictions.
 
     Args:
         paper: Short name, such as "switchml".
@@ -196,12 +199,12 @@ class PaperFigures(FrozenSpec):
 
 
 def load_figures(path: Path) -> PaperFigures:
-    """Load a paper's figures. Raises `ConfigurationError` listing every invalid key."""
+    """Load a paper's published numbers from TOML. Raises `ConfigurationError` listing every invalid key."""
     return _parse_paper_figures(read_toml(path, "file of figures", ConfigurationError), str(path))
 
 
 def check_published(folder: Path, only: Collection[str] = (), all_papers: bool = False) -> ValidationSection:
-    """Predict every published figure in `folder`.
+    """Compare every published number in the TOML files of `folder` with geartrain's prediction of it.
 
     Args:
         folder: Holds one TOML file per paper. Files with neither `paper` nor `figure` are ignored.
@@ -245,7 +248,7 @@ def check_published(folder: Path, only: Collection[str] = (), all_papers: bool =
 
 
 def _summary_lines(rows: Sequence[list[TableValue]]) -> Iterator[str]:
-    """Yield the number of matching figures by kind of evidence and source of prediction."""
+    """Yield lines that count the published numbers that were reproduced, by kind of number and of predictor."""
     labels = {
         "measured": "measured figures",
         "bound": "bounds",

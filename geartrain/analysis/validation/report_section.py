@@ -82,7 +82,7 @@ class ValidationSection:
 
 
 def section_table(section: ValidationSection) -> Table:
-    """Render a section. Columns ending in `[s]` share one time unit; `[%]` columns show percentages."""
+    """Render validation results as a table. Columns ending in `[s]` share a time unit; `[%]` shows percentages."""
     columns = [[row[index] for row in section.rows] for index in range(len(section.columns))]
     unit = _time_unit(
         [values for header, values in zip(section.columns, columns, strict=True) if header.endswith("[s]")]
@@ -107,7 +107,7 @@ def section_table(section: ValidationSection) -> Table:
 
 
 def print_section(console: Console, section: ValidationSection) -> None:
-    """Print a section's table followed by its notes."""
+    """Print one table of validation results, followed by its notes."""
     if section.rows:
         print_full_width(console, section_table(section))
     else:
@@ -130,7 +130,7 @@ def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -
 
 
 def _time_unit(columns: Sequence[Sequence[TableValue]]) -> tuple[float, str]:
-    """The unit in which the smallest time of all columns is at least 1."""
+    """Return (seconds per unit, unit name) of the largest unit in which a table's shortest time is at least 1."""
     times = [value for values in columns for value in values if isinstance(value, int | float) and value > 0]
     return next((unit for unit in _TIME_UNITS if min(times, default=1.0) >= unit[0]), _TIME_UNITS[-1])
 

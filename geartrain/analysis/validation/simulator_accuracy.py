@@ -1,4 +1,4 @@
-"""Run each validation case on both engines and report the simulator's accuracy."""
+"""Simulate and measure each validation configuration, and report how accurate the simulator is."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ Bytes / 4 B: seconds in which the busiest link carries a step's bytes / an all-r
 
 
 class ValidationProgress(Protocol):
-    """Receives a message when each case starts and finishes."""
+    """Progress callback that receives a message when each simulator validation case starts and finishes."""
 
     def start(self, what: str) -> None: ...
 
@@ -57,7 +57,7 @@ class ValidationProgress(Protocol):
 
 @dataclass
 class ValidationRuns:
-    """Outcomes of the finished cases, and whether the user interrupted the rest."""
+    """The results of the validation cases that finished, and whether the user interrupted the rest."""
 
     outcomes: list[CaseOutcome]
     interrupted: bool = False
@@ -66,7 +66,7 @@ class ValidationRuns:
 def run_cases(
     cases: Sequence[ValidationCase], out: Path | None, resume: bool, progress: ValidationProgress
 ) -> ValidationRuns:
-    """Run the cases in sequence. On Ctrl-C, return the outcomes so far."""
+    """Simulate and measure each validation case in turn. On Ctrl-C, return the outcomes so far."""
     runner, runs = CaseRunner(out, resume), ValidationRuns([])
     remaining = _RemainingTime(cases, lambda case: runner.load_saved(case) is not None)
     try:
@@ -88,7 +88,7 @@ def run_cases(
 
 
 class _RemainingTime:
-    """Estimates the remaining time from analytical models, scaled by the pace so far."""
+    """Estimates a validation's remaining time from predicted run durations, corrected by the pace so far."""
 
     def __init__(self, cases: Sequence[ValidationCase], is_saved: Callable[[ValidationCase], bool]) -> None:
         self._estimates = {case.name: 0.0 if is_saved(case) else estimate_duration(case) for case in cases}
@@ -104,7 +104,7 @@ class _RemainingTime:
 
 
 def describe_outcome(outcome: CaseOutcome) -> str:
-    """Summarize a case and its outcome in one line."""
+    """Summarize the simulated and measured results of one validation case in one line."""
     if (
         outcome.failed
         or outcome.simulated is None
@@ -153,7 +153,7 @@ def _outcome_json_with_reliability(outcome: CaseOutcome, why_not: str | None) ->
 
 
 def engine_unavailable_section(engine: str) -> ValidationSection | None:
-    """Return a section explaining why `engine` cannot run here, or None if it can."""
+    """Return a placeholder report section saying why `engine` cannot run on this host, or None if it can."""
     reason = engine_unavailable_reason(engine)
     if reason is None:
         return None

@@ -20,7 +20,7 @@ from geartrain.common.output_files import check_output_files, make_folder, write
 
 Row = dict[str, Any]
 
-_SLOWEST_WORKER_FIELDS = ("time", "compute", "exposed_communication", "wait")
+_SLOWEST_WORKER_TIME_METRICS = ("time", "compute", "exposed_communication", "wait")
 
 
 @dataclass(frozen=True)
@@ -69,10 +69,10 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     saved = {run.folder: run for run in loaded if run.folder is not None}
     if not saved:
         raise ConfigurationError("none of these runs has left files that could be sent")
-    runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _distinct_names(saved), strict=True)]
+    runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _unique_run_names(saved), strict=True)]
     if overwrite and _DESTINATION_PLACEHOLDERS[kind] != "FOLDER":
         raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
-    earlier = _earlier_files(kind, Path(target), runs)
+    earlier = _files_to_be_overwritten(kind, Path(target), runs)
     with use_argument_names_in_errors():
         check_output_files(earlier, overwrite)
     TRACKERS[kind](runs, target)
@@ -82,14 +82,14 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     return [run.name for run in runs]
 
 
-def _earlier_files(kind: str, folder: Path, runs: Sequence[ExportedRun]) -> list[Path]:
+def _files_to_be_overwritten(kind: str, folder: Path, runs: Sequence[ExportedRun]) -> list[Path]:
     """Return the existing files that an export of `runs` would replace."""
     if kind == "tensorboard":
         return [path for run in runs for path in (folder / run.name).glob("events.out.tfevents.*")]
     return [path for name in _run_and_step_tables([]) for path in folder.glob(f"{name}.{kind}")]
 
 
-def _distinct_names(folders: Iterable[Path]) -> list[str]:
+def _unique_run_names(folders: Iterable[Path]) -> list[str]:
     """Name each folder by the end of its path, using as few components as make all names different."""
     paths = [folder.resolve().parts[1:] for folder in folders]
     depth = 1
@@ -122,7 +122,9 @@ def _step_metrics(run: SavedRun) -> Iterator[Row]:
             steps.setdefault(row["step"], []).append(row)
     for step, rows in sorted(steps.items()):
         slowest = max(rows, key=lambda row: row.get("time") or 0.0)
-        metrics = {f"step_{name}" if name == "time" else name: slowest.get(name) for name in _SLOWEST_WORKER_FIELDS}
+        metrics = {
+            f"step_{name}" if name == "time" else name: slowest.get(name) for name in _SLOWEST_WORKER_TIME_METRICS
+        }
         metrics["bytes_sent"] = sum(row.get("bytes") or 0 for row in rows) / len(rows)
         if step in curve:
             metrics.update(loss=curve[step].loss, training_time=curve[step].time)

@@ -71,7 +71,7 @@ class GeartrainStrategy(DDPStrategy):
             clips_gradients=bool(trainer.gradient_clip_val),
         )
         if trainer.ckpt_path is not None:
-            self._loop.load(_state_folder_for(trainer.ckpt_path))
+            self._loop.load(_strategy_state_folder(trainer.ckpt_path))
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
@@ -111,7 +111,7 @@ class GeartrainStrategy(DDPStrategy):
         super().teardown()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Return the model that validation sees at this step."""
+        """Return the weights to checkpoint: those used for validation, averaged over workers if replicas differ."""
         with self._loop.common_model():
             state: dict[str, Any] = super().lightning_module_state_dict()
             if self._loop.optimizer is not None and self.is_global_zero:  # the block ends before the state is written
@@ -123,12 +123,12 @@ class GeartrainStrategy(DDPStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if "optimizer_states" in checkpoint:  # skip weights-only checkpoints
-            self._loop.save(_state_folder_for(filepath))
+            self._loop.save(_strategy_state_folder(filepath))
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
         if self.local_rank == 0:
-            shutil.rmtree(_state_folder_for(filepath), ignore_errors=True)
+            shutil.rmtree(_strategy_state_folder(filepath), ignore_errors=True)
 
 
 class GeartrainFabricStrategy(FabricDDPStrategy):
@@ -196,20 +196,23 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         self._optimizers.clear()
 
     def common_model(self) -> AbstractContextManager[None]:
-        """Return a context in which all workers have the model that `fabric.save` saves. Evaluate inside it."""
+        """Return a context manager that temporarily gives all workers the same weights, for evaluation.
+
+        Replicas that have diverged are averaged. `fabric.save` saves these same weights.
+        """
         return self._loop.common_model()
 
     def save_checkpoint(self, path: str | Path, state: dict[str, Any], *options: Any, **named: Any) -> None:
         with self._loop.common_model():
             super().save_checkpoint(path, state, *options, **named)
-            self._loop.save(_state_folder_for(path))
+            self._loop.save(_strategy_state_folder(path))
 
     def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
         remainder = super().load_checkpoint(path, state, *options, **named)
         if isinstance(state, Mapping) and self._loop.optimizer is not None:  # otherwise nothing is restored
             self._loop.abort()
             self._attach_strategy()
-            self._loop.load(_state_folder_for(path))
+            self._loop.load(_strategy_state_folder(path))
         return remainder
 
 
@@ -230,7 +233,7 @@ class _BackwardSyncControl:
             self.accumulating = previous
 
 
-def _state_folder_for(checkpoint: str | Path) -> Path:
+def _strategy_state_folder(checkpoint: str | Path) -> Path:
     """Return the folder for the strategy state of a checkpoint, resolving symbolic links."""
     if "://" in str(checkpoint):
         raise StrategyError(f"checkpoints of this strategy are folders on a file system, and {checkpoint} is not")

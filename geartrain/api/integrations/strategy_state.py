@@ -29,7 +29,10 @@ _MANIFEST_FILE = "manifest.json"
 
 @dataclass(frozen=True)
 class _StateManifest:
-    """Describes one worker's state. `model` is a digest of the weights in the library's checkpoint."""
+    """Metadata of one worker's saved strategy state: the strategy, file checksums and a hash of the weights.
+
+    The hash, `model`, ties the state to the Lightning or Hugging Face checkpoint that it was saved with.
+    """
 
     strategy: str
     model: str
@@ -37,7 +40,9 @@ class _StateManifest:
 
 
 class StrategyStateStore:
-    """Reads and writes a folder that has a subfolder `worker-R-of-N` for each worker.
+    """Saves and loads each worker's strategy state alongside a Lightning or Hugging Face checkpoint.
+
+    Rank R of N workers uses the subfolder `worker-R-of-N`.
 
     Args:
         model: The model, which must currently have the weights of the library's checkpoint.
@@ -49,7 +54,7 @@ class StrategyStateStore:
         self._model_digest = _weights_digest(model)
 
     def _saved_worker_folders(self) -> dict[tuple[int, int], Path]:
-        """Return the subfolders by rank and number of workers, in rank order."""
+        """Return the folders of saved per-worker state, keyed by (rank, world size) and sorted by rank."""
         matches = [re.fullmatch(r"worker-(\d+)-of-(\d+)", path.name) for path in self._folder.glob("worker-*")]
         return dict(sorted(((int(match[1]), int(match[2])), self._folder / match[0]) for match in matches if match))
 
@@ -98,13 +103,13 @@ class StrategyStateStore:
             raise StrategyError(
                 f"it has the state of {len(saved)} of {min(saved)[1]} workers; copy those of all machines into it"
             )
-        states = LazyWorkerStates(len(saved), lambda rank: self._read_verified(saved[rank, len(saved)]))
+        states = LazyWorkerStates(len(saved), lambda rank: self._read_and_verify_state(saved[rank, len(saved)]))
         if len(saved) == ctx.num_workers:
             return dict(states[ctx.rank])
         with report_invalid_state(self._folder):
             return self._strategy.reshard_state(states, ctx.rank, ctx.num_workers)
 
-    def _read_verified(self, folder: Path) -> dict[str, Any]:
+    def _read_and_verify_state(self, folder: Path) -> dict[str, Any]:
         path, description = folder / _MANIFEST_FILE, "strategy state"
         content = read_checksummed_json(path, description)
         manifest = validate_data(_StateManifest, content, repr(str(path)), description, StrategyError)

@@ -87,7 +87,7 @@ class GeartrainTrainer(Trainer):
             self.optimizer.optimizer = self._original_optimizer
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
-        """Evaluate or predict with the model that a checkpoint at this step holds."""
+        """Evaluate or predict with the same weights on all workers, temporarily averaging replicas that differ."""
         with self._loop.common_model():
             return super().evaluation_loop(*args, **options)
 

@@ -1,4 +1,4 @@
-"""The output folder of a training, and the rules that keep earlier results from being lost."""
+"""Manages the output folder of `geartrain.train`: locking, resuming, and keeping the loss history."""
 
 from __future__ import annotations
 
@@ -48,16 +48,17 @@ def open_train_folder(out: Path | None, *, resume: bool, overwrite: bool) -> Ite
 
 @dataclass(frozen=True)
 class TrainHistory:
-    """The entries of `RESULT_FILE` that a resumed run extends, by step."""
+    """Training losses and evaluation metrics by step, which are saved so that a resumed run can extend them."""
 
     losses: dict[int, float] = field(default_factory=dict)
     evaluations: dict[int, dict[str, _Metric]] = field(default_factory=dict)
 
 
 def preserve_history(folder: Path, start: CheckpointMetadata | None) -> tuple[TrainHistory, tuple[str, ...]]:
-    """Return the history up to the checkpoint `start`, and notes on damaged parts.
+    """Collect the losses and metrics logged up to the checkpoint `start`, and warnings about damaged logs.
 
-    It is also saved, because checkpoints with a new layout drop the earlier logs, and this run may be interrupted too.
+    They are also written to a separate file. Checkpoints with a new parallel layout drop the earlier logs, which would
+    otherwise be lost if the resumed run were interrupted too.
     """
     history, notes = TrainHistory(), list[str]()
     if start is None:
@@ -78,7 +79,7 @@ def preserve_history(folder: Path, start: CheckpointMetadata | None) -> tuple[Tr
 
 
 def read_history(path: Path, start: CheckpointMetadata) -> tuple[TrainHistory, tuple[str, ...]]:
-    """Return the history in the file `path` up to the checkpoint `start`, and a note if it is damaged."""
+    """Read the losses and metrics up to the checkpoint `start` from `path`, with a warning if it is damaged."""
     description = "training result"
     if not path.exists():
         return TrainHistory(), ()

@@ -17,10 +17,13 @@ from geartrain.api.progress import ProgressOption, ProgressUpdate, progress_bar
 from geartrain.api.train.result import format_metrics
 from geartrain.training.trainer import StepCallback
 
-_POLL_SECONDS, _SECONDS_PER_LINE = 0.25, 10.0
+_POLL_SECONDS, _PROGRESS_PRINT_INTERVAL_SECONDS = 0.25, 10.0
 
 _ShowStepFn = Callable[[int, str, bool], None]
-"""Shows a step and its description. The flag marks evaluations, which stay on the screen."""
+"""Callback that displays training progress, given (step, text, is_evaluation).
+
+Evaluation results stay on the screen, while other updates replace each other.
+"""
 
 
 @contextmanager
@@ -75,7 +78,7 @@ def _open_progress_display(
         nonlocal next_line
         if keep or step == steps or time.monotonic() >= next_line:
             console.print(f"step {step}/{steps}  {text}", markup=False, soft_wrap=True)
-            next_line = time.monotonic() + _SECONDS_PER_LINE
+            next_line = time.monotonic() + _PROGRESS_PRINT_INTERVAL_SECONDS
 
     def show_bar(step: int, text: str, keep: bool) -> None:
         bar.update(task, completed=step, description=None if keep else text)

@@ -116,7 +116,7 @@ class FinalWeights:
 
 
 def format_metrics(metrics: dict[str, float]) -> str:
-    """Return e.g. "accuracy 0.9700, loss 0.1000"."""
+    """Format evaluation metrics on one line, e.g. "accuracy 0.9700, loss 0.1000"."""
     return ", ".join(f"{name} {value:.4f}" for name, value in metrics.items())
 
 

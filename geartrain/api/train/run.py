@@ -44,7 +44,10 @@ from geartrain.training.trainer import Trainer, check_finished
 DEFAULT_CHECKPOINT_EVERY = 500
 
 DEFAULT_TRAIN_TIMEOUT = "10 min"
-"""PyTorch's default for NCCL. Ranks may wait that long for a download or a slow disk."""
+"""Default time without progress after which training is aborted, equal to PyTorch's NCCL timeout.
+
+It is long because ranks may have to wait for a download or a slow disk.
+"""
 
 
 @use_argument_names_in_errors()

@@ -172,7 +172,7 @@ def run_calibration(options: CalibrateOptions, as_json: bool) -> int:
             VIRTUAL_CLOCK_BUDGET if site.has_virtual_clock else QUICK_BUDGET if options.quick else DEFAULT_BUDGET
         )
         with_table = options.out is not None and not site.has_virtual_clock
-        with _stage_progress(site.is_main_process, 1 + 3 * (site.num_ranks > 1) + with_table) as stage:
+        with _calibration_progress(site.is_main_process, 1 + 3 * (site.num_ranks > 1) + with_table) as stage:
             try:
                 calibration = run_calibration(
                     site,
@@ -332,8 +332,8 @@ def _measure_op_timings(
 
 
 @contextmanager
-def _stage_progress(is_leader: bool, total: int) -> Iterator[Callable[[str], AbstractContextManager[object]]]:
-    """Yield a context manager factory that reports each stage's progress, on the leader process only."""
+def _calibration_progress(is_leader: bool, total: int) -> Iterator[Callable[[str], AbstractContextManager[object]]]:
+    """Yield a function that wraps each calibration phase in a progress display, shown only on rank 0."""
     if not is_leader:
 
         @contextmanager
@@ -361,17 +361,17 @@ def _print_calibration(calibration: Calibration, as_json: bool) -> None:
         print_json(_to_json(calibration))
         return
     console = stdout_console()
-    for line in _device_lines(calibration.cluster):
+    for line in _describe_measured_devices(calibration.cluster):
         console.print(line, markup=False, soft_wrap=True)
     measured = calibration.cluster.measured
     if measured is not None and measured.pairs:
-        print_full_width(console, _rank_pairs_table(calibration.cluster))
+        print_full_width(console, _pairwise_link_table(calibration.cluster))
     if calibration.predictions:
-        print_full_width(console, _collectives_table(calibration))
+        print_full_width(console, _collective_timings_table(calibration))
         console.print(_summarize_calibration_error(calibration), markup=False, soft_wrap=True)
 
 
-def _device_lines(cluster: Cluster) -> Iterator[str]:
+def _describe_measured_devices(cluster: Cluster) -> Iterator[str]:
     for group in cluster.nodes:
         device = group.device
         flops = ", ".join(f"{name} {format_flops(rate)}" for name, rate in device.flops.items())
@@ -387,7 +387,7 @@ def _device_lines(cluster: Cluster) -> Iterator[str]:
         yield f"all-reduce of 4 bytes: {format_time(measured.tiny_all_reduce)}"
 
 
-def _rank_pairs_table(cluster: Cluster) -> TextTable:
+def _pairwise_link_table(cluster: Cluster) -> TextTable:
     """Return a table of measured and fitted latency and bandwidth for each pair of ranks."""
     from geartrain.perf.cluster import Placement
 
@@ -407,7 +407,7 @@ def _rank_pairs_table(cluster: Cluster) -> TextTable:
     return table
 
 
-def _collectives_table(calibration: Calibration) -> TextTable:
+def _collective_timings_table(calibration: Calibration) -> TextTable:
     assert calibration.cluster.measured is not None
     ranks = calibration.cluster.measured.ranks
     table = _make_table(
@@ -434,7 +434,7 @@ def _collectives_table(calibration: Calibration) -> TextTable:
 
 
 def _summarize_calibration_error(calibration: Calibration) -> str:
-    """Return a sentence with the median and largest error of simulations with the fitted cluster."""
+    """Return a sentence on how far simulated collective times are from measured ones: median and worst error."""
     worst = max(calibration.predictions, key=lambda prediction: abs(prediction.relative_error))
     median_error, median_error_of_min = (
         statistics.median(abs(error) for error in errors)

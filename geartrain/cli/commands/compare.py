@@ -1,4 +1,4 @@
-"""Implements `geartrain compare`: builds a grid from the flags, runs it and prints the results."""
+"""Implements `geartrain compare`: runs each strategy, cluster and worker count, and prints the results."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class CompareOptions:
     plot: Path | None = None
 
     def persistent_options(self) -> dict[str, Any]:
-        """Return the options that affect the results, which are saved with the grid for `--resume`."""
+        """Return the options that affect the results, which are saved in the output folder for `--resume`."""
         transient = ("out", "plot", "resume", "overwrite", "jobs", "timeout", "max_restarts")
         return {name: value for name, value in asdict(self).items() if name not in transient}
 
@@ -114,7 +114,7 @@ def write_html_report(grid: ComparisonGrid, comparison: Comparison) -> None:
 
 
 def restore_options(options: CompareOptions, explicit_flags: Collection[str]) -> CompareOptions:
-    """Return the saved options of the grid to resume. Raises `ConfigurationError` if a flag conflicts.
+    """Load the saved options of the comparison to resume. Raises `ConfigurationError` if a flag conflicts.
 
     The number of workers may change, in which case the global batch size is kept.
     """

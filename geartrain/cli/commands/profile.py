@@ -58,7 +58,7 @@ def make_device_profile(options: ProfileOptions, as_json: bool) -> int:
         console = stdout_console()
         for line in _summary_lines(profile):
             console.print(line, markup=False, soft_wrap=True)
-        print_full_width(console, _errors_table(profile))
+        print_full_width(console, _profile_accuracy_table(profile))
     if write_ok:
         print_notes(f"profile: {options.out} (--compute profile:{options.out})")
     return 0 if write_ok else 1
@@ -128,7 +128,7 @@ def _summary_lines(profile: DeviceProfile) -> Iterator[str]:
     yield f"{execution_mode}; of an operation the host takes {format_time(host_overhead)} before its kernel"
 
 
-def _errors_table(profile: DeviceProfile) -> TextTable:
+def _profile_accuracy_table(profile: DeviceProfile) -> TextTable:
     from rich import box
     from rich.table import Table as TextTable
 

@@ -1,4 +1,4 @@
-"""`geartrain clusters NAME`: the constants of one cluster or device, and where each comes from."""
+"""Implements `geartrain clusters NAME`: shows a cluster's or device's hardware figures and their sources."""
 
 from __future__ import annotations
 
@@ -27,14 +27,16 @@ def show_cluster(name: str, as_json: bool) -> None:
     if name in {device.name for device in list_devices()}:
         device = load_device(name)
         header = PresetSummary(name, f'a device; a cluster file names it: device = "{name}"', device.source)
-        _print_constants(header, list(iter_hardware_constants(device)), {}, None, as_json)
+        _print_hardware_specs(header, list(iter_hardware_constants(device)), {}, None, as_json)
     else:
         cluster = load_cluster(name)
         header = PresetSummary(cluster.name, cluster.summary, cluster.source)
-        _print_constants(header, list(iter_hardware_constants(cluster)), cluster.origins, cluster.measured, as_json)
+        _print_hardware_specs(
+            header, list(iter_hardware_constants(cluster)), cluster.origins, cluster.measured, as_json
+        )
 
 
-def _print_constants(
+def _print_hardware_specs(
     header: PresetSummary,
     rows: list[tuple[str, Any]],
     origins: Mapping[str, str],
@@ -57,7 +59,10 @@ def _print_constants(
 
 
 def iter_hardware_constants(spec: Cluster | Device) -> Iterator[tuple[str, Any]]:
-    """Yield the key path and value of every constant, with quantities as strings with units."""
+    """Yield (key path, value) for each hardware figure of a cluster or device, such as a link's bandwidth.
+
+    Physical quantities are strings with units.
+    """
     excluded = set(_METADATA_FIELDS)
     if isinstance(spec, Cluster) and not spec.events:
         excluded |= {"recovery", "event_time_scale"}  # only relevant with injected faults

@@ -66,7 +66,7 @@ def validate(options: ValidateOptions, as_json: bool) -> int:
 
 
 def _validate(options: ValidateOptions, out: Path | None, as_json: bool) -> int:
-    sections, interrupted = _run_sections(options, out, _SectionPrinter(as_json))
+    sections, interrupted = _run_selected_validations(options, out, _ReportSectionPrinter(as_json))
     if as_json:
         print_json(validation_json(sections, quick=options.quick))
     write_ok = True
@@ -86,7 +86,7 @@ def _validate(options: ValidateOptions, out: Path | None, as_json: bool) -> int:
 
 
 @dataclass(frozen=True)
-class _SectionPrinter:
+class _ReportSectionPrinter:
     """Prints each section of the validation report as it finishes, unless stdout is reserved for JSON."""
 
     as_json: bool
@@ -97,8 +97,8 @@ class _SectionPrinter:
         return section
 
 
-def _run_sections(
-    options: ValidateOptions, out: Path | None, show: _SectionPrinter
+def _run_selected_validations(
+    options: ValidateOptions, out: Path | None, show: _ReportSectionPrinter
 ) -> tuple[dict[str, ValidationSection], bool]:
     """Run the selected validations, fastest first. Return their results by name, and whether the user interrupted."""
     names, papers = parse_only_flag(options.only)
@@ -106,7 +106,7 @@ def _run_sections(
     grids = load_validation_config(files / VALIDATION_CONFIG_FILE) if set(names) & set(ENGINES) else None
     sections: dict[str, ValidationSection] = {}
     if PUBLISHED_RESULTS_SECTION in names:
-        sections[PUBLISHED_RESULTS_SECTION] = _run_published_section(
+        sections[PUBLISHED_RESULTS_SECTION] = _validate_against_published_results(
             files, papers, _selects_all_papers(options.only), show
         )
     if NETWORK_SECTION in names:
@@ -128,7 +128,10 @@ def _run_sections(
 
 
 def parse_only_flag(only: str | None) -> tuple[Sequence[str], Sequence[str]]:
-    """Return the sections and papers that `--only` selects. No papers means all of them."""
+    """Parse `--only` into the validation suites to run and the papers whose results to compare against.
+
+    An empty list of papers stands for all papers.
+    """
     if only is None:
         return REPORT_SECTIONS, ()
     names = [name.strip() for name in only.split(",")]
@@ -142,12 +145,12 @@ def parse_only_flag(only: str | None) -> tuple[Sequence[str], Sequence[str]]:
 
 
 def _selects_all_papers(only: str | None) -> bool:
-    """Return whether `--only` names the "published" section, which selects every paper."""
+    """Return whether `--only` contains "published", which checks predictions against every paper's results."""
     return only is not None and PUBLISHED_RESULTS_SECTION in (name.strip() for name in only.split(","))
 
 
-def _run_published_section(
-    files: Path, papers: Sequence[str], all_papers: bool, show: _SectionPrinter
+def _validate_against_published_results(
+    files: Path, papers: Sequence[str], all_papers: bool, show: _ReportSectionPrinter
 ) -> ValidationSection:
     try:
         return show(check_published(files, papers, all_papers))

@@ -25,7 +25,10 @@ TENSOR_ITEM_OP: Any = torch.ops.aten._local_scalar_dense.default
 """The ATen op behind `Tensor.item()`, which blocks the host."""
 
 SLOW_IMPORTS = ("torch._dynamo",)
-"""Modules that the first optimizer step imports (two seconds on a slow core). Import them before forking."""
+"""Modules that PyTorch imports lazily in the first optimizer step, taking two seconds on a slow core.
+
+Import them before forking, so that the workers do not each pay for it.
+"""
 
 
 class DispatchMode(TorchDispatchMode):

@@ -75,7 +75,7 @@ KernelCallback = Callable[[Sequence[KernelParameter], Sequence[Any]], None]
 """Called after a fused kernel has run, with its parameter descriptions and arguments."""
 
 ModulePatch = Callable[[Any], None]
-"""Patches a PyTorch module for the rest of the process. Call it once the module is imported."""
+"""A function that monkey-patches an imported PyTorch Python module for the rest of the process."""
 
 
 def compiler_patches(
@@ -166,7 +166,7 @@ def parse_kernel_parameters(code: str) -> list[KernelParameter]:
 
 
 def _first_cpp_expression(code: str) -> str:
-    """Return `code` up to the end of its first balanced expression."""
+    """Return the leading expression of the C++ source `code`, taking nested parentheses into account."""
     depth = 0
     for position, char in enumerate(code):
         depth += (char == "(") - (char == ")")

@@ -32,7 +32,10 @@ c10d: Any = distributed_c10d
 c10d_bindings: Any = _stubs
 
 DEFAULT_TIMEOUT = timedelta(days=365)
-"""Timeout of groups created here. Services may block for a whole run; lost ranks are detected elsewhere."""
+"""A practically infinite process group timeout, because server ranks may block for an entire run.
+
+Failed ranks are detected by other means.
+"""
 
 
 class _ChangeCountingDict(dict[Any, str]):
@@ -101,8 +104,9 @@ def reset_group_table() -> None:
 
 @contextmanager
 def per_thread_group_tables() -> Iterator[None]:
-    """Give each thread that calls `set_thread_group_table` inside this block its own process group table and
-    registry.
+    """Let threads act as separate ranks inside this block, each with its own set of process groups.
+
+    A thread opts in by calling `set_thread_group_table`.
     """
     previous_world = c10d._world
     c10d_bindings._set_thread_isolation_mode(True)
@@ -301,7 +305,10 @@ class ProcessGroupNCCL:
 
 
 def fake_nccl_available() -> None:
-    """Make `dist.is_nccl_available()` return True. Requests for NCCL groups must then be redirected."""
+    """Make `dist.is_nccl_available()` return True, so that GPU scripts can run without NCCL.
+
+    The caller must redirect the NCCL process groups that they create to another backend.
+    """
     if not dist.is_nccl_available():
         c10d._NCCL_AVAILABLE = True
         for module in (c10d, dist):

@@ -82,7 +82,7 @@ class RepeatedMetaChunks(list[Tensor]):
     """A list of equal-sized chunks in which every entry is the same meta tensor."""
 
 
-def _flat_chunks(tensor: Tensor, count: int) -> list[Tensor]:
+def _flatten_and_chunk(tensor: Tensor, count: int) -> list[Tensor]:
     if tensor.is_meta and tensor.numel() % count == 0:
         return RepeatedMetaChunks([_cached_meta_tensor(tensor.numel() // count, tensor.dtype)] * count)
     flat = _flatten_tensor(tensor)
@@ -122,7 +122,7 @@ class PythonProcessGroup(dist.ProcessGroup):
 
             def counted(self: PythonProcessGroup, call: CollectiveCall, forward: ForwardCollectiveFn) -> dist.Work:
                 self._num_launched += 1
-                return self._track_coalesced(launch(self, call, forward))
+                return self._track_coalesced_work(launch(self, call, forward))
 
             cls.launch = counted  # type: ignore[method-assign]
         disable_compile(cls)
@@ -166,28 +166,28 @@ class PythonProcessGroup(dist.ProcessGroup):
         return self._num_launched
 
     def allreduce(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _as_list(tensors), _normalize_options(AllreduceOptions, opts, "reduceOp")
+        tensors, opts = _as_list(tensors), _as_collective_options(AllreduceOptions, opts, "reduceOp")
         call = CollectiveCall(
             "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
         )
         return self.launch(call, lambda group: group.allreduce(tensors, opts))
 
     def allreduce_coalesced(self, tensors: Any, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(AllreduceCoalescedOptions, opts)
+        opts = _as_collective_options(AllreduceCoalescedOptions, opts)
         call = CollectiveCall(
             "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
         )
         return self.launch(call, lambda group: group.allreduce_coalesced(tensors, opts))
 
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _as_list(tensors), _normalize_options(BroadcastOptions, opts, "rootRank")
+        tensors, opts = _as_list(tensors), _as_collective_options(BroadcastOptions, opts, "rootRank")
         call = CollectiveCall(
             "broadcast", [CollectiveBuffers((t,), (t,)) for t in tensors], root=opts.rootRank, asynchronous=opts.asyncOp
         )
         return self.launch(call, lambda group: group.broadcast(tensors, opts))
 
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _as_list(tensors), _normalize_options(ReduceOptions, opts, "rootRank")
+        tensors, opts = _as_list(tensors), _as_collective_options(ReduceOptions, opts, "rootRank")
         if op is not None:
             opts.reduceOp = op
         call = CollectiveCall(
@@ -202,24 +202,24 @@ class PythonProcessGroup(dist.ProcessGroup):
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         if isinstance(inputs, Tensor):
             outputs, inputs = [outputs], [inputs]
-        opts = _normalize_options(AllgatherOptions, opts)
+        opts = _as_collective_options(AllgatherOptions, opts)
         items = [CollectiveBuffers((src,), dst) for dst, src in zip(outputs, inputs, strict=True)]
         call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather(outputs, inputs, opts))
 
     def allgather_coalesced(self, output_lists: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(AllgatherOptions, opts)
+        opts = _as_collective_options(AllgatherOptions, opts)
         items = [CollectiveBuffers((src,), [dst[k] for dst in output_lists]) for k, src in enumerate(inputs)]
         call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather_coalesced(output_lists, inputs, opts))
 
     def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(AllgatherOptions, opts)
+        opts = _as_collective_options(AllgatherOptions, opts)
         call = CollectiveCall("all_gather", [self._all_gather_buffers(output, input)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group._allgather_base(output, input, opts))
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(AllgatherOptions, opts)
+        opts = _as_collective_options(AllgatherOptions, opts)
         items = [self._all_gather_buffers(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
         call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.allgather_into_tensor_coalesced(outputs, inputs, opts))
@@ -227,20 +227,20 @@ class PythonProcessGroup(dist.ProcessGroup):
     def reduce_scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(outputs, Tensor):
             outputs, input_lists = [outputs], [input_lists]
-        opts = _normalize_options(ReduceScatterOptions, opts, "reduceOp")
+        opts = _as_collective_options(ReduceScatterOptions, opts, "reduceOp")
         items = [CollectiveBuffers(src, (dst,)) for dst, src in zip(outputs, input_lists, strict=True)]
         call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.reduce_scatter(outputs, input_lists, opts))
 
     def reduce_scatter_single(self, output: Tensor, input: Tensor, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(ReduceScatterOptions, opts)
+        opts = _as_collective_options(ReduceScatterOptions, opts)
         call = CollectiveCall(
             "reduce_scatter", [self._reduce_scatter_buffers(output, input)], opts.reduceOp, asynchronous=opts.asyncOp
         )
         return self.launch(call, lambda group: group._reduce_scatter_base(output, input, opts))
 
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(ReduceScatterOptions, opts)
+        opts = _as_collective_options(ReduceScatterOptions, opts)
         items = [self._reduce_scatter_buffers(dst, src) for dst, src in zip(outputs, inputs, strict=True)]
         call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.reduce_scatter_tensor_coalesced(outputs, inputs, opts))
@@ -248,7 +248,7 @@ class PythonProcessGroup(dist.ProcessGroup):
     def gather(self, output_lists: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(inputs, Tensor):
             output_lists, inputs = ([output_lists] if output_lists else []), [inputs]
-        opts = _normalize_options(GatherOptions, opts, "rootRank")
+        opts = _as_collective_options(GatherOptions, opts, "rootRank")
         recv_tensors = output_lists[0] if output_lists else ()
         call = CollectiveCall(
             "gather", [CollectiveBuffers((inputs[0],), recv_tensors)], root=opts.rootRank, asynchronous=opts.asyncOp
@@ -258,7 +258,7 @@ class PythonProcessGroup(dist.ProcessGroup):
     def scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(outputs, Tensor):
             outputs, input_lists = [outputs], ([input_lists] if input_lists else [])
-        opts = _normalize_options(ScatterOptions, opts, "rootRank")
+        opts = _as_collective_options(ScatterOptions, opts, "rootRank")
         send_tensors = input_lists[0] if input_lists else ()
         call = CollectiveCall(
             "scatter", [CollectiveBuffers(send_tensors, (outputs[0],))], root=opts.rootRank, asynchronous=opts.asyncOp
@@ -266,34 +266,34 @@ class PythonProcessGroup(dist.ProcessGroup):
         return self.launch(call, lambda group: group.scatter(outputs, input_lists, opts))
 
     def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(AllToAllOptions, opts)
+        opts = _as_collective_options(AllToAllOptions, opts)
         call = CollectiveCall("all_to_all", [CollectiveBuffers(inputs, outputs)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.alltoall(outputs, inputs, opts))
 
     def all_to_all_single(
         self, output: Tensor, input: Tensor, output_sizes: Any, input_sizes: Any, opts: Any = None
     ) -> dist.Work:
-        opts = _normalize_options(AllToAllOptions, opts)
+        opts = _as_collective_options(AllToAllOptions, opts)
         send_tensors = _split_tensor(input, input_sizes, self.group_size)
         recv_tensors = _split_tensor(output, output_sizes, self.group_size)
         call = CollectiveCall("all_to_all", [CollectiveBuffers(send_tensors, recv_tensors)], asynchronous=opts.asyncOp)
         return self.launch(call, lambda group: group.alltoall_base(output, input, output_sizes, input_sizes, opts))
 
     def barrier(self, opts: Any = None) -> dist.Work:
-        opts = _normalize_options(BarrierOptions, opts)
+        opts = _as_collective_options(BarrierOptions, opts)
         return self.launch(CollectiveCall("barrier", asynchronous=opts.asyncOp), lambda group: group.barrier(opts))
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         self.barrier().wait()
 
     def send(self, tensors: Sequence[Tensor], destination: int, tag: int = 0) -> dist.Work:
-        return self._track_coalesced(self.post_send(tensors[0], destination, tag))
+        return self._track_coalesced_work(self.post_send(tensors[0], destination, tag))
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int = 0) -> dist.Work:
-        return self._track_coalesced(self.post_recv(tensors[0], source, tag))
+        return self._track_coalesced_work(self.post_recv(tensors[0], source, tag))
 
     def recv_anysource(self, tensors: Sequence[Tensor], tag: int = 0) -> dist.Work:
-        return self._track_coalesced(self.post_recv(tensors[0], None, tag))
+        return self._track_coalesced_work(self.post_recv(tensors[0], None, tag))
 
     # Since PyTorch 2.14, `batch_isend_irecv` also asks Python groups whether their backend supports coalescing.
 
@@ -310,7 +310,7 @@ class PythonProcessGroup(dist.ProcessGroup):
         batch, self._coalesced_works = self._coalesced_works or [], None
         return _CoalescedWork(batch)
 
-    def _track_coalesced(self, work: dist.Work) -> dist.Work:
+    def _track_coalesced_work(self, work: dist.Work) -> dist.Work:
         if self._coalesced_works is not None:
             self._coalesced_works.append(work)
         return work
@@ -323,10 +323,10 @@ class PythonProcessGroup(dist.ProcessGroup):
     alltoall_base: Any = all_to_all_single
 
     def _all_gather_buffers(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
-        return CollectiveBuffers((_flatten_tensor(src),), _flat_chunks(output, self.group_size))
+        return CollectiveBuffers((_flatten_tensor(src),), _flatten_and_chunk(output, self.group_size))
 
     def _reduce_scatter_buffers(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
-        return CollectiveBuffers(_flat_chunks(src, self.group_size), (_flatten_tensor(output),))
+        return CollectiveBuffers(_flatten_and_chunk(src, self.group_size), (_flatten_tensor(output),))
 
 
 class ForwardingGroup(PythonProcessGroup):
@@ -380,8 +380,11 @@ def _as_list(tensors: Any) -> list[Tensor]:
     return [tensors] if isinstance(tensors, Tensor) else list(tensors)
 
 
-def _normalize_options(options_cls: type[Any], value: Any, field_name: str = "") -> Any:
-    """Return `value` if it is an options object. Otherwise create one, storing `value` in `field_name` if given."""
+def _as_collective_options(options_cls: type[Any], value: Any, field_name: str = "") -> Any:
+    """Convert a collective's argument to a c10d options object, such as `AllreduceOptions`, unless it is one.
+
+    A bare value, such as a reduce op or a root rank, is stored in the field `field_name`.
+    """
     if value is not None and not isinstance(value, (timedelta, int, ReduceOp, ReduceOp.RedOpType)):
         return value
     options: Any = options_cls()

@@ -31,7 +31,7 @@ _ENGINE_INTERNAL_PATHS = tuple(
 )
 _UNSHARED_LOCALS_REFCOUNT = 3
 """Reference count of an `f_locals` dict that only its frame and the inspecting code hold."""
-_ENTRY_POINTS: set[CodeType] = set()
+_STACK_WALK_STOP_FUNCTIONS: set[CodeType] = set()
 _LIBRARY_DIRS = (
     _PACKAGE_DIR,
     str(Path(torch.__file__ or "").resolve().parent) + os.sep,
@@ -56,14 +56,14 @@ def is_geartrain_file(filename: str) -> bool:
 
 
 def register_entry_point(function: Callable[..., object]) -> None:
-    """Stop stack walks at `function`: it and its callers only launch the user's program."""
-    _ENTRY_POINTS.add(function.__code__)
+    """Mark `function` as a launcher of user programs, so that reported stack traces omit it and its callers."""
+    _STACK_WALK_STOP_FUNCTIONS.add(function.__code__)
 
 
 def user_stack(frame: FrameType | None) -> Sequence[SourceLocation]:
     """Return the user-code locations on the stack, innermost last, or one geartrain location if there are none."""
     locations: list[SourceLocation] = []
-    while frame is not None and frame.f_code not in _ENTRY_POINTS:
+    while frame is not None and frame.f_code not in _STACK_WALK_STOP_FUNCTIONS:
         locations.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
         frame = frame.f_back
     return _filter_user_locations(locations[::-1])
@@ -71,7 +71,7 @@ def user_stack(frame: FrameType | None) -> Sequence[SourceLocation]:
 
 def user_int_locals(frame: FrameType | None, max_count: int = 32) -> dict[str, int]:
     """Return the integer variables, such as loop counters, of the innermost user frame."""
-    while frame is not None and frame.f_code not in _ENTRY_POINTS:
+    while frame is not None and frame.f_code not in _STACK_WALK_STOP_FUNCTIONS:
         if is_user_file(frame.f_code.co_filename):
             int_locals = [(name, value) for name, value in frame_variables(frame) if type(value) is int]
             return dict(int_locals[:max_count])
@@ -146,7 +146,10 @@ def _filter_user_locations(locations: Sequence[SourceLocation]) -> Sequence[Sour
 
 
 def _innermost_geartrain_location(locations: Sequence[SourceLocation]) -> Sequence[SourceLocation]:
-    """Return the innermost location in a strategy, task or training loop, skipping engine internals."""
+    """Return the innermost stack location in geartrain's strategies, tasks or training loop.
+
+    Error messages point there when the stack has no user code. Frames of the execution engines are skipped.
+    """
     names = [_resolve_filename(location[0]) for location in locations]
     package_locations = [
         location

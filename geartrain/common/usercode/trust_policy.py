@@ -1,4 +1,6 @@
-"""Decides which code may be executed: code that the user names, but not code that a data file names.
+"""Decides which Python files may be executed, so that opening a saved run cannot run arbitrary code.
+
+Code that the user passes directly is trusted. Code that a configuration or result file refers to is not.
 
     Python API                     any file that the caller names
     CLI                            files on the command line; any file with --trust
@@ -35,7 +37,7 @@ _active_trust_policy = _TrustPolicy()
 
 
 def check_code_trusted(description: str, file: Path | None = None) -> None:
-    """Raise `ConfigurationError` if a data file names this code and the user has not trusted it.
+    """Raise `ConfigurationError` before running code that a data file refers to, unless the user has allowed it.
 
     Args:
         description: Names the code in messages.
@@ -62,7 +64,10 @@ def allow_command_line_files(args: Sequence[str], notify: Callable[[str], None])
 
 @contextmanager
 def treat_code_as_untrusted() -> Iterator[None]:
-    """Treat code loaded inside this block as named by a data file, and hence untrusted by default."""
+    """Refuse to run Python files inside this block unless the user has allowed them, for example with `--trust`.
+
+    Use it where the file paths come from saved data rather than from the user.
+    """
     with _use_trust_policy(
         replace(_active_trust_policy, allowed_files=_active_trust_policy.allowed_files or frozenset())
     ):
@@ -71,7 +76,7 @@ def treat_code_as_untrusted() -> Iterator[None]:
 
 @contextmanager
 def trust_data_files(enabled: bool = True) -> Iterator[None]:
-    """If `enabled`, allow code named by data files to run inside this block."""
+    """If `enabled`, allow running Python code referenced by configuration or result files inside this block."""
     with _use_trust_policy(replace(_active_trust_policy, trust_all=_active_trust_policy.trust_all or enabled)):
         yield
 

@@ -121,12 +121,12 @@ def bipartite_partners(graph: PairwiseGossipGraphName, size: int) -> NeighborLis
 
 
 def sample_partner(candidates: Sequence[int], seed: int, worker: int, count: int) -> int:
-    """Sample the partner for exchange number `count` of `worker` uniformly from `candidates`."""
+    """Pick the peer for `worker`'s `count`-th gossip exchange, uniformly from `candidates` and reproducibly."""
     return candidates[int(np.random.default_rng([_PARTNER_RNG_STREAM, seed, worker, count]).integers(len(candidates)))]
 
 
 def random_matching(size: int, seed: int, step: int) -> tuple[tuple[int, int], ...]:
-    """A random perfect matching; with an odd number, one worker idles."""
+    """Return random disjoint pairs of `size` workers. If `size` is odd, one worker is left out."""
     order = np.random.default_rng([_MATCHING_RNG_STREAM, seed, step]).permutation(size).tolist()
     return tuple(zip(order[0 : size - 1 : 2], order[1::2], strict=True))
 
@@ -141,7 +141,7 @@ def pairwise_mixing_matrix(pairs: Sequence[tuple[int, int]], size: int) -> Mixin
 
 @cache
 def expected_pairwise_mixing_matrix(graph: PairwiseGossipGraphName, size: int) -> MixingMatrix:
-    """Return the expected mixing matrix of one AD-PSGD exchange, with uniform worker and partner."""
+    """Return the mean mixing matrix of one AD-PSGD exchange, in which a random worker and neighbor average models."""
     candidates = bipartite_partners(graph, _check_graph_size(size))
     active = [worker for worker in range(size) if candidates[worker]]
     expected = np.eye(size)
@@ -165,7 +165,10 @@ def spectral_gap(matrix: MixingMatrix) -> float:
 
 
 def second_eigenvalue_magnitude(graph: GossipGraphName, ranks: int) -> float:
-    """Return `|lambda_2|` of a fixed graph's circulant mixing matrix, from the FFT of one column."""
+    """Return the second largest eigenvalue magnitude of a fixed gossip graph's mixing matrix.
+
+    The matrix is circulant, so its eigenvalues are the FFT of one column.
+    """
     column = np.zeros(ranks)
     peers = in_neighbors(graph, ranks)[0]
     column[[0, *peers]] = 1 / (len(peers) + 1)
@@ -218,7 +221,7 @@ def squared_contraction(*, graph: GossipGraphName | Literal["matching", "pair"],
 
 
 def describe_mixing(graph: GossipGraphName, size: int) -> str:
-    """Return a description of a graph's spectral gap and contraction for cost notes."""
+    """Describe for the user how quickly gossip on `graph` makes the models of `size` workers agree."""
     contraction = squared_contraction(graph=graph, ranks=size)
     qualifier = "on average" if graph == "random_ring" else "at most"
     rounds = "1 step" if contraction < 1e-12 else f"{math.log(0.01) / math.log(contraction):.1f} steps"

@@ -30,8 +30,8 @@ from geartrain.distributed.averaging.elastic_group import ElasticGroup
 from geartrain.training.core.buckets import assign_buckets, trainable_parameters
 from geartrain.training.core.context import Context
 
-_PRECISE_DTYPES = (torch.float32, torch.float64)
-"""Dtypes precise enough to sum the surviving workers' weights for renormalization."""
+_FULL_PRECISION_DTYPES = (torch.float32, torch.float64)
+"""Dtypes precise enough to sum the averaging weights, which must be renormalized after a worker fails."""
 
 
 class FlatModel:
@@ -72,7 +72,7 @@ class FlatModel:
 
 
 @dataclass(frozen=True, eq=False)
-class _FlatGroup:
+class _FlatParameterGroup:
     """The parameters of one dtype and device, with a flat buffer that fits them all."""
 
     parameters: tuple[nn.Parameter, ...]
@@ -96,11 +96,11 @@ class FlatTensors:
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
-        self._groups: list[_FlatGroup] = []
+        self._groups: list[_FlatParameterGroup] = []
         for indices in assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], None):
             group = tuple(parameters[index] for index in indices)
             flat = torch.zeros(sum(p.numel() for p in group), dtype=group[0].dtype, device=group[0].device)
-            self._groups.append(_FlatGroup(group, flat))
+            self._groups.append(_FlatParameterGroup(group, flat))
 
     @property
     def flats(self) -> list[Tensor]:
@@ -165,7 +165,7 @@ class FlatAllReduce(FlatTensors):
         self._ctx, self.members = ctx, ElasticGroup(ctx)
         self._works: list[dist.Work] = []
         self._weight, self._repack = 0.0, self.pack_parameters
-        self._weight_buffer: tuple[_FlatGroup | None, Tensor] | None = None
+        self._weight_buffer: tuple[_FlatParameterGroup | None, Tensor] | None = None
 
     @torch.no_grad()
     def start(self, weight: float, repack: Callable[[], None]) -> None:
@@ -180,11 +180,15 @@ class FlatAllReduce(FlatTensors):
             self._launch_all_reduces()
 
     def _launch_all_reduces(self) -> None:
-        """Start all all-reduces. If a worker was lost, append the weight to one of them to renormalize."""
+        """Start the weighted all-reduce of every buffer.
+
+        After a worker has failed, the averaging weights no longer add up to 1, so they are summed too in order to
+        rescale the result.
+        """
         weight_handled = self.members.has_all_workers
         for flat_group in self._groups:
             flat = flat_group.flat.mul_(self._weight)
-            if not weight_handled and flat.dtype in _PRECISE_DTYPES:
+            if not weight_handled and flat.dtype in _FULL_PRECISION_DTYPES:
                 self._weight_buffer, weight_handled = (
                     (flat_group, torch.cat([flat, flat.new_full((1,), self._weight)])),
                     True,
@@ -202,7 +206,7 @@ class FlatAllReduce(FlatTensors):
 
     @torch.no_grad()
     def wait(self) -> None:
-        """Block until the buffers hold the weighted sum."""
+        """Block until the all-reduce has left the weighted sum over workers in the flat buffers."""
         if not self._works:
             return
         self.members.run_with_retry(self._wait_for_all_reduces)
@@ -236,12 +240,12 @@ class ModelAverage:
         keep_sent: Keep the snapshot, as `apply_delta` requires. Costs one more model copy.
 
     Example:
-        average = ModelAverage(ctx, trainable(model))
+        average = ModelAverage(ctx, trainable_parameters(model))
         average.record_step(batch.weight)
         average.start()
         ...  # continue training
         average.wait()
-        average.blend(local_weight=0.25)
+        average.blend_into_model(local_weight=0.25)
     """
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter], *, keep_sent: bool = False) -> None:
@@ -258,7 +262,7 @@ class ModelAverage:
 
     @property
     def flats(self) -> list[Tensor]:
-        """After `wait`, the average: one flat tensor per data type and device."""
+        """The averaged parameters, as one flat tensor per dtype and device. Valid after `wait`."""
         return self._all_reduce.flats
 
     def clone_parameters(self) -> list[Tensor]:
@@ -302,17 +306,17 @@ class ModelAverage:
 
     @torch.no_grad()
     def blend_into_model(self, local_weight: float) -> None:
-        """Set the parameters to `local_weight * x_i + (1 - local_weight) * x_avg`."""
+        """Set each parameter to `local_weight * parameter + (1 - local_weight) * average over workers`."""
         for parameter, view in self._all_reduce.param_views():
             parameter.lerp_(view, 1.0 - local_weight)
         self.in_flight = False
 
     @torch.no_grad()
     def apply_delta(self, local_weight: float = 0.0) -> None:
-        """Add `(1 - local_weight) * (average - snapshot)` to the parameters.
+        """Apply a delayed model average while keeping the local updates made since it started.
 
-        With `local_weight=0` this is `x_avg + (x_i - s_i)`, ordered so that a single worker's model is bitwise
-        unchanged.
+        Adds `(1 - local_weight) * (average - snapshot)` to the parameters, where `snapshot` is the model that this
+        worker sent. With a single worker, the model stays bitwise unchanged.
         """
         for flat, sent in zip(self._all_reduce.flats, self._sent, strict=True):
             flat.sub_(sent)
@@ -321,7 +325,7 @@ class ModelAverage:
         self.in_flight = False
 
     def state_dict(self) -> dict[str, Any]:
-        """Wait for any in-flight average and return it with the accumulated weights."""
+        """Return checkpoint state: this worker's averaging weight and, after waiting for it, any unapplied average."""
         self._all_reduce.wait()
         return {
             "workers": self._num_workers,

@@ -169,7 +169,7 @@ class NodeAverage:
         self.merge(local_weight=0.0)
 
     def state_dict(self) -> dict[str, Any]:
-        """Wait for any in-flight average and return it with the state of the leader rotation."""
+        """Return checkpoint state: which worker leads each node next and, after waiting, any unmerged model average."""
         self.wait()
         return {"nodes": self._nodes, "turn": self._turn, "average": self._flat.flats if self.in_flight else None}
 

@@ -70,7 +70,10 @@ class ModelAveraging(Strategy):
 
 
 class AveragingHooks(StepHooks):
-    """Base hooks that count steps and average at the end. Subclasses add the periodic averaging."""
+    """Base hooks of local-SGD strategies, which count steps and average the workers' models when training ends.
+
+    Subclasses add the periodic averaging.
+    """
 
     saved: ClassVar[tuple[str, ...]] = ("_step", "_apart", "_average")
 

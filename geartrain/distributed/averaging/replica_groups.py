@@ -70,7 +70,7 @@ class ReplicaGroup:
             self.members = group or self.members
 
     def reweight_batch(self, batch: Batch) -> Batch:
-        """Return `batch` weighted so that the mean gradient over groups is that of the global batch."""
+        """Scale the loss weight of `batch` so that averaging over replica groups gives the global-batch gradient."""
         return replace(batch, weight=batch.weight * self.count)
 
     def all_reduce(self, gradients: Iterable[Tensor]) -> None:
@@ -93,13 +93,13 @@ def float_buffers(model: nn.Module) -> list[Tensor]:
 
 @torch.no_grad()
 def average_with_buffers(flats: Sequence[Tensor], model: nn.Module, group: dist.ProcessGroup) -> None:
-    """Average `flats` and the model's float buffers in place over `group` to form the final model."""
+    """Average the flattened parameters `flats` and the model's float buffers in place over `group`."""
     average_over_survivors([*flats, *float_buffers(model)], group, range(group.size()))
 
 
 @torch.no_grad()
 def l2_distance(local: Sequence[Tensor], other: Sequence[Tensor]) -> float:
-    """Return the L2 distance between two lists of tensors. As a diagnostic, it is not charged."""
+    """Return the L2 distance between two lists of tensors, without adding to the simulated compute time."""
     with uncharged():
         norms = [float(torch.linalg.vector_norm(a - b)) for a, b in zip(local, other, strict=True)]
     return math.sqrt(sum(norm * norm for norm in norms))

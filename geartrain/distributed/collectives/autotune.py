@@ -31,7 +31,10 @@ class AlgorithmTimings:
     seconds: Mapping[str, Mapping[int, Mapping[str, float]]]
 
     def fastest(self, kind: str, nbytes: int) -> str:
-        """Return the name of the fastest algorithm, possibly "native", at the nearest measured size."""
+        """Return the fastest algorithm for collective `kind` at the benchmarked size nearest to `nbytes`.
+
+        "native" stands for the backend's own implementation.
+        """
         measured = self.at_nearest_size(kind, nbytes)
         return min(measured, key=lambda name: measured[name])
 
@@ -51,7 +54,7 @@ def benchmark_collectives(
     group: dist.ProcessGroup | None = None,
     repeats: int = 5,
 ) -> AlgorithmTimings:
-    """Time the point-to-point and backend collectives. All ranks must pass the same arguments.
+    """Time each collective algorithm, including the backend's. All ranks must pass the same arguments.
 
         seconds = median over repeats of the maximum over ranks of (end - begin), each after a barrier
 
@@ -66,8 +69,8 @@ def benchmark_collectives(
         repeats: Number of timed rounds, at least 1.
 
     Example:
-        choice = measure(ctx)
-        choice.fastest("reduce_scatter", 4_000_000)    # "ring" under gloo, whose own is an all-reduce
+        timings = benchmark_collectives(ctx)
+        timings.fastest("reduce_scatter", 4_000_000)    # "ring" under Gloo, which implements it as an all-reduce
     """
     for kind in kinds:
         get_collective(kind, NATIVE_ALGORITHM_NAME)  # Reject unknown kinds before timing anything.
@@ -79,7 +82,7 @@ def benchmark_collectives(
         for nbytes in sizes
         for name in (NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind])
     ]
-    tensors = {nbytes: _make_buffers(nbytes, ctx, group) for nbytes in sizes}
+    tensors = {nbytes: _make_benchmark_tensors(nbytes, ctx, group) for nbytes in sizes}
     rounds = []
     for _ in range(repeats + 1):
         calls = (
@@ -96,8 +99,8 @@ def benchmark_collectives(
     return AlgorithmTimings(medians)
 
 
-def _make_buffers(nbytes: int, ctx: Context, group: dist.ProcessGroup) -> tuple[Tensor, Tensor]:
-    """Return a full tensor of about `nbytes` and one shard. Zeros keep repeated sums from growing."""
+def _make_benchmark_tensors(nbytes: int, ctx: Context, group: dist.ProcessGroup) -> tuple[Tensor, Tensor]:
+    """Return a benchmark tensor of about `nbytes` and one rank's shard, both zero so that sums cannot overflow."""
     shard = torch.zeros(max(1, nbytes // (4 * group.size())), device=ctx.device)
     return torch.zeros(group.size() * shard.numel(), device=ctx.device), shard
 

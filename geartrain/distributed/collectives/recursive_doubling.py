@@ -32,15 +32,15 @@ from geartrain.training.core.buckets import even_split_offsets
 
 def recursive_doubling_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
     """Sum `flat` in place over `group` by recursive doubling, which takes the fewest rounds."""
-    _fold_to_power_of_two(flat, group, _recursive_doubling)
+    _all_reduce_on_power_of_two_ranks(flat, group, _recursive_doubling)
 
 
 def halving_doubling_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
     """Sum `flat` in place over `group` by halving-doubling, which takes few rounds and few bytes."""
-    _fold_to_power_of_two(flat, group, _halve_and_double)
+    _all_reduce_on_power_of_two_ranks(flat, group, _halve_and_double)
 
 
-def _fold_to_power_of_two(
+def _all_reduce_on_power_of_two_ranks(
     flat: Tensor, group: dist.ProcessGroup, recursion: Callable[[Tensor, Subgroup], None]
 ) -> None:
     all_ranks = as_subgroup(group)

@@ -104,7 +104,7 @@ def split_chunks(flat: Tensor, count: int) -> list[Tensor]:
 
 
 def _send_next_recv_previous(outgoing: Tensor, incoming: Tensor, subgroup: Subgroup) -> None:
-    """One round: send to the next rank, receive from the one before."""
+    """Send `outgoing` to the next rank in the ring while receiving `incoming` from the previous one."""
     subgroup.exchange(outgoing, (subgroup.index + 1) % subgroup.size, incoming, (subgroup.index - 1) % subgroup.size)
 
 

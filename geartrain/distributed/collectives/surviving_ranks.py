@@ -25,7 +25,7 @@ CONNECTION_ERRORS = (RuntimeError,)
 
 
 def find_survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int, ...]:
-    """Block until all live ranks call this and return their group ranks. Bookkeeping is not charged."""
+    """Block until all live ranks call this, and return their group ranks. Adds no simulated compute time."""
     with uncharged():
         return _find_survivors(group, device)
 
@@ -40,11 +40,11 @@ def _find_survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int
         except CONNECTION_ERRORS:
             continue
         return _ranks_from_mask(alive, group.size())
-    return _gather_at_root(group, token, alive)
+    return _collect_live_ranks_at_root(group, token, alive)
 
 
-def _gather_at_root(group: dist.ProcessGroup, token: Tensor, alive: Tensor) -> tuple[int, ...]:
-    """Collect a token from each live rank and send the mask of live ranks back."""
+def _collect_live_ranks_at_root(group: dist.ProcessGroup, token: Tensor, alive: Tensor) -> tuple[int, ...]:
+    """Find the live ranks by receiving a message from each, then send all of them the result."""
     rank = group.rank()
     alive_ranks = [rank]
     for peer in range(rank + 1, group.size()):

@@ -54,7 +54,7 @@ class BucketSpec:
         return self.dtype.itemsize
 
     def expand_scales(self, scales: Tensor) -> Tensor:
-        """Expand one scale per tensor to one per element, with shape `(numel,)`."""
+        """Repeat each tensor's quantization scale for all its elements, giving shape `(numel,)`."""
         return torch.cat([scale.expand(size) for scale, size in zip(scales, self.sizes, strict=True)])
 
 
@@ -107,7 +107,10 @@ class Codec(ABC):
         return {}
 
     def local_scales(self, x: Tensor, spec: BucketSpec, state: CodecState) -> Tensor | None:
-        """Return the values to max-reduce across workers before encoding, or None if there are none."""
+        """Return this worker's quantization scales, or None if the codec does not share scales between workers.
+
+        Their maximum over workers is passed to `encode`.
+        """
         return None
 
     @abstractmethod
@@ -142,7 +145,10 @@ class Codec(ABC):
         return
 
     def restore_to_residual(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
-        """Add the undelivered part of this worker's payload back to the residual, if `keeps_residual`."""
+        """Add gradient values that the exchange dropped to the error-feedback residual, to be sent in a later step.
+
+        Does nothing unless `keeps_residual` is true.
+        """
         return state
 
     def state_bytes(self, spec: BucketSpec) -> int:
@@ -178,7 +184,7 @@ def _order_by_element_size(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def at_least_fp32(dtype: torch.dtype) -> torch.dtype:
-    """Promote `dtype` to at least float32. Random draws in narrower dtypes are biased."""
+    """Promote `dtype` to at least float32, because stochastic rounding is biased with 16-bit random numbers."""
     return torch.promote_types(dtype, torch.float32)
 
 

@@ -27,13 +27,13 @@ from geartrain.distributed.compression.base import (
 
 @dataclass(frozen=True, kw_only=True)
 class QSGDCodec(Codec):
-    """Stochastic quantizer that sends a sign and a level per element and a norm per block.
+    """Stochastic gradient quantizer that sends a sign and a level per element and a norm per block.
 
-    Costs 1 + ceil(log2(s + 1)) bits per number and one number per block, without entropy coding.
+    Costs `1 + ceil(log2(levels + 1))` bits per element and one float per block, without entropy coding.
 
     Args:
-        levels: s, 1 to 127; 7 makes 4 bits. Chosen.
-        block: numbers under one norm, d. Chosen: larger blocks send fewer norms and have more variance.
+        levels: Number of nonzero quantization levels, 1 to 127. The chosen default of 7 takes 4 bits.
+        block_size: Elements that share one norm. Larger blocks send fewer norms and have more variance.
     """
 
     name: ClassVar[str] = "qsgd"
@@ -44,7 +44,7 @@ class QSGDCodec(Codec):
 
     @property
     def bits_per_element(self) -> int:
-        """Bits per number."""
+        """Bits sent per gradient element: one for the sign, the rest for the quantization level."""
         return 1 + self.levels.bit_length()
 
     def encode(
@@ -87,5 +87,5 @@ class QSGDCodec(Codec):
         return (torch.cat([x, x.new_zeros(padding)]) if padding else x).view(-1, self.block_size)
 
     def _expand_blocks(self, numbers: Tensor, flat: BucketSpec) -> Tensor:
-        """Expand one value per block to one per element."""
+        """Repeat each quantization block's value, such as its norm, for every gradient element in the block."""
         return numbers.unsqueeze(1).expand(-1, self.block_size).reshape(-1)[: flat.numel]

@@ -1,7 +1,7 @@
-"""Signs: one bit per number. Zero counts as positive, since a bit has no third value.
+"""Gradient compression to one sign bit per element. Zero counts as positive.
 
-sign          sgn(x_i);   the votes of all workers are counted:  sgn(sum of signs), 0 where they are even
-scaled_sign   (||x||_1 / n) sgn(x_i)  per tensor
+sign          majority vote across workers: sgn(sum of their signs), which is 0 on a tie
+scaled_sign   sgn(x_i) times the mean absolute value of its tensor
 """
 
 from __future__ import annotations

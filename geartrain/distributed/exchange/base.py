@@ -50,12 +50,15 @@ class PendingExchange(ABC):
         """Block until the exchange completes and write the sum of the decoded payloads to `out`."""
 
     def undelivered(self) -> Payload | None:
-        """Return the part of this worker's payload omitted from the sum, or None. Call after `wait`."""
+        """Return the part of this worker's compressed gradient that was left out of the sum, or None.
+
+        A global top-k exchange, for example, drops values in transit. Call this after `wait`.
+        """
         return None
 
 
 class ExchangeChannel(ABC):
-    """One worker's endpoint of an exchange. All workers must start buckets in the same order."""
+    """One worker's endpoint for exchanging compressed gradients. All workers must send buckets in the same order."""
 
     @abstractmethod
     def start(self, payload: Payload, codec: Codec, spec: BucketSpec) -> PendingExchange: ...

@@ -31,11 +31,11 @@ from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import BucketExchange
 
-_RNG_NAME = "codec"
+_CODEC_RNG_NAME = "codec"
 
 
 def bucket_specs(layouts: Sequence[BucketLayout]) -> list[BucketSpec]:
-    """Return one `BucketSpec` per layout, omitting empty tensors."""
+    """Return the tensor sizes, dtype and device of each gradient bucket, omitting empty tensors."""
     specs = []
     for layout in layouts:
         first = layout.parameters[0]
@@ -47,12 +47,12 @@ def bucket_specs(layouts: Sequence[BucketLayout]) -> list[BucketSpec]:
 def shared_generator(ctx: Context) -> torch.Generator:
     """Return a generator seeded identically on all workers."""
     device = "cpu" if ctx.device.type == "meta" else ctx.device
-    return torch.Generator(device).manual_seed(derive_seed(ctx.seed, -1, _RNG_NAME))
+    return torch.Generator(device).manual_seed(derive_seed(ctx.seed, -1, _CODEC_RNG_NAME))
 
 
 @dataclass(eq=False)
 class _InFlightBucket:
-    """State of one bucket between `start` and `wait`."""
+    """State of a gradient bucket whose compressed reduction has started but not completed."""
 
     index: int
     out: Tensor
@@ -84,7 +84,7 @@ class CompressedGradReducer(BucketExchange):
     ) -> None:
         self._ctx, self._codec, self._specs, self._on_close = ctx, codec, tuple(specs), on_close
         self._channel = exchange.open(ctx, overlap=overlap)
-        self._generators = CodecGenerators(ctx.rng(_RNG_NAME), shared_generator(ctx))
+        self._generators = CodecGenerators(ctx.rng(_CODEC_RNG_NAME), shared_generator(ctx))
         self._states: list[CodecState] = [codec.init_state(flat) for flat in specs]
         self._buckets: list[_InFlightBucket] = []
 
@@ -133,7 +133,7 @@ class CompressedGradReducer(BucketExchange):
                 self._states[index] = codec.restore_to_residual(undelivered, self._specs[index], self._states[index])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the bucket residuals and generator states. Call between steps."""
+        """Return each bucket's error-feedback state and the codec's RNG states. Call between steps."""
         generators = self._generators
         return {"left": self._states, "own": generators.local.get_state(), "shared": generators.shared.get_state()}
 
@@ -145,7 +145,7 @@ class CompressedGradReducer(BucketExchange):
         self._generators.shared.set_state(state["shared"])
 
     def close(self) -> None:
-        """Close the channel and call `on_close`."""
+        """Release the communication resources and run the `on_close` callback."""
         self._channel.close()
         self._on_close()
 
@@ -249,7 +249,10 @@ class _CodecProfile:
         self.payload, _ = self._codec.encode(self._x, self._spec, self._state, generators, self.scales)
 
     def finalize_ops(self, may_drop_values: bool) -> tuple[OpCost, ...]:
-        """Return the operation costs after the exchange, including restoring any dropped values."""
+        """Return the operator costs of post-processing a summed gradient bucket.
+
+        With `may_drop_values`, this includes adding undelivered values to the error-feedback residual.
+        """
 
         def finalize() -> None:
             self._codec.finalize(self._x)

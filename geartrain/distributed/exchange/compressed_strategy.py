@@ -70,7 +70,7 @@ CODECS: dict[str, Codec] = {
 """All codecs by name, with default options."""
 
 EXCHANGES: dict[str, Exchange] = {exchange.name: exchange for exchange in (AllReduce(), GatherSum(), GTopKTree())}
-"""All exchanges by name."""
+"""The communication patterns for summing compressed gradients, by name."""
 
 _PAYLOAD_DESCRIPTIONS: dict[PayloadAggregation, str] = {
     "sum": "numbers that add up",
@@ -83,8 +83,8 @@ _EXCHANGE_DESCRIPTIONS = {
     "gtopk_tree": "merges (value, place) pairs",
 }
 # Codecs whose compression error is smaller than their input, so the residual stays bounded.
-_FEEDBACK_CODECS = ("fp16", "bf16", "top_k", "random_k", "scaled_sign")
-_NO_FEEDBACK_REASONS = {
+_ERROR_FEEDBACK_CODECS = ("fp16", "bf16", "top_k", "random_k", "scaled_sign")
+_ERROR_FEEDBACK_UNSUPPORTED_REASONS = {
     "none": "leaves nothing out",
     "sign": "sends votes without a size, from which nothing can be subtracted",
 }
@@ -110,7 +110,9 @@ class CompressionConfig:
     overlap: bool
 
     def check(self, strategy: object) -> None:
-        """Raise `IncompatibleComponents`, naming `strategy`, if the components cannot be combined."""
+        """Raise `IncompatibleComponents`, naming `strategy`, if the codec does not suit the exchange or
+        feedback mode.
+        """
         codec, exchange = self.codec, self.exchange
         if codec.aggregation not in exchange.accepts:
             exchanges = [name for name, other in EXCHANGES.items() if codec.aggregation in other.accepts]
@@ -121,14 +123,14 @@ class CompressionConfig:
                 f"  given:  {strategy}\n"
                 f"  fits:   exchange={' or '.join(exchanges)};   or codec={', '.join(codecs)}"
             )
-        if self.feedback == "error_feedback" and codec.name not in _FEEDBACK_CODECS:
-            reason = _NO_FEEDBACK_REASONS.get(
+        if self.feedback == "error_feedback" and codec.name not in _ERROR_FEEDBACK_CODECS:
+            reason = _ERROR_FEEDBACK_UNSUPPORTED_REASONS.get(
                 codec.name, "may be off by more than the gradient itself, so that errors would grow"
             )
             raise IncompatibleComponents(
                 f"error feedback needs a codec that leaves a part of the gradient out, but {codec.name} {reason}.\n"
                 f"  given:  {strategy}\n"
-                f"  fits:   codec={', '.join(_FEEDBACK_CODECS)};   or no error feedback"
+                f"  fits:   codec={', '.join(_ERROR_FEEDBACK_CODECS)};   or no error feedback"
             )
         if self.feedback == "momentum_correction" and codec.aggregation != "pairs":
             raise IncompatibleComponents(
@@ -147,7 +149,9 @@ class CompressionConfig:
             )
 
     def codec_with_feedback(self, momentum: float) -> Codec:
-        """Return the codec wrapped in its feedback scheme. Only momentum correction uses `momentum`."""
+        """Return the codec with the configured error feedback or momentum correction. Only the latter uses
+        `momentum`.
+        """
         if self.feedback == "error_feedback":
             return ErrorFeedback(inner=self.codec)
         if self.feedback == "momentum_correction":
@@ -155,18 +159,22 @@ class CompressionConfig:
         return self.codec
 
     def open(self, ctx: Context, optimizer: Optimizer, layouts: Sequence[BucketLayout]) -> CompressedGradReducer:
-        """Create this worker's reducer. Momentum correction zeroes optimizer momentum until it closes."""
+        """Create the reducer that compresses this worker's gradients and sums them across workers.
+
+        With momentum correction, the codec applies the momentum, so the optimizer's is zero until the reducer is
+        closed.
+        """
         cleanup = ExitStack()
         codec = self.codec_with_feedback(
-            _take_over_momentum(optimizer, cleanup) if self.feedback == "momentum_correction" else 0.0
+            _extract_optimizer_momentum(optimizer, cleanup) if self.feedback == "momentum_correction" else 0.0
         )
         return CompressedGradReducer(
             ctx, codec, self.exchange, bucket_specs(layouts), overlap=self.overlap, on_close=cleanup.close
         )
 
 
-def _take_over_momentum(optimizer: Optimizer, cleanup: ExitStack) -> float:
-    """Return the optimizer's momentum and set it to zero until `cleanup` closes."""
+def _extract_optimizer_momentum(optimizer: Optimizer, cleanup: ExitStack) -> float:
+    """Return the SGD momentum for the codec to apply, and disable it in the optimizer until `cleanup` closes."""
     momenta = {float(group.get("momentum") or 0.0) for group in optimizer.param_groups}
     plain = all(not group.get("nesterov") and not group.get("dampening") for group in optimizer.param_groups)
     if not isinstance(optimizer, SGD) or len(momenta) != 1 or not plain or not 0 < min(momenta) < 1:
@@ -195,7 +203,7 @@ class CompressedStrategy(Strategy):
         """The compression components selected by this strategy's options."""
 
     def roles(self, num_workers: int) -> Roles:
-        """Return roles with no services. Raise `StrategyError` if the codec cannot sum this many workers."""
+        """Declare that no server ranks are needed. Raise `StrategyError` if the codec cannot sum this many workers."""
         self.compression.check_workers(num_workers)
         return Roles()
 

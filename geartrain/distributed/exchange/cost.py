@@ -143,7 +143,10 @@ def grouped_step_cost(
     blocking: bool = False,
     optimizer_fraction: float = 1.0,
 ) -> Cost:
-    """Estimate the step cost for explicit buckets: indices into `workload.parameters`, in start order."""
+    """Estimate the cost of a training step with a given assignment of gradients to buckets.
+
+    `groups` holds each bucket's indices into `workload.parameters`, in the order the buckets are sent.
+    """
     parameters = workload.parameters
     shapes = [tuple(torch.Size(parameters[index].shape) for index in group) for group in groups]
     buckets = [
@@ -167,7 +170,11 @@ def grouped_step_cost(
 def _estimate_memory(
     workload: Workload, samples: int, buckets: Sequence[BucketCost], overlap: bool, optimizer_fraction: float
 ) -> dict[str, int]:
-    """Return bytes by category. Payloads live until the next step, and encoding may run in backward."""
+    """Return a worker's memory use with gradient compression, in bytes by category.
+
+    Compressed buckets stay allocated until the next step, and the codec's scratch memory may add to the peak of
+    backward.
+    """
     working = max((bucket.scratch_bytes for bucket in buckets), default=0)
     return cost_terms.worker_memory(
         workload,

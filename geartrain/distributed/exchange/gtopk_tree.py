@@ -95,7 +95,7 @@ def _merge_top_k(values: Tensor, indices: Tensor, other_values: Tensor, other_in
 
 
 def _unselected_values(local: Payload, chosen: Tensor) -> Payload:
-    """Return the local payload with the values at globally selected indices zeroed."""
+    """Return this worker's sparse gradient with the entries that made the global top k set to zero."""
     values, indices = local.sent
     return Payload((values * ~torch.isin(indices, chosen), indices))
 
@@ -122,7 +122,10 @@ class _GTopKChannel(ExchangeChannel):
         return _PendingGTopK(self._ctx, self._background, Payload((values, indices)), payload, codec, spec)
 
     def _run(self, values: Tensor, indices: Tensor, buffer: Tensor, group: dist.ProcessGroup) -> None:
-        """Reduce and broadcast `buffer` through the tree. `values` and `indices` are views of it."""
+        """Merge all ranks' sparse gradients up a tree, keeping the top k, and broadcast the result.
+
+        Works in place on the packed `buffer`, of which `values` and `indices` are views.
+        """
         subgroup, distance = as_subgroup(group), 1
         incoming = torch.empty_like(buffer)
         while distance < subgroup.size and subgroup.index % (2 * distance) == 0:

@@ -72,7 +72,10 @@ def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> Buck
 
 
 def add_in_order(parts: Sequence[Tensor], into: int) -> None:
-    """Sum `parts` left to right into `parts[into]`, overwriting the earlier entries."""
+    """Sum the tensors `parts` into `parts[into]`, always left to right so that rounding is reproducible.
+
+    To avoid allocating memory, the tensors before index `into` are used to hold partial sums.
+    """
     for earlier, part in itertools.pairwise(parts[: into + 1]):
         part.add_(earlier)  # a sum of two does not depend on their order
     for part in parts[into + 1 :]:
@@ -81,7 +84,11 @@ def add_in_order(parts: Sequence[Tensor], into: int) -> None:
 
 @dataclass(frozen=True, eq=False)
 class _ParameterSlice:
-    """The flat elements `span` of a source parameter, as views of a shard's buffers from `offset` on."""
+    """The part of a model parameter that falls into one optimizer shard.
+
+    It covers the elements `span` of the flattened parameter, and starts at `offset` in the shard's value and gradient
+    buffers.
+    """
 
     source_shape: torch.Size
     source_name: str
@@ -96,7 +103,9 @@ class _ParameterSlice:
         return self.source_name if is_whole else f"{self.source_name}[{self.span.start}:{self.span.stop}]"
 
     def select_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return this slice's part of the source's optimizer state. Scalars, such as the step count, are copied."""
+        """Slice the full parameter's optimizer state to this part of it. Scalars, such as the step count, are
+        copied.
+        """
         selected = dict(state)
         for key, value in state.items():
             if isinstance(value, Tensor):
@@ -151,7 +160,7 @@ class ShardOptimizer(OptimizerStep):
         return itertools.chain.from_iterable(self._slices.values())
 
     def load_gradients(self) -> None:
-        """Set the slices' gradients from the buffers, or to None where no worker used the parameter."""
+        """Point `.grad` of each local parameter slice at its reduced gradient, or set None if no worker used it."""
         for shard in self.shards:
             self._load_shard_gradients(shard)
 
@@ -164,7 +173,10 @@ class ShardOptimizer(OptimizerStep):
             part.parameter.grad = None if may_be_unused and is_gradient_unused(part.gradient) else part.gradient
 
     def apply(self, lr_factor: float = 1.0) -> None:
-        """Clip the gradients and update all shards, with `lr_factor` times the learning rates. See also `advance`."""
+        """Clip the gradients and step the optimizer on this rank's shards, at `lr_factor` times the learning rates.
+
+        The learning-rate schedule is advanced separately, by `advance_lr_schedule`.
+        """
         self.load_gradients()
         self.clip()
         self._multiply_learning_rates(lr_factor)
@@ -183,7 +195,7 @@ class ShardOptimizer(OptimizerStep):
         self.optimizer.param_groups = groups
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict` or of `merge_shard_states`."""
+        """Load this rank's saved optimizer state, or its part of a full state from `merge_shard_states`."""
         saved = state["state"]
         if state.get("merged"):
             parts = [part for part in self._all_slices() if part.source_name in saved]
@@ -200,7 +212,7 @@ class ShardOptimizer(OptimizerStep):
 def _slice_parameters(
     model: nn.Module, layout: BucketLayout, shards: Mapping[int, tuple[Tensor, Tensor]]
 ) -> Iterator[tuple[int, list[_ParameterSlice]]]:
-    """Yield each shard with its slices. A parameter that lies in one shard keeps its shape."""
+    """Yield each shard's index and the parameter slices in it. A parameter that is not split keeps its shape."""
     names = {parameter: name for name, parameter in model.named_parameters()}
     numels, bounds = [parameter.numel() for parameter in layout.parameters], layout.slices()
     starts = list(itertools.accumulate(numels, initial=0))
@@ -218,7 +230,7 @@ def _slice_parameters(
 
 
 def merge_shard_states(states: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Merge the states of consecutive shards into one that a `ShardOptimizer` with any shards can load."""
+    """Concatenate the optimizer states of all shards, in order, so that they can be loaded with another sharding."""
     parts: dict[str, list[dict[str, Any]]] = {}
     for state in states:
         for name, values in state["state"].items():

@@ -59,5 +59,5 @@ class PeriodicSchedule(SyncSchedule):
         return step > self.start and (step - self.start) % self.period == 0
 
     def should_apply(self, step: int) -> bool:
-        """Whether the result of an exchange that started `delay` steps ago is applied now."""
+        """Return whether the synchronization between workers that started `delay` steps ago is applied at `step`."""
         return self.should_start(step - self.delay)

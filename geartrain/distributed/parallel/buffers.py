@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 @contextmanager
 def preserved_buffers(module: nn.Module) -> Iterator[list[str]]:
-    """Undo the block's changes to buffers. Yields a list that afterwards holds the names of those that changed."""
+    """Restore a module's buffers on exit. Yields a list that then holds the names of those that had changed."""
     originals, changed = dict(module.named_buffers()), list[str]()
 
     def assign(name: str, buffer: Tensor) -> None:

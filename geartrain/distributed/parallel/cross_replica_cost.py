@@ -25,7 +25,10 @@ _REPLICA_LAYER_NAME = "replica"
 
 
 def shard_workload(model: PartitionedModel, stage: int) -> Workload:
-    """Return a workload that has the parameter shards of a rank of `stage`, and no cost of its own."""
+    """Describe one rank's parameter shards on pipeline stage `stage` as a model that needs no compute.
+
+    This is the input for estimating the cost of synchronizing those shards across replicas.
+    """
     shapes = [
         (-(-parameter.shape[0] // unit.num_shards), *parameter.shape[1:]) if parameter.shape else ()
         for unit in model.stage_fsdp_units(stage)
@@ -51,7 +54,7 @@ def shard_workload(model: PartitionedModel, stage: int) -> Workload:
 
 @dataclass(frozen=True)
 class _ReplicaStepComputeModel(ComputeModel):
-    """Charges the time of a replica's step for the forward pass of a `shard_workload`."""
+    """Compute-time model that treats the whole training step of a sharded replica as one forward operation."""
 
     base: ComputeModel
     step_time: float
@@ -71,7 +74,10 @@ def composed_cost(
     compute_model: ComputeModel,
     framework: str = "eager",
 ) -> Cost:
-    """Return the mean step cost of a layout whose "dp_replicate" axis runs `replicate`; see `layout_cost`."""
+    """Estimate the mean step cost of a sharded model whose replicas are synchronized by the strategy `replicate`.
+
+    See `layout_cost` for the other arguments.
+    """
     if not replicate.has_analytical_model:
         raise StrategyError(
             f"replicate={replicate} cannot be predicted, because {replicate.name} has no analytical model.\n"

@@ -40,12 +40,12 @@ from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
 _DTYPES = {1: torch.uint8, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
-_GroupKey = tuple[MeshAxes, tuple[int, ...], bool]
-"""The axes and stages of a process group, and whether it serves asynchronous collectives."""
+_ProcessGroupKey = tuple[MeshAxes, tuple[int, ...], bool]
+"""Identifies a process group by its mesh axes, pipeline stages and whether its collectives are asynchronous."""
 
 
 class ReplayWorker(Worker):
-    """Charges the operators of this rank's step graph and issues its collectives, without any model.
+    """Simulates a rank's step without a model, by advancing the clock per operator and issuing its collectives.
 
     Unlike the analytical schedule, the simulator adds contention between streams, stragglers and faults.
 
@@ -81,13 +81,13 @@ class ReplayWorker(Worker):
         return StepResult(None, samples)
 
     def replay(self, samples: int) -> None:
-        """Run the graph of one step on a local batch of `samples` samples."""
+        """Simulate the compute and communication of one training step on a local batch of `samples` samples."""
         sends, workers = list[dist.Work](), self._ctx.workers
-        for node in _program(self.local_model, self._stage, samples):
+        for node in _stage_nodes_to_replay(self.local_model, self._stage, samples):
             if isinstance(node, OpCostSequence):
                 charge_op_costs(node)
             elif isinstance(node, MeshCollective):
-                _issue(node, self._groups[node.axes, node.stages, False])
+                _issue_collective(node, self._groups[node.axes, node.stages, False])
             elif isinstance(node, AsyncCollective):
                 self._start(node)
             elif isinstance(node, WaitEvent):
@@ -106,7 +106,7 @@ class ReplayWorker(Worker):
 
         def run(group: dist.ProcessGroup) -> None:
             wait_for_input()
-            _issue(node.collective, group)
+            _issue_collective(node.collective, group)
             done.put(None)
 
         self._streams[node.collective.axes].start(function=run)
@@ -124,11 +124,14 @@ class ReplayWorker(Worker):
 
 
 class ComposedReplayWorker(TaskWorker):
-    """Runs the strategy `replicate` on this rank's shards, with the step of its replica as the forward pass."""
+    """Simulates the timing of a sharded model whose replicas are synchronized by a strategy such as DiLoCo.
+
+    That strategy, `replicate`, sees this rank's shards as the model and the replica's whole step as the forward pass.
+    """
 
     def __init__(self, ctx: Context, task: Task, layout: ParallelLayout, framework: str, replicate: Strategy) -> None:
         self._replica = ReplayWorker(ctx, task, layout, framework, REPLICATE_AXES)
-        shards = _ShardTask(self._replica, layout.index(ctx.rank, ("pp",)))
+        shards = _ReplicaShardTask(self._replica, layout.index(ctx.rank, ("pp",)))
         super().__init__(replica_context(ctx, layout.groups(REPLICATE_AXES)), shards, replicate.attach)
 
     def close(self) -> None:
@@ -136,7 +139,7 @@ class ComposedReplayWorker(TaskWorker):
         self._replica.close()
 
 
-class _ShardTask(WorkloadTask):
+class _ReplicaShardTask(WorkloadTask):
     def __init__(self, replica: ReplayWorker, stage: int) -> None:
         super().__init__(shard_workload(replica.local_model, stage))
         self._replica = replica
@@ -147,8 +150,8 @@ class _ShardTask(WorkloadTask):
 
 
 @lru_cache(maxsize=128)
-def _program(model: PartitionedModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
-    """Return a stage's nodes without allocations, and with consecutive operators merged."""
+def _stage_nodes_to_replay(model: PartitionedModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
+    """Return the compute and communication ops of a pipeline stage's step, with consecutive compute ops merged."""
     program, pending, sequences = list[GraphNode | OpCostSequence](), list[OpCost](), dict[Hashable, OpCostSequence]()
     for node in (*build_step_graph(model, stage, samples).nodes, WaitEvent(None)):
         if isinstance(node, OpCost):
@@ -162,11 +165,11 @@ def _program(model: PartitionedModel, stage: int, samples: int) -> list[GraphNod
 
 
 @lru_cache(maxsize=4)
-def _process_groups(model: PartitionedModel) -> list[tuple[_GroupKey, list[int]]]:
+def _process_groups(model: PartitionedModel) -> list[tuple[_ProcessGroupKey, list[int]]]:
     """Return the process groups of all stages, since every rank must take part in creating each."""
-    layout, spans = model.layout, dict[tuple[_GroupKey, tuple[int, ...]], None]()
+    layout, spans = model.layout, dict[tuple[_ProcessGroupKey, tuple[int, ...]], None]()
     for stage in range(layout.pp):
-        for node in _program(model, stage, layout.num_microbatches):
+        for node in _stage_nodes_to_replay(model, stage, layout.num_microbatches):
             call = node.collective if isinstance(node, AsyncCollective) else node
             if isinstance(call, MeshCollective):
                 spans[(call.axes, call.stages, call is not node), call.stages or (stage,)] = None
@@ -179,7 +182,7 @@ def _buffer(nbytes: int, element_size: int) -> Tensor:
         return torch.empty(nbytes // element_size, dtype=_DTYPES[element_size], device="meta")
 
 
-def _issue(call: MeshCollective, group: dist.ProcessGroup) -> None:
+def _issue_collective(call: MeshCollective, group: dist.ProcessGroup) -> None:
     shard = _buffer(call.nbytes // group.size(), call.element_size)
     full = _buffer(shard.nbytes * group.size(), call.element_size)
     if call.kind == "all_reduce":

@@ -49,7 +49,7 @@ from geartrain.training.task.definition import Task
 _PUSH_TAG, _PULL_TAG, _CONTROL_TAG, _ACK_TAG, _SHUTDOWN_TAG = 1, 2, 3, 4, 5
 
 _WORKER_PUSHED, _WORKER_PAUSED, _WORKER_FINISHED, _WORKER_LEFT, _WORKER_LOST = 0, 1, 2, 3, 4
-"""Worker events seen by the server: a gradient, one of three control codes, or a lost connection."""
+"""Events seen by the parameter server: a worker sent a gradient, paused, finished, left early or was lost."""
 
 StalePolicy = Literal["drop", "block"]
 AsyncSendRecvFn = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
@@ -74,11 +74,16 @@ class AsyncServerConfig:
     blocking: bool = False
 
     def staleness_bound(self, num_workers: int) -> int:
-        """Return `max_staleness` or, if it is None, the staleness of round-robin workers, in updates."""
+        """Return the largest gradient staleness to expect, in server updates.
+
+        This is `max_staleness` if set, and otherwise the staleness that results when workers take turns.
+        """
         return -(-num_workers // self.grads_per_update) - 1 if self.max_staleness is None else self.max_staleness
 
     def check(self, strategy: Strategy, num_workers: int) -> AsyncServerConfig:
-        """Return self, or raise `StrategyError` if the policy cannot be met with `num_workers`."""
+        """Return self, or raise `StrategyError` if `grads_per_update` or `max_staleness` is infeasible for
+        `num_workers`.
+        """
         grads_per_update, bound = self.grads_per_update, self.max_staleness
         if grads_per_update > num_workers:
             raise StrategyError(
@@ -150,12 +155,12 @@ class ModelHistory:
 
 
 def single_server_roles() -> Roles:
-    """Return roles with one server on a dedicated node."""
+    """Declare one parameter server, on a node of its own, in addition to the workers."""
     return Roles((ServicePlacement("server"),))
 
 
 def build_flat_model(ctx: Context, task: Task) -> tuple[torch.nn.Module, BucketLayout, Tensor]:
-    """Build the model and return it with its one-bucket layout and the flat tensor backing it."""
+    """Build the model with its trainable parameters as views of one flat tensor. Return `(model, layout, flat)`."""
     model = task.build_model(ctx.seed).to(ctx.device)
     layout = shard_layout(model, 1, "even")
     return model, layout, flatten_parameters(layout)
@@ -171,7 +176,7 @@ class AsyncServerStrategy(Strategy):
 
     @abstractmethod
     def server_config(self, num_workers: int) -> AsyncServerConfig:
-        """Return the server's policy. Raise `StrategyError` if the options do not suit `num_workers`."""
+        """Return the server's gradient batching and staleness rules, or raise `StrategyError` if they cannot be met."""
 
     @abstractmethod
     def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
@@ -218,7 +223,7 @@ class AsyncServerClient:
     def pause(self) -> None:
         """Notify the server that this worker will not push until all workers have paused."""
         self._send_control(_WORKER_PAUSED)
-        wait_all(post_recv(_control_tensor(self._ctx), self._server, self._control_group, _ACK_TAG))
+        wait_all(post_recv(_control_message_tensor(self._ctx), self._server, self._control_group, _ACK_TAG))
 
     def finish(self) -> None:
         """Wait for all workers to finish and receive the final model."""
@@ -229,13 +234,13 @@ class AsyncServerClient:
     def close(self) -> None:
         if not self._finished:
             self._send_control(_WORKER_LEFT)
-        wait_all(post_send(_control_tensor(self._ctx), self._server, self._shutdown_group, _SHUTDOWN_TAG))
+        wait_all(post_send(_control_message_tensor(self._ctx), self._server, self._shutdown_group, _SHUTDOWN_TAG))
 
     def _pull(self) -> None:
         wait_all(post_recv(self._flat, self._server, self._ctx.everyone, _PULL_TAG))
 
     def _send_control(self, code: int) -> None:
-        wait_all(post_send(_control_tensor(self._ctx, code), self._server, self._control_group, _CONTROL_TAG))
+        wait_all(post_send(_control_message_tensor(self._ctx, code), self._server, self._control_group, _CONTROL_TAG))
 
 
 class AsyncServerWorker(Worker):
@@ -327,19 +332,19 @@ class AsyncServerService(Service):
         ctx.spawn(self._serve, "serve", daemon=True)
         if not self._config.blocking:
             ctx.spawn(self._send_replies, "replies", daemon=True)
-        codes = [_control_tensor(ctx) for _ in range(ctx.num_workers)]
+        codes = [_control_message_tensor(ctx) for _ in range(ctx.num_workers)]
         for end in [post_recv(code, worker, self._shutdown_group, _SHUTDOWN_TAG) for worker, code in enumerate(codes)]:
-            _try_wait(end)
+            _wait_unless_worker_lost(end)
 
     def _receive_pushes(self, worker: int) -> None:
         gradient, group = self._pushed[worker], self._ctx.everyone
-        while _try_wait(_try_start_transfer(post_recv, gradient, worker, group, _PUSH_TAG)):
+        while _wait_unless_worker_lost(_try_start_transfer(post_recv, gradient, worker, group, _PUSH_TAG)):
             self._events.put((worker, _WORKER_PUSHED))
         self._events.put((worker, _WORKER_LOST))
 
     def _receive_control(self, worker: int) -> None:
-        code = _control_tensor(self._ctx)
-        while _try_wait(_try_start_transfer(post_recv, code, worker, self._control_group, _CONTROL_TAG)):
+        code = _control_message_tensor(self._ctx)
+        while _wait_unless_worker_lost(_try_start_transfer(post_recv, code, worker, self._control_group, _CONTROL_TAG)):
             self._events.put((worker, int(code.item())))
 
     def _serve(self) -> None:
@@ -348,26 +353,28 @@ class AsyncServerService(Service):
             if event == _WORKER_PUSHED:
                 self._training.add(worker)
                 self._waiting.append(worker)
-                self._drop_stale()
+                self._drop_stale_gradients()
             else:
-                self._mark_inactive(worker, event)
+                self._mark_worker_inactive(worker, event)
             while group := self._workers_for_next_update():
                 self._apply_worker_gradients(group)
-                self._drop_stale()
+                self._drop_stale_gradients()
             if not self._training:
                 self._end_step()
                 all_workers = set(range(self._ctx.num_workers))
                 self._training = all_workers - self._finishing - self._gone  # Resume once all have paused.
             if event == _WORKER_PAUSED:
-                _try_wait(
-                    _try_start_transfer(post_send, _control_tensor(self._ctx), worker, self._control_group, _ACK_TAG)
+                _wait_unless_worker_lost(
+                    _try_start_transfer(
+                        post_send, _control_message_tensor(self._ctx), worker, self._control_group, _ACK_TAG
+                    )
                 )
             if len(self._finishing | self._gone) == self._ctx.num_workers:
                 for finished in sorted(self._finishing):
                     self._reply(finished)
                 self._finishing.clear()
 
-    def _mark_inactive(self, worker: int, event: int) -> None:
+    def _mark_worker_inactive(self, worker: int, event: int) -> None:
         """Stop expecting pushes from a worker that paused, finished, left or was lost."""
         self._training.discard(worker)
         if event == _WORKER_FINISHED:
@@ -381,11 +388,14 @@ class AsyncServerService(Service):
     def _staleness(self, worker: int) -> int:
         return self._version - self._versions[worker]
 
-    def _drop_stale(self) -> None:
-        """Discard gradients beyond `max_staleness`. In "block" mode only a pause makes them that old."""
+    def _drop_stale_gradients(self) -> None:
+        """Discard queued gradients that are more than `max_staleness` updates old, and reply to their workers.
+
+        With `on_stale="block"`, this happens only after a worker has paused.
+        """
         bound = self._config.max_staleness
         for worker in [] if bound is None else [w for w in self._waiting if self._staleness(w) > bound]:
-            self._complete_push(worker, self._dropped, self._staleness(worker))
+            self._log_staleness_and_reply(worker, self._dropped, self._staleness(worker))
 
     def _workers_for_next_update(self) -> list[int]:
         """Return the sorted workers whose gradients form the next update, or `[]` if it must wait."""
@@ -396,7 +406,7 @@ class AsyncServerService(Service):
         return sorted(oldest) if self._keeps_staleness_bound(oldest) else []
 
     def _keeps_staleness_bound(self, group: Sequence[int]) -> bool:
-        """Return whether all other workers can meet the staleness bound after an update with `group`."""
+        """Return whether applying the gradients of the workers `group` lets all others stay within `max_staleness`."""
         config = self._config
         all_waiting = len(self._waiting) == len(self._training)
         if config.on_stale != "block" or config.max_staleness is None or all_waiting:
@@ -417,10 +427,10 @@ class AsyncServerService(Service):
         self._optimizer.apply(stalenesses)
         self._version += 1
         for worker, staleness in zip(group, stalenesses, strict=True):
-            self._complete_push(worker, self._used, staleness)
+            self._log_staleness_and_reply(worker, self._used, staleness)
 
-    def _complete_push(self, worker: int, log: list[int], staleness: int) -> None:
-        """Record a waiting worker's staleness in `log` and reply to it."""
+    def _log_staleness_and_reply(self, worker: int, log: list[int], staleness: int) -> None:
+        """Finish handling a worker's gradient: append its staleness to `log` and send back the current parameters."""
         self._begin_step()
         log.append(staleness)
         self._unscheduled += 1
@@ -448,10 +458,14 @@ class AsyncServerService(Service):
 
     def _send(self, worker: int) -> None:
         # The receiving tasks report lost workers.
-        _try_wait(_try_start_transfer(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL_TAG))
+        _wait_unless_worker_lost(
+            _try_start_transfer(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL_TAG)
+        )
 
     def _begin_step(self) -> None:
-        """Open a step in the server's log if needed, first closing one that has as many replies as workers."""
+        """Start a new step in the server's log if needed. A logged step covers as many gradients as there are
+        workers.
+        """
         if len(self._used) + len(self._dropped) == self._ctx.num_workers:
             self._end_step()
         if not self._in_step:
@@ -496,7 +510,7 @@ def _try_start_transfer(
         return []
 
 
-def _try_wait(works: Sequence[dist.Work]) -> bool:
+def _wait_unless_worker_lost(works: Sequence[dist.Work]) -> bool:
     """Wait for `works`. Return False if there are none or the worker is lost.
 
     Simulated ranks raise other errors and never count as lost.
@@ -508,13 +522,13 @@ def _try_wait(works: Sequence[dist.Work]) -> bool:
     return bool(works)
 
 
-def _control_tensor(ctx: Context, code: int = 0) -> Tensor:
-    """Return a one-element tensor holding `code`. It has real data even in a run on meta tensors."""
+def _control_message_tensor(ctx: Context, code: int = 0) -> Tensor:
+    """Return a one-element message that holds the control `code`. It has real data even in a run on meta tensors."""
     return torch.full((1,), float(code), device="cpu" if ctx.uses_meta_tensors else ctx.device)
 
 
 def _new_control_group(ctx: Context) -> dist.ProcessGroup:
-    """Create a group of all ranks. Each kind of control message needs its own for its listener."""
+    """Create a process group of all ranks for one kind of control message, so that a thread can block on it alone."""
     group = ctx.group(range(ctx.world_size))
     assert group is not None, "every rank is in it"
     return group

@@ -101,7 +101,7 @@ def async_server_step_cost(
 
 
 def _server_memory(config: AsyncServerConfig, workload: Workload, workers: int, state_bytes: int) -> dict[str, int]:
-    """Return server bytes by category, with a gradient per worker, their sum and any reply copies."""
+    """Return the parameter server's memory in bytes by category, including per-worker gradient and reply buffers."""
     nbytes = workload.gradient_bytes
     replies = 0 if config.blocking else workers * nbytes
     return cost_terms.server_memory(

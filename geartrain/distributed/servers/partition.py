@@ -20,7 +20,7 @@ from geartrain.training.core.buckets import BucketLayout, even_split_offsets, tr
 from geartrain.training.core.optimizer_shardability import OptimizerScope
 
 PartitionFn = Callable[[Sequence[int], int], "ServerPartition"]
-"""Maps the element count of each tensor and the bytes per element to a `ServerPartition`."""
+"""Function that splits a model across parameter servers, given each tensor's numel and the bytes per element."""
 
 
 def rack_workers(rack: int, num_racks: int, num_workers: int) -> range:
@@ -75,7 +75,7 @@ class ServerPartition:
 
     @property
     def chunk_push_order(self) -> range:
-        """Chunk indices in the order they are pushed and served."""
+        """Indices of the parameter chunks, in the order in which workers send their gradients to the servers."""
         return range(len(self.sizes))[:: -1 if self.overlap else 1]
 
     @property
@@ -83,18 +83,18 @@ class ServerPartition:
         return self.num_servers // self.num_racks
 
     def chunk_owner(self, chunk: int) -> int:
-        """Return the server that updates `chunk`."""
+        """Return the index of the parameter server that runs the optimizer for the parameter chunk `chunk`."""
         return chunk % self.num_servers
 
     def rack_server(self, chunk: int, rack: int) -> int:
-        """Return the server to which the workers of `rack` push `chunk`. In one rack this is the owner."""
+        """Return the server in `rack` to which that rack's workers send the gradients of parameter chunk `chunk`."""
         return rack * self.servers_per_rack + chunk % self.servers_per_rack
 
     def rack_of(self, server: int) -> int:
         return server // self.servers_per_rack
 
     def workers(self, rack: int, num_workers: int) -> range:
-        """The workers of a rack."""
+        """Return the ranks of the workers in `rack`."""
         return rack_workers(rack, self.num_racks, num_workers)
 
     def owned_chunks(self, server: int) -> list[int]:
@@ -102,7 +102,9 @@ class ServerPartition:
         return [chunk for chunk in self.chunk_push_order if self.sizes[chunk] and self.chunk_owner(chunk) == server]
 
     def relayed_chunks(self, server: int) -> list[int]:
-        """Return the chunks that `server` sums for its rack and forwards to their owners, in order."""
+        """Return the parameter chunks whose gradients `server` sums for its rack and forwards to another rack
+        to apply.
+        """
         rack = self.rack_of(server)
         received = [
             chunk for chunk in self.chunk_push_order if self.sizes[chunk] and self.rack_server(chunk, rack) == server
@@ -116,7 +118,7 @@ class ServerPartition:
 
     @property
     def optimizer_scope(self) -> OptimizerScope:
-        """What this partition requires of the optimizer."""
+        """The granularity at which the servers split the optimizer: whole "model", by "tensor" or by "element"."""
         if len(self.sizes) == 1:
             return "model"
         return "tensor" if self.mode == "tensors" else "element"

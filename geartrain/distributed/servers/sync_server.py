@@ -98,10 +98,12 @@ class SyncServerWorker(Worker):
         self._control = _control_group(ctx)
 
     def _push_and_pull_chunk(self, chunk: Bucket) -> None:
-        """Start sending a chunk's gradient and receiving its new values."""
+        """Start sending a gradient chunk to its parameter server and receiving the updated parameters."""
         server = self._ctx.num_workers + self._partition.rack_server(chunk.index, self._rack)
-        self._works += post_send(chunk.flat, server, self._ctx.everyone, _push_tag(chunk.index))
-        self._works += post_recv(self._recv_views[chunk.index], server, self._ctx.everyone, _pull_tag(chunk.index))
+        self._works += post_send(chunk.flat, server, self._ctx.everyone, _gradient_message_tag(chunk.index))
+        self._works += post_recv(
+            self._recv_views[chunk.index], server, self._ctx.everyone, _parameter_message_tag(chunk.index)
+        )
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
@@ -130,7 +132,10 @@ class SyncServerWorker(Worker):
 
 
 class SyncServerService(Service):
-    """Server that updates its own chunks and relays others between its rack and their owners.
+    """Synchronous parameter server that sums gradients and runs the optimizer for its chunks of the model.
+
+    With several racks, it also relays gradients and parameters between its rack's workers and the servers of other
+    racks.
 
     One background task receives each ordered message stream, and another handles chunks as they arrive.
     """
@@ -150,7 +155,7 @@ class SyncServerService(Service):
             chunk: [torch.empty_like(value) for _ in self._workers] for chunk, value in self._values.items()
         }
         # The rack's sum is accumulated in its first worker's buffer.
-        self._sums = {chunk: self._rack_sums(chunk) for chunk in self._owned}
+        self._sums = {chunk: self._per_rack_gradient_buffers(chunk) for chunk in self._owned}
         shards = {chunk: (self._values[chunk], self._pushed[chunk][0]) for chunk in self._owned}
         norm_group = _grad_norm_group(ctx, task, partition)
         self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_scope, norm_group)
@@ -158,7 +163,7 @@ class SyncServerService(Service):
         self._num_summed = 0  # chunks in this step, owned or relayed
         self._events, self._control = ctx.queue(), _control_group(ctx)
 
-    def _rack_sums(self, chunk: int) -> list[Tensor]:
+    def _per_rack_gradient_buffers(self, chunk: int) -> list[Tensor]:
         """Return one buffer per rack for that rack's gradient sum."""
         local_sum, racks = self._pushed[chunk][0], range(self._partition.num_racks)
         return [local_sum if rack == self._rack else torch.empty_like(local_sum) for rack in racks]
@@ -186,7 +191,9 @@ class SyncServerService(Service):
                 self._events.put((handler, chunk))
 
     def _serve(self, events_per_step: int) -> None:
-        """Handle events forever, logging one step per `events_per_step` events."""
+        """Process arriving gradient and parameter chunks forever. Every `events_per_step` of them are logged as
+        a step.
+        """
         while True:
             handler, chunk = self._events.get()
             step, self._step = self._step, self._step + 1  # Advance before replying, so that a checkpoint sees it.
@@ -199,18 +206,22 @@ class SyncServerService(Service):
             self._ctx.mark_step(step, "end")
 
     def _update(self, chunk: int) -> list[dist.Work]:
-        """Sum over the rack's workers, then over the racks; update, and send the new values."""
+        """Sum a parameter chunk's gradients over workers and racks, step the optimizer, and start sending the result.
+
+        An update that needs all gradients, as with clipping, is postponed until the step's last chunk.
+        """
         add_in_order(self._pushed[chunk], into=0)
         add_in_order(self._sums[chunk], into=self._rack)
         if self._needs_all_gradients:
-            return self._count_summed_chunk()
+            return self._finish_step_if_last_chunk()
         self._optimizer.apply_to_shard(chunk)
-        return self._count_summed_chunk() + self._send_parameters(chunk)
+        return self._finish_step_if_last_chunk() + self._send_parameters(chunk)
 
-    def _count_summed_chunk(self) -> list[dist.Work]:
-        """After the step's last chunk, apply a delayed update and advance the schedule.
+    def _finish_step_if_last_chunk(self) -> list[dist.Work]:
+        """Count one summed gradient chunk. After the last, run any postponed update and advance the LR schedule.
 
-        Relayed chunks count too: their owners need them before they can join the all-reduce of the norm.
+        Chunks relayed to other servers count too, because those servers need them before they can all-reduce the
+        gradient norm.
         """
         self._num_summed = (self._num_summed + 1) % len(self._values)
         if self._num_summed:
@@ -223,17 +234,19 @@ class SyncServerService(Service):
 
     def _send_parameters(self, chunk: int) -> list[dist.Work]:
         remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
-        return self._send(self._values[chunk], remote_servers, _pull_tag(chunk)) + self._send_to_workers(chunk)
+        return self._send(self._values[chunk], remote_servers, _parameter_message_tag(chunk)) + self._send_to_workers(
+            chunk
+        )
 
     def _relay_rack_gradient_sum(self, chunk: int) -> list[dist.Work]:
         add_in_order(self._pushed[chunk], into=0)
         return (
-            self._send(self._pushed[chunk][0], [self._chunk_owner_rank(chunk)], _push_tag(chunk))
-            + self._count_summed_chunk()
+            self._send(self._pushed[chunk][0], [self._chunk_owner_rank(chunk)], _gradient_message_tag(chunk))
+            + self._finish_step_if_last_chunk()
         )
 
     def _send_to_workers(self, chunk: int) -> list[dist.Work]:
-        return self._send(self._values[chunk], self._workers, _pull_tag(chunk))
+        return self._send(self._values[chunk], self._workers, _parameter_message_tag(chunk))
 
     def _send(self, tensor: Tensor, ranks: Iterable[int], tag: int) -> list[dist.Work]:
         return [work for rank in ranks for work in post_send(tensor, rank, self._ctx.everyone, tag)]
@@ -243,16 +256,16 @@ class SyncServerService(Service):
         return [work for tensor, rank in pairs for work in post_recv(tensor, rank, self._ctx.everyone, tag)]
 
     def _receive_pushes(self, chunk: int) -> list[dist.Work]:
-        return self._receive(self._pushed[chunk], self._workers, _push_tag(chunk))
+        return self._receive(self._pushed[chunk], self._workers, _gradient_message_tag(chunk))
 
     def _receive_gradients(self, chunk: int) -> list[dist.Work]:
-        """Post receives for this rack's gradients and the other racks' sums."""
+        """Start receiving a chunk's gradients from this rack's workers, and its gradient sums from the other racks."""
         sums = [self._sums[chunk][rack] for rack in self._other_racks]
         remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
-        return self._receive_pushes(chunk) + self._receive(sums, remote_servers, _push_tag(chunk))
+        return self._receive_pushes(chunk) + self._receive(sums, remote_servers, _gradient_message_tag(chunk))
 
     def _receive_parameters(self, chunk: int) -> list[dist.Work]:
-        return self._receive([self._values[chunk]], [self._chunk_owner_rank(chunk)], _pull_tag(chunk))
+        return self._receive([self._values[chunk]], [self._chunk_owner_rank(chunk)], _parameter_message_tag(chunk))
 
     def _rack_server_rank(self, chunk: int, rack: int) -> int:
         """Return the rank of the server that handles `chunk` for `rack`."""
@@ -279,13 +292,13 @@ class SyncServerService(Service):
         self._optimizer.load_state_dict(state["update"])
 
 
-def _push_tag(chunk: int) -> int:
+def _gradient_message_tag(chunk: int) -> int:
     """Return the message tag for a chunk's gradients."""
     return _SHUTDOWN_TAG + 1 + 2 * chunk
 
 
-def _pull_tag(chunk: int) -> int:
-    """Return the message tag for a chunk's new values."""
+def _parameter_message_tag(chunk: int) -> int:
+    """Return the tag of the message in which a server sends the updated parameters of `chunk`."""
     return _SHUTDOWN_TAG + 2 + 2 * chunk
 
 
@@ -297,7 +310,10 @@ def _control_group(ctx: Context) -> dist.ProcessGroup:
 
 
 def _grad_norm_group(ctx: Context, task: Task, partition: ServerPartition) -> dist.ProcessGroup | None:
-    """Create the group of the servers that own chunks, if the task clips gradients. Call on all ranks."""
+    """Create the process group in which the servers all-reduce the gradient norm for clipping. Call on all ranks.
+
+    Returns None if the task does not clip, or if one server holds all parameters.
+    """
     owners = sorted(
         {ctx.num_workers + partition.chunk_owner(chunk) for chunk, size in enumerate(partition.sizes) if size}
     )

@@ -25,7 +25,7 @@ from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.workload.spec import Workload
 
 _MAX_MODELED_CHUNKS = 256
-"""Chosen limit on individually modeled chunks. More are approximated by this many larger ones."""
+"""Most parameter chunks that the cost model times one by one. More are approximated by this many larger ones."""
 
 _ChunkFlows = Mapping[tuple[int, int], Sequence[TransferSpec]]
 """Network transfers, keyed by `(parameter chunk, rack)`."""
@@ -46,7 +46,7 @@ def sync_server_step_cost(
     workers, element_size, servers = placement.num_workers, workload.element_size, range(partition.num_servers)
     sizes = [_chunks_numel(partition, partition.owned_chunks(server)) * element_size for server in servers]
     memory = [_server_memory(partition, server, workload, workers) for server in servers]
-    end, server_time, comm_time = _exchange_times(partition, workload, placement, compute, compute_model)
+    end, server_time, comm_time = _push_update_pull_times(partition, workload, placement, compute, compute_model)
     exposed = end - compute.forward_backward - server_time
     notes = [f"largest shard {max(sizes)} of {sum(sizes)} bytes; the servers' updates are wait"]
     if partition.overlap:
@@ -79,7 +79,7 @@ def _chunks_numel(partition: ServerPartition, chunks: Sequence[int]) -> int:
 
 
 def _server_traffic(server: int, partition: ServerPartition, num_workers: int, element_size: int) -> Traffic:
-    """Return a server's traffic: new values to its workers and other racks, and relayed sums."""
+    """Return the bytes and messages that a parameter server sends per step: new parameters and relayed gradients."""
     rack_size = len(partition.workers(partition.rack_of(server), num_workers))
     owned, relayed = partition.owned_chunks(server), partition.relayed_chunks(server)
     owned_fanout, relayed_fanout = rack_size + partition.num_racks - 1, rack_size + 1
@@ -90,7 +90,7 @@ def _server_traffic(server: int, partition: ServerPartition, num_workers: int, e
     )
 
 
-def _exchange_times(
+def _push_update_pull_times(
     partition: ServerPartition,
     workload: Workload,
     placement: Placement,
@@ -184,7 +184,7 @@ def _chunk_update_time(
     placement: Placement,
     compute_model: ComputeModel,
 ) -> float:
-    """Return the seconds the owner takes to sum a chunk's gradients and update it."""
+    """Return the seconds a parameter server takes to sum one chunk's gradients and run the optimizer on it."""
     server, numel = partition.chunk_owner(chunk), partition.sizes[chunk]
     rank = placement.num_workers + server
     adds = len(partition.workers(partition.rack_of(server), placement.num_workers)) + partition.num_racks - 2
@@ -193,7 +193,7 @@ def _chunk_update_time(
 
 
 def _worker_memory(partition: ServerPartition, workload: Workload, samples: int, server: int) -> dict[str, int]:
-    """Return a worker's bytes by category, including `server` bytes for a colocated server."""
+    """Return a worker's memory in bytes by category, including `server` bytes for a parameter server on its device."""
     gradients: GradientStorage = "kept" if partition.overlap else "moved"
     memory = cost_terms.worker_memory(workload, samples, optimizer=0.0, gradients=gradients)
     if partition.overlap:
@@ -204,7 +204,7 @@ def _worker_memory(partition: ServerPartition, workload: Workload, samples: int,
 
 
 def _server_memory(partition: ServerPartition, server: int, workload: Workload, num_workers: int) -> dict[str, int]:
-    """Return a server's bytes by category, covering both owned and relayed chunks."""
+    """Return a parameter server's memory in bytes by category, including buffers for chunks it relays between racks."""
     element_size, rack_size = workload.element_size, len(partition.workers(partition.rack_of(server), num_workers))
     owned, relayed = (
         _chunks_numel(partition, chunks) * element_size

@@ -22,7 +22,7 @@ _BANDWIDTH_REPLY_STRUCT = struct.Struct("d")
 
 @dataclass(frozen=True)
 class ProbeEndpoint:
-    """The address and port of a machine's probe server."""
+    """The address and port on which a machine accepts connection and bandwidth tests."""
 
     address: str
     port: int
@@ -96,7 +96,7 @@ def measure_bandwidth(endpoint: ProbeEndpoint) -> tuple[float, float]:
 
 
 def _send_stream(sock: socket.socket) -> None:
-    """Send data for a fixed duration, then close the sending side."""
+    """Send filler data for the duration of a bandwidth test, then close the socket's sending side."""
     chunk, deadline = bytes(_CHUNK_BYTES), time.monotonic() + _BANDWIDTH_TEST_SECONDS
     while time.monotonic() < deadline:
         sock.sendall(chunk)

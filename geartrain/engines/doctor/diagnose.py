@@ -38,7 +38,7 @@ class DoctorReport:
 
     @property
     def problems(self) -> list[str]:
-        """One message for each detected problem."""
+        """One message for each configuration or network problem found on the machines."""
         return find_problems(self.machines, self.unreachable, self.bandwidths)
 
     def as_json(self) -> dict[str, Any]:
@@ -107,7 +107,7 @@ class _MachineCheck:
     def _measure_pairwise_bandwidth(
         self, endpoints: Sequence[ProbeEndpoint], unreachable: Mapping[tuple[int, int], str]
     ) -> dict[tuple[int, int], float]:
-        """Measure the bandwidth between all pairs of machines in bytes/s, in rounds."""
+        """Measure the bandwidth in bytes/s between all pairs of machines, testing disjoint pairs concurrently."""
         bandwidths: dict[tuple[int, int], float] = {}
         for round_index, pairs in enumerate(round_robin_pairs(self._num_machines)):
             local: list[Any] = []

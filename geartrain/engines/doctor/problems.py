@@ -72,7 +72,7 @@ def _interface_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tu
 
 
 def _port_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tuple[int, int], str]) -> Iterator[str]:
-    """Report blocked ports. An isolated machine is reported once, ignoring its outgoing failures."""
+    """Yield a message for each blocked connection between machines, or just one for a machine that nobody reaches."""
     isolated, misconfigured = (
         _isolated_machines(len(machines), unreachable),
         _machines_on_wrong_interface(machines, unreachable),
@@ -96,7 +96,7 @@ def _port_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tuple[i
 
 
 def _bandwidth_problems(machines: Sequence[MachineInfo], bandwidths: Mapping[tuple[int, int], float]) -> Iterator[str]:
-    """Report pairs far below the median bandwidth, or a machine if all its pairs are slow."""
+    """Yield a message for each pair of machines far below the median bandwidth, or for a machine slow to all peers."""
     measured = {pair: bandwidth for pair, bandwidth in bandwidths.items() if bandwidth > 0}
     median = statistics.median_high(measured.values()) if measured else 0.0
     slow = {pair: bandwidth for pair, bandwidth in measured.items() if bandwidth < _SLOW_LINK_FRACTION * median}

@@ -37,16 +37,16 @@ DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY = 
     "device_overslept",
     "device_late",
 )
-"""Names of the counters, in seconds, that `EmulatedAccelerator` adds to a rank's log."""
+"""Log keys for an emulated device's seconds of estimated compute, sleep, oversleep and delay by a slow host."""
 
 
-class _DeviceDeadline(threading.local):
+class _QueuedDeviceTime(threading.local):
     finish_time: float = 0.0
     charged_seconds: float = 0.0
 
 
 class EmulatedAccelerator:
-    """The emulated device of one rank. As in the simulator, its threads do not contend for it.
+    """Emulates one rank's accelerator by sleeping for estimated operator times. Threads do not contend for it.
 
     Args:
         op_times: Operator times on the device.
@@ -64,13 +64,13 @@ class EmulatedAccelerator:
         now: Callable[[], float],
     ) -> None:
         self._op_times, self._speed_sampler, self._counts, self._now = op_times, speed_sampler, counts, now
-        self._deadline, self._lock, self._costs = _DeviceDeadline(), threading.Lock(), OpCostCache()
+        self._deadline, self._lock, self._costs = _QueuedDeviceTime(), threading.Lock(), OpCostCache()
         for name in (DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY):
             counts[name] = 0.0
 
     @contextmanager
     def time_current_thread(self) -> Iterator[None]:
-        """Add the estimated time of this thread's operators to the emulated device within this context."""
+        """Within this context, count each operator of the calling thread as estimated work on the emulated device."""
         with _EmulatedTimingMode(self, self._costs):
             self._start_thread_timing()
             try:
@@ -105,7 +105,7 @@ class EmulatedAccelerator:
         deadline.charged_seconds += seconds
 
     def exclude_host_time(self, seconds: float) -> None:
-        """Postpone the emulated device's finish time by host seconds that must not count as device time."""
+        """Delay the emulated device by `seconds`, so that host overhead of that length does not overlap its work."""
         self._deadline.finish_time += seconds
 
     def wait_for_device(self) -> None:
@@ -125,7 +125,7 @@ class EmulatedAccelerator:
         self._deadline.finish_time, self._deadline.charged_seconds = time.monotonic(), 0.0
 
     def new_step(self) -> None:
-        """Resample the compute jitter for a new step."""
+        """Draw the random variation of the emulated device's speed for the next training step."""
         self._speed_sampler.resample()
 
     def _add_counters(self, charged: float, slept: float = 0.0, overslept: float = 0.0, lag: float = 0.0) -> None:
@@ -140,7 +140,7 @@ class EmulatedAccelerator:
 
 
 class _EmulatedTimingMode(DispatchMode):
-    """Dispatch mode that charges every operator of a thread to the emulated device."""
+    """Dispatch mode that adds each operator's estimated duration to the emulated accelerator's queued work."""
 
     def __init__(self, accelerator: EmulatedAccelerator, costs: OpCostCache) -> None:
         super().__init__()

@@ -26,7 +26,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.engines.launch.linux_syscalls import minimize_timer_slack
 
 MAX_RELAY_BANDWIDTH = 3e9 / 8
-"""Maximum bandwidth of a relayed link in bytes/s, including headers, based on the benchmark."""
+"""Highest link bandwidth in bytes/s, including headers, at which packets can be delayed in user space (measured)."""
 
 _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 _IFF_TAP, _NO_PACKET_INFO, _VNET_HEADER = 0x0002, 0x1000, 0x4000
@@ -75,7 +75,7 @@ class RelayDirection:
     delay_by_node: Mapping[int, float] = field(default_factory=dict)
 
     def delay(self, frame: bytes) -> float:
-        """Return the delay for `frame`, in seconds."""
+        """Return the seconds for which to hold an Ethernet frame, which may depend on its destination node."""
         if self.delay_by_node and frame[_ETHERTYPE_OFFSET : _ETHERTYPE_OFFSET + 2] == _ETHERTYPE_IPV4:
             return self.delay_by_node.get(frame[_DEST_NODE_BYTE_OFFSET], self.default_delay)
         return self.default_delay
@@ -83,7 +83,7 @@ class RelayDirection:
 
 @dataclass
 class RelayReport:
-    """Relay statistics: frame count, forwarding lag in seconds, dropped frames and CPU usage."""
+    """Statistics of the process that delays packets: frames forwarded and dropped, lateness in seconds, and CPU use."""
 
     num_frames: int = 0
     total_lag: float = 0.0

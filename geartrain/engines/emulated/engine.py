@@ -97,7 +97,7 @@ class EmulatedEngine(Engine):
         seed: int = 0,
         meta: bool = False,
     ) -> RunRecord:
-        """See `Engine.run`."""
+        """Run `main(ctx)` in one process per rank on an emulated network and return the logs. See `Engine.run`."""
         if meta:
             raise ConfigurationError(
                 "the emulated engine needs real tensors and cannot run with meta=True; "

@@ -1,4 +1,4 @@
-"""Builds a network plan from namespaces, bridges, shaped links and delays, and counts its traffic."""
+"""Builds an emulated network from Linux namespaces, bridges and rate-limited, delayed links, and counts its traffic."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from geartrain.perf.cluster.fault_schedule import LinkState
 
 SUBNET_PREFIX_LENGTH = 16
 NEGLIGIBLE_DELAY = 100e-6
-"""Delay in seconds up to which none is added, since the host's own path takes as long (heuristic)."""
+"""Link latency in seconds up to which no delay is emulated, since the kernel itself takes as long (heuristic)."""
 _MAX_DELAY_RATIO, _MIN_DELAY_RATIO, _DELAY_TOLERANCE_SECONDS = (
     1.25,
     0.9,
@@ -104,7 +104,7 @@ class EmulatedNetwork:
         set_hostname(hosts[host].hostname, addresses)
 
     def set_link_state(self, link: str, state: LinkState) -> None:
-        """Apply a fault state to a link. A state without faults restores its original settings."""
+        """Take an emulated link down or limit its bandwidth as `state` says, or restore it if there is no fault."""
         for edge, (end, bridge) in zip(self.plan.edges, self._interface_pairs, strict=True):
             for netns, name, paths in (
                 (self._netns_of(edge), end, edge.uplink_paths),
@@ -269,7 +269,10 @@ class EmulatedNetwork:
         parent_end.recv()
 
     def _measure_base_delay(self) -> float:
-        """Measure the host's own latency in seconds over half a route, through the relay with no delay added."""
+        """Return half the one-way latency between two emulated hosts before any delay is added, in seconds.
+
+        This overhead of the emulation is subtracted from the configured link delays.
+        """
         a, b, _ = min(self.plan.latencies, key=lambda entry: entry[2] if entry[2] > 0 else float("inf"))
         return self._ping(a, b).minimum / 2
 
@@ -303,7 +306,10 @@ class EmulatedNetwork:
 
 
 def _relay_delays(edge: EmulatedLink, base_delay: float) -> list[tuple[float, dict[int, float]]]:
-    """Return (default delay, delay by node) in seconds for both directions, less `base_delay`."""
+    """Return the seconds by which to delay packets in each direction of a link, as (default, by destination node).
+
+    The emulation's own latency, `base_delay`, is subtracted.
+    """
     delays = []
     for paths in (edge.uplink_paths, edge.downlink_paths):
         # If only one end adds delay, as in a matrix, subtract the other end's base delay too.

@@ -135,7 +135,10 @@ class NetworkPlan:
 
 
 def make_network_plan(placement: Placement) -> NetworkPlan:
-    """Return the network plan for `placement`. Raises `ConfigurationError` if it cannot be emulated."""
+    """Return the hosts, bridges and links that emulate the part of a cluster on which ranks are placed.
+
+    Raises `ConfigurationError` if the cluster cannot be emulated.
+    """
     topology = placement.cluster.topology
     if placement.num_nodes > MAX_NODES:
         raise ConfigurationError(
@@ -251,7 +254,7 @@ class _LinkBuilder:
     def _node_uplink(
         self, node: int, bridge: str, up: tuple[RateLimitedPath, ...], down: tuple[RateLimitedPath, ...]
     ) -> list[EmulatedLink]:
-        """Return a node's single uplink, behind a bridge if several of its devices are used."""
+        """Return the links that connect a node to its switch through one uplink, which its devices share."""
         hosts = self._hosts_of_node(node)
         if len(hosts) == 1:
             return [EmulatedLink(hosts[0].name, bridge, up, down, self._mtu)]

@@ -93,7 +93,7 @@ class EmulatedProgram:
 
 
 class EmulationHooks:
-    """Recorder hooks that drive the emulated accelerator and the per-step traffic counters."""
+    """Callbacks that keep an emulated accelerator in sync with its rank and count network traffic per training step."""
 
     def __init__(self, accelerator: EmulatedAccelerator | None, counter: NicCounter | None) -> None:
         self._accelerator, self._counter = accelerator, counter

@@ -62,7 +62,10 @@ def check_start_method(placement: Placement, start: StartMethod) -> None:
 def make_child_process_specs(
     network: NetworkHandle, placement: Placement, job: RankJob, prefix_output: bool, start: StartMethod
 ) -> Iterator[ChildProcessSpec]:
-    """Yield the processes of a run. With `prefix_output`, each rank has its own stdout and stderr."""
+    """Yield a description of each process to start for an emulated run.
+
+    With `prefix_output`, each rank has its own stdout and stderr, so that its lines can be labeled.
+    """
     host_by_rank, port = network.plan.host_by_rank, _next_port()
     master = network.info.addresses[host_by_rank[0]]
     if start == "torchrun":

@@ -5,11 +5,14 @@ from __future__ import annotations
 import socket
 
 supervisor_socket: socket.socket | None = None
-"""Socket to the supervisor, or None if this process was not forked by one."""
+"""Socket to the supervisor process that owns the emulated network, or None if it did not fork this process."""
 
 
 def signal_program_start() -> None:
-    """Block until the supervisor has read the link counters. One rank calls this once all have joined."""
+    """Tell the network supervisor to start counting link traffic, and wait until it does.
+
+    One rank calls this once all have joined, so that setup traffic is not counted.
+    """
     if supervisor_socket is not None:
         supervisor_socket.send(b"?")
         supervisor_socket.recv(1)

@@ -211,7 +211,7 @@ class _SupervisedRun:
             self._kill_at = time.monotonic() + self._request.grace_seconds
 
     def _on_program_start(self, start_socket: socket.socket) -> None:
-        """Start the fault schedule and reset the counters, so that setup traffic is excluded."""
+        """Start injecting link faults and counting link traffic when the user's program begins, after setup."""
         if start_socket.recv(1):
             self._link_faults.begin(time.monotonic())
             self._start_traffic, self._cpu_usage = self._network.link_traffic(), CpuUsageCounter()

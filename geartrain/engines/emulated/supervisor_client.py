@@ -51,7 +51,7 @@ class NetworkHandle:
 
 
 class SupervisorClient:
-    """Starts and controls a supervisor process, after removing the leftovers of stale runs.
+    """Starts and controls the supervisor process that owns the emulated networks, after cleaning up crashed runs.
 
     Args:
         modules: Modules that ranks need, preloaded once with the first request.
@@ -185,7 +185,10 @@ _supervisors: dict[tuple[int, tuple[str, ...]], SupervisorClient] = {}
 
 
 def get_supervisor(modules: Sequence[str] = ()) -> SupervisorClient:
-    """Return this process's supervisor, starting it if needed. It stops at exit or in `close_all_supervisors`."""
+    """Return a client for the process that owns the emulated networks, starting that process if needed.
+
+    It stops at exit or in `close_all_supervisors`.
+    """
     key = (os.getpid(), tuple(modules))
     if key not in _supervisors or not _supervisors[key].is_open:
         _supervisors[key] = SupervisorClient(modules)

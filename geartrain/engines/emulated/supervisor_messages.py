@@ -45,7 +45,7 @@ class BuildNetworkRequest:
 
 @dataclass(frozen=True)
 class RunChildrenRequest:
-    """Request to fork processes in a network. The reply is a `EmulatedRunResult`.
+    """Request to fork processes in an emulated network. The reply is an `EmulatedRunResult`.
 
     At least two file descriptors follow the request.
 
@@ -73,7 +73,7 @@ class EmulatedRunResult:
     """Exit statuses and network statistics of an emulated run.
 
     Attributes:
-        failed_exit_codes: Exit status, by index, of the processes that failed first; negative for a signal.
+        failed: Exit status, by index, of the processes that failed first; negative for a signal.
         link_traffic: (bytes, packets) per link since the program started, or since the run started if it never did.
         relay_stats: Statistics of the delay relay, if there is one.
         seconds: Duration of the program.

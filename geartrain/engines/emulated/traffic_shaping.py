@@ -31,7 +31,7 @@ _ETHERTYPE_IPV4 = 0x0800
 
 
 def gso_frame_bytes(bandwidth: float, mtu: int) -> int:
-    """Return the GSO frame size in bytes for `bandwidth` bytes/s: from two packets to 64 KiB."""
+    """Return the segmentation offload (GSO) frame size for a link of `bandwidth` bytes/s: two packets to 64 KiB."""
     if math.isinf(bandwidth):
         return _MAX_GSO_BYTES
     return int(min(max(bandwidth * MAX_GSO_FRAME_SECONDS, 2 * mtu), _MAX_GSO_BYTES))
@@ -150,7 +150,7 @@ def apply_link_state(
 
 
 def _leaf_qdisc_handle(index: int) -> int:
-    """Return the qdisc handle of the path with this 1-based index."""
+    """Return the Linux traffic control handle of the queue for an interface's `index`-th traffic class, from 1."""
     return (0x200 + index) << 16
 
 

@@ -1,4 +1,4 @@
-"""The secret of a launch, and TCP connections that are authenticated with it.
+"""TCP connections between the processes of a distributed job, authenticated with a shared secret.
 
 The handshake consists of three fixed-size messages:
 
@@ -147,7 +147,7 @@ def connect(address: tuple[str, int], secret: bytes, rank: int, timeout: float) 
 
 
 def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: float) -> list[SignedConnection]:
-    """Return an authenticated connection from each of `ranks`, in order. Other connections delay nothing.
+    """Accept an authenticated connection from each of `ranks`, returned in order. Unknown clients cannot block this.
 
     Raises:
         ConfigurationError: If a rank has not authenticated within `timeout` seconds.
@@ -168,7 +168,7 @@ def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: fl
 
 
 class _HandshakeServer:
-    """The server side of concurrent handshakes.
+    """Authenticates several incoming TCP connections concurrently against a shared secret.
 
     Attributes:
         pending: The bytes exchanged so far on each unauthenticated connection, oldest first.

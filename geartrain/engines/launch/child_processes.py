@@ -184,7 +184,10 @@ def configure_child_interpreters() -> Iterator[None]:
 
 
 def _start_with_parent_pipe(lifeline: Connection, target: Callable[..., object], *args: Any) -> None:
-    """Replace the parent sentinel of `multiprocessing`, which later forks of the parent would keep open."""
+    """Run `target` in a child process that detects its parent's exit through the pipe `lifeline`.
+
+    The pipe replaces the parent sentinel of `multiprocessing`, which later forks of the parent would keep open.
+    """
     parent = multiprocessing.parent_process()
     assert parent is not None
     with lifeline:
@@ -193,7 +196,7 @@ def _start_with_parent_pipe(lifeline: Connection, target: Callable[..., object],
 
 
 def child_main(target: Callable[..., object], *args: Any) -> None:
-    """Tie this new process to its parent and call `target(*args)`. This is the entry point of every child."""
+    """Arrange for this child process to die with its parent, then call `target(*args)`."""
     gc.freeze()  # A collection would write to every object, and so copy all memory shared with the parent.
     if os.getpgrp() != os.getpid():
         os.setpgid(0, 0)

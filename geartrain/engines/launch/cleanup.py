@@ -60,7 +60,7 @@ class RemovedRun:
 
 
 def run_registry_dir() -> Path:
-    """Return the directory of this user's run registry, creating it if needed."""
+    """Return the directory that lists this user's runs for cleanup after a crash, creating it if needed."""
     path = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir(), f"geartrain-emulated-{os.getuid()}")
     path.mkdir(mode=0o700, exist_ok=True)
     if path.lstat().st_uid != os.getuid():
@@ -84,7 +84,7 @@ def _run_folder_prefix(pid: int) -> str:
 
 
 def register_run(run: str, parent: int) -> Path:
-    """Register `run` as owned by process `parent` and return the path of its registry file."""
+    """Write a file noting that process `parent` owns `run`, for cleanup after a crash, and return its path."""
     path = run_registry_dir() / f"{run}.json"
     process = ProcessIdentity.from_pid(parent)
     assert process is not None, "a run has a parent"

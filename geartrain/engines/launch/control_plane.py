@@ -20,17 +20,17 @@ _NO_TIMEOUT = timedelta(days=365)
 
 
 def control_log_prefix(name: str) -> str:
-    """Return the store prefix of the control log `name`."""
+    """Return the key prefix under which the store holds the named log of coordination messages between ranks."""
     return f"ledger-{name}"
 
 
 def append_control_log_entry(store: Any, entry: ControlEntry) -> None:
-    """Append `entry` to the control log held in the prefixed `store`."""
+    """Append a coordination message to the log that all ranks share through the key-value `store`."""
     store.set(str(store.add("count", 1)), json.dumps(entry))
 
 
 class StoreControlLog(ControlLog):
-    """Control log in a store, totally ordered by an atomic counter.
+    """Append-only log of coordination messages between ranks, kept in a key-value store in one global order.
 
     Args:
         store: Prefixed store, on a connection that nothing else uses while this log waits.
@@ -59,7 +59,7 @@ class StoreControlLog(ControlLog):
 
 
 class RealControlPlane(ControlPlane):
-    """`ControlPlane` implementation for real processes.
+    """Lets a rank process exchange coordination messages and save or restore its RNG state and clock.
 
     Args:
         ctx: This rank's context, which creates generators on demand.

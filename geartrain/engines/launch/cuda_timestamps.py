@@ -28,11 +28,11 @@ class CudaEventLike(Protocol):
 
 
 class DeviceTimestamps:
-    """Sets timestamp attributes asynchronously from CUDA events.
+    """Uses CUDA events to record when the GPU reaches points in a stream, without blocking the host.
 
     Args:
-        origin: gives the moment of the monotonic clock from which seconds count.
-        event: makes an event that can be timed.
+        origin: Returns the monotonic clock reading that counts as time zero.
+        event: Creates a CUDA event with timing enabled.
     """
 
     def __init__(self, origin: Callable[[], float], event: Callable[[], Any] | None = None) -> None:

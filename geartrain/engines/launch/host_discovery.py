@@ -251,7 +251,7 @@ def configure_network_interfaces(topology: LaunchTopology) -> None:
 
 
 def find_peer_interface(topology: LaunchTopology) -> str | None:
-    """Return the interface that reaches rank 0's node or, on that node, another node."""
+    """Return the network interface that routes to rank 0's node or, when called on that node, to another node."""
     rank, machines = topology.env.rank, topology.machine_by_rank
     if machines[rank] != machines[0]:
         return interface_with_address(topology.host_infos[rank].address)

@@ -56,9 +56,9 @@ PRELOADED_MODULES = [
 PRELOADED_TRAINING_MODULES = ["geartrain.strategies", "geartrain.models.tasks"]
 """Modules preloaded for programs that train a task. Scripts do not need them."""
 FORK_SERVER_MODULE = "geartrain.engines.launch.fork_server"
-"""The last module that the fork server preloads."""
+"""Module that the fork server imports last, to freeze garbage collection and make its exit fast."""
 DEFAULT_TIMEOUT = 8.0
-"""Seconds without progress after which a run is ended, see `Watchdog`; chosen."""
+"""Default seconds without progress on any rank after which a run is aborted as hung (heuristic)."""
 _MIN_TIMEOUT = 2.0  # seconds; four heartbeats
 _NOISY_LOGGERS = ("torch.distributed.elastic", "torch.distributed.launcher", "torch.multiprocessing", "torchelastic")
 
@@ -87,7 +87,7 @@ RankLossPolicy = Callable[[RankJob, int, LaunchOutcome], bool]
 
 
 def requires_all_ranks(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
-    """Return False: the `RankLossPolicy` policy of runs that need every rank."""
+    """Return False, meaning that the run cannot continue without the failed `rank`. This is the default policy."""
     return False
 
 
@@ -103,7 +103,7 @@ def launch(
     max_restarts: int = 0,
     send: SignalRankFn = signal_local_rank,
 ) -> RunRecord:
-    """Run `program` in one process per role and return the record once all have exited.
+    """Run `program` in one process per rank, with roles such as "worker", and return the logs once all have exited.
 
     Args:
         prefix_output: Whether to prefix each output line with "[rank] ".
@@ -174,7 +174,7 @@ def _run_processes(job: RankJob, prefix_output: bool, outcome: LaunchOutcome, at
 
 
 def _torchelastic_log_specs(job: RankJob, prefix_output: bool) -> DefaultLogsSpecs:
-    """Return the log configuration. Prefixed output must pass through files."""
+    """Return torchelastic's output settings, which route output through files if lines need a rank prefix."""
     if prefix_output:
         return DefaultLogsSpecs(log_dir=str(Path(job.folder, "output")), tee=Std.ALL)
     return DefaultLogsSpecs(log_dir=os.devnull)

@@ -24,7 +24,7 @@ class LaunchOutcome:
 
     Attributes:
         exit_reports: Each rank's exit report, or None if it wrote none.
-        last_step_by_rank: Each rank's last step, or the negative `NO_STEP` or `NOT_STARTED`.
+        last_step_by_rank: Each rank's last step, or the negative `BEFORE_FIRST_STEP` or `NOT_STARTED`.
         failed_exit_codes: Exit code by rank of the first failure seen by the launcher. Negative for a signal.
         interrupted: Name of the signal this process received, if any.
         lost_worker_exit_codes: Exit code by rank of dead workers that the run continued without.
@@ -137,7 +137,10 @@ class LaunchOutcome:
         return text + self._describe_last_step(rank)
 
     def _root_cause_rank(self) -> int:
-        """Return the rank to blame: one that vanished, raised, was stopped or lost a peer, in that order."""
+        """Return the rank that most likely caused the run to fail.
+
+        Ranks that died without a report come first, then those that raised, were stopped by a signal or lost a peer.
+        """
         unreported = [
             rank
             for rank, report in enumerate(self.exit_reports)

@@ -14,7 +14,7 @@ from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
 
 
 class EngineHooks(Protocol):
-    """Engine callbacks around a rank, such as for an emulated device or link counters."""
+    """Callbacks through which an engine follows a rank's steps and waits, to emulate a device or count traffic."""
 
     def wait_for_device(self) -> None:
         """Block until the device has finished the calling thread's work."""
@@ -31,7 +31,7 @@ class EngineHooks(Protocol):
     def begin_step(self) -> None: ...
 
     def end_step(self) -> dict[str, float]:
-        """Return extra values to store in the step's record."""
+        """Return extra metrics, such as bytes sent, to log for the training step that just ended."""
 
 
 class _BackgroundTaskName(threading.local):
@@ -84,7 +84,10 @@ class RankLogRecorder:
         return time.monotonic() - self.origin
 
     def set_timestamp(self, target: object, name: str) -> None:
-        """Set attribute `name` of `target` to the host time, later corrected to device time on a GPU."""
+        """Store the current time in attribute `name` of `target`.
+
+        On a GPU, the value is later replaced by the time at which the CUDA stream reached this point.
+        """
         setattr(target, name, self.now())
         if self.device_times is not None:
             self.device_times.set_timestamp(target, name)
@@ -102,7 +105,7 @@ class RankLogRecorder:
             self.engine_hooks.enter_background_task()
 
     def wait_for_device(self) -> None:
-        """Wait for the emulated device, if any, before a result becomes visible to others."""
+        """Wait until the emulated accelerator, if any, finishes its queued work, so that no result is sent early."""
         if self.engine_hooks is not None:
             self.engine_hooks.wait_for_device()
 

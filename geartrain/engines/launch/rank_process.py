@@ -153,7 +153,7 @@ class RankProcess:
         self.heartbeat = HeartbeatWriter(job.folder, rank, self.recorder)
         watch_signals(self._exit_on_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_fork_server`
-        self._forbid_silent_exit()
+        self._treat_early_exit_as_failure()
 
     @property
     def restart_count(self) -> int:
@@ -215,7 +215,7 @@ class RankProcess:
             path.with_suffix(".part").rename(path)
             self._ended = True
 
-    def _forbid_silent_exit(self) -> None:
+    def _treat_early_exit_as_failure(self) -> None:
         """Make `os._exit(0)` during a run count as a failure, since the launcher would otherwise wait forever."""
         real_exit, process = os._exit, os.getpid()
 

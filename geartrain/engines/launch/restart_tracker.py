@@ -29,7 +29,7 @@ from geartrain.training.checkpoint.files import LOG_DIR
 
 @dataclass(frozen=True)
 class _FinishedAttempt:
-    """A finished attempt, with times on the run's clock.
+    """The logs, times and exit reason of one attempt: the part of a run between two restarts.
 
     Attributes:
         start: None if the program never started.

@@ -19,7 +19,7 @@ from geartrain.training.checkpoint.manager import find_last_valid_checkpoint, re
 from geartrain.training.trainer import Trainer
 
 ATTEMPT_START_FILE, LAST_SAVE_FILE = "begun", "saved"
-"""Names of the files that hold an `AttemptStart` and the time of the last save."""
+"""Names of the files in which ranks report when a run last started or restarted, and when it last checkpointed."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ def resume_program(main: Callable[..., Any], rank: RankProcess, store: Any) -> C
 
 
 def track_script_saves(rank: RankProcess) -> None:
-    """Report a script's start and patch `torch.save` to report the time of each save."""
+    """Report when a user script starts and calls `torch.save`, so that the work lost in a restart can be measured."""
     _report_attempt_start(rank, AttemptStart(rank.recorder.now()))
     save = torch.save
 

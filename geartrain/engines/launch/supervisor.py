@@ -117,7 +117,7 @@ def _exited_for_restart(job: RankJob) -> bool:
 
 
 class _AttemptRunner:
-    """Starts and monitors the processes of each attempt of a run."""
+    """Starts and monitors all rank processes, once at the start of a run and again after each restart."""
 
     def __init__(
         self,
@@ -181,7 +181,10 @@ class _AttemptRunner:
 
 
 def can_lose_worker(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
-    """Return whether the run survives losing `rank`: a worker that is training and is not the last."""
+    """Return whether the run can continue without `rank`, which must be a worker that has begun training.
+
+    The last remaining worker cannot be lost.
+    """
     workers = job.roles.count("worker")
     if (
         job.roles[rank] != "worker"

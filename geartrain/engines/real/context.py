@@ -44,7 +44,7 @@ class RealClock:
 
 
 class RealTrace:
-    """Writes spans and counters directly to the rank's log."""
+    """Records named time intervals and counters in a rank's log, for profiling."""
 
     def __init__(self, recorder: RankLogRecorder) -> None:
         self._recorder, self._lock = recorder, threading.Lock()
@@ -155,7 +155,7 @@ class RankConfig:
 
 
 class RealContext(Context):
-    """`Context` implementation for real processes.
+    """Gives a rank that runs as a real process access to its process groups, clock, RNGs and background threads.
 
     Attributes:
         changed: Condition notified when a queue gets an item or a background task ends.
@@ -263,7 +263,10 @@ class RealContext(Context):
     def wait_until(
         self, condition: Callable[[], bool], deadline: float | None, reason: str, poll: float | None = None
     ) -> bool:
-        """Block until `condition()` holds, or return False at `deadline`. The caller must hold `changed`."""
+        """Block until `condition()` is true, or return False at `deadline`.
+
+        The caller must hold the lock of the condition variable `self.changed`.
+        """
         if condition():
             return True
         with self.recorder.record_blocked_time(reason):

@@ -106,7 +106,7 @@ class RealDatagrams(DatagramEndpoint):
                 time.sleep(_RETRY_DELAY)
 
     def _standalone_send_op(self, size: int) -> CommOp:
-        """Return the log entry for sends made outside `operation`."""
+        """Return the log entry for packets sent outside any collective. Sends in quick succession share one entry."""
         now, op = self._recorder.now(), self._last
         if op is None or now - op.posted > _LOG_MERGE_WINDOW or op.task_name != self._recorder.task_name:
             key = (self._name, "d", self._rank, self._num_sends)

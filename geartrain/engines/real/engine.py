@@ -139,7 +139,7 @@ def _visible_devices() -> tuple[str, ...]:
 
 
 def launch_kwargs(hosts: MultiNodeHostBackend | None, survives: bool) -> dict[str, Any]:
-    """Return the `launch` arguments that start ranks on `hosts`, or locally if it is None."""
+    """Return the keyword arguments that make `launch` start ranks on the nodes of `hosts`, or locally if it is None."""
     can_lose = can_lose_worker if survives else requires_all_ranks
     if hosts is not None:
         return {"start": make_supervised_rank_starter(hosts, can_lose), "can_lose": can_lose, "send": hosts.signal_rank}

@@ -69,7 +69,7 @@ Checked against the bytes on the loopback device for 2, 3 and 4 ranks and buffer
 
 
 def collective_payload_size(call: CollectiveCall, size: int) -> tuple[int, int]:
-    """Return a collective's size as the cost model defines it and its element size, both in bytes."""
+    """Return the total tensor size that determines a collective's traffic, and the size of one element, in bytes."""
     total, element_size = 0, 1
     for item in call.items:
         input_bytes, output_bytes = _nbytes(item.inputs), _nbytes(item.outputs)
@@ -186,7 +186,7 @@ class RecordingGroup(ForwardingGroup):
         return work
 
     def assign_message_key(self, op: CommOp, source: int, destination: int, tag: int) -> None:
-        """Set the key and peers of `op` as the next message from `source` to `destination` with `tag`."""
+        """Label the logged send or receive `op` with its ranks, tag and sequence number, so that both ends match up."""
         n = next(self._messages[source, destination, tag])
         op.key = (self.label, "p", source, destination, tag, n)
         op.peers = (self.ranks[source], self.ranks[destination])
@@ -306,7 +306,7 @@ _recorder: RankLogRecorder | None = None
 
 
 def set_process_recorder(recorder: RankLogRecorder) -> None:
-    """Set the process's recorder, and make `init_process_group("geartrain-gloo")` give recording groups."""
+    """Log this process's communication to `recorder` for all groups created with the "geartrain-gloo" backend."""
     global _recorder
     _recorder = recorder
     register_backend(BACKEND, _create_group)
@@ -320,7 +320,7 @@ def _create_group(request: ProcessGroupArgs) -> dist.ProcessGroup:
 
 
 def record_all_groups(recorder: RankLogRecorder, through_host: bool = False) -> None:
-    """From now on every group made in this process, by whatever backend, writes into this recorder's log.
+    """Make every process group created later in this process, with any backend, log its operations to `recorder`.
 
     Args:
         through_host: see `RecordingGroup`.

@@ -1,4 +1,4 @@
-"""The context of a user's own script on real processes: under torchrun, `geartrain run`, another launcher, or alone."""
+"""Creates the `Context` (rank, process groups, clock) for a user script that runs on real processes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from geartrain.perf.trace.rank_log import RankLog
 
 @dataclass
 class _ScriptState:
-    """Process-wide state: the engine's rank, its context and the default group that it belongs to."""
+    """Global state of a user script: its rank process, its `Context` and that context's default process group."""
 
     process: RankProcess | None = None
     context: RealContext | None = None

@@ -52,7 +52,10 @@ def _shared_folder() -> Path:
 
 
 def _is_shared_file(path: Path) -> bool:
-    """Return whether `_allocate_file` made `path`. Anyone can write a path to the store, and ranks overwrite it."""
+    """Return whether `path` is a shared tensor file created by this module, and thus safe to overwrite.
+
+    The path comes from the rendezvous store, which anyone can write to.
+    """
     if path.parent != _shared_folder() or not path.name.startswith(_FILE_NAME_PREFIX) or not path.exists():
         return False
     status = path.lstat()

@@ -229,7 +229,7 @@ class _MmsgBuffers:
         self._numbers = np.arange(MAX_PACKETS_PER_CALL, dtype=np.uint64)
 
     def set_packet_buffers(self, rows: NDArray[np.uint8]) -> int:
-        """Point the iovecs at `rows` and return their count."""
+        """Use each row of `rows` as one packet's buffer in the next `sendmmsg` or `recvmmsg`. Return their count."""
         count = len(rows)
         self._vectors["base"][:count] = self._numbers[:count] * rows.strides[0] + rows.ctypes.data
         self._vectors["length"][:count] = rows.shape[1]

@@ -1,4 +1,4 @@
-"""The simulated engine: a virtual clock, a fluid network, and a process group that runs on them."""
+"""The simulated engine, which runs ranks under a virtual clock on a model of the network's links."""
 
 from torch import __version__ as _installed
 

@@ -37,7 +37,7 @@ class ReadyNotifier:
         return self.fabric.wait(self._changed, None, reason, deadline)
 
     def wait_any(self, pending: Sequence[Waitable], deadline: float | None = None) -> int | None:
-        """See `Context.wait_any`."""
+        """Block until an item of `pending` is ready and return its index, or None if `deadline` passes first."""
         while True:
             ready = self._first_ready(pending)
             if ready is not None:

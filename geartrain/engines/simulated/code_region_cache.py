@@ -1,8 +1,8 @@
 """Records the operators of a code region that repeats every step, and replays their cost.
 
 For small models, intercepting an operator in Python takes longer than running it. A region declared with
-`accounting.repeats` is trusted, with one check. If the rank calls into the simulator or charges time explicitly inside
-it (except under `accounting.apart`), the region is always timed operator by operator.
+`repeated_region` is assumed to run the same operators each time. If the rank calls the simulator or adds time inside
+it (except under `outside_repeated_region`), the region is always timed operator by operator.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from geartrain.perf.capture.compute_accounting import OpCostSequence
 from geartrain.perf.compute.compute import OpCost
 
 RegionRecording = tuple[OpCostSequence, ...]
-"""Operator costs of a repeated code region, split into segments at each block excluded from recording."""
+"""Operator costs of code that repeats every step, with one sequence per stretch between unrecorded blocks."""
 
 MAX_CACHED_REGIONS = 256
-"""Maximum number of cached regions per rank (heuristic), since batch shapes may keep changing."""
+"""Maximum number of code regions per rank whose operator costs are cached (heuristic). Each batch shape adds some."""
 
 
 class OpInterceptor(Protocol):
@@ -34,7 +34,7 @@ class OpInterceptor(Protocol):
 
 
 class RecordedRegionCache:
-    """Caches the recorded code regions of one simulated thread.
+    """Caches the operator costs of code that repeats every step, so that its operators are intercepted only once.
 
     Args:
         mode: The dispatch mode that intercepts the thread's operators.
@@ -46,7 +46,10 @@ class RecordedRegionCache:
         self.active_region: compute_accounting.RepeatedRegion | None = None
 
     def begin_region(self, key: Hashable) -> CachedRegionBase | None:
-        """Return a context that records or replays a region, or None if it is nested or not cacheable."""
+        """Return a context manager that records a code region's operator costs or reuses those cached under `key`.
+
+        Return None if the region is nested in another one or cannot be cached.
+        """
         if self.active_region is not None or self._mode.suspended:
             return None
         if key in self._records:
@@ -60,7 +63,7 @@ class RecordedRegionCache:
 
 
 class CachedRegionBase:
-    """Base class for context managers that record or replay a repeated code region."""
+    """Base class for context managers that record, or reuse, the operator costs of code that repeats every step."""
 
     def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache) -> None:
         self._mode, self._cache = mode, cache
@@ -74,7 +77,7 @@ class CachedRegionBase:
             self.end()
 
     def suspend(self) -> None:
-        """Pause recording or replaying operator costs, at an excluded block or the end of the code region."""
+        """Pause recording or reusing operator costs when the region ends or calls untracked code such as a hook."""
         self._cache.active_region = None
 
     def resume(self) -> None:
@@ -108,7 +111,7 @@ class _RecordingRegion(CachedRegionBase):
 
 
 class _ReplayedRegion(CachedRegionBase):
-    """A code region whose time is charged from an earlier recording."""
+    """A repeated code region that advances virtual time by cached operator costs, without intercepting operators."""
 
     def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, record: RegionRecording) -> None:
         super().__init__(mode, cache)

@@ -76,7 +76,7 @@ def format_signature(call_sig: tuple[Any, ...]) -> str:
 
 
 def describe_mismatch(call_sig: tuple[Any, ...], expected: tuple[Any, ...]) -> str:
-    """Describe how two signatures differ in reduction, root or dtype. Return "" if they do not."""
+    """Describe how two ranks' collective calls differ in reduction, root or dtype. Return "" if they do not."""
     _, op, root, items = call_sig
     _, other_op, other_root, others = expected
     if op != other_op:
@@ -255,7 +255,7 @@ class SimulatedGroupState:
             self._begin_collective(collective)
 
     def collective_load(self, call_sig: tuple[Any, ...], size: int) -> CollectiveNetworkLoad:
-        """Return the network load of a collective with this signature and size in bytes."""
+        """Return the latency and the bytes per network link of the collective call `call_sig` on `size` bytes."""
         key = (call_sig, size)
         load = self._load_cache.get(key)
         if load is None:
@@ -309,7 +309,7 @@ class SimulatedGroupState:
                 op.nbytes, op.messages = collective.load.traffic_by_rank[group_rank]
 
     def _update_all_to_all_load(self, collective: PendingCollective, last_rank: int) -> None:
-        """Validate the split sizes of an all-to-all, and recompute its load if they are uneven."""
+        """Validate the split sizes of an all-to-all, and recompute its bytes per network link if they are uneven."""
         calls = [call for call in collective.calls if call is not None]
         self._check_split_sizes(collective, calls, last_rank)
         split_bytes = [

@@ -17,7 +17,7 @@ from geartrain.training.core.control_plane import WORKER_LOST, ControlEntry, Con
 
 
 class SimulatedControlPlane(ControlPlane):
-    """`ControlPlane` implementation for a simulated rank.
+    """Lets a simulated rank exchange coordination messages and save or restore its RNG state and clock.
 
     Args:
         ctx: The rank's context, which creates random generators on demand.
@@ -78,7 +78,7 @@ def _new_append_event() -> SimEvent:
 
 @dataclass
 class ControlLogBuffer:
-    """The entries of one control log, and an event that fires on the next append."""
+    """The coordination messages that simulated ranks have posted to one log, and an event that fires on the next."""
 
     entries: list[ControlEntry] = field(default_factory=list)
     appended: SimEvent = field(default_factory=_new_append_event)
@@ -91,7 +91,7 @@ class ControlLogBuffer:
 
 
 def get_log_buffer(fabric: Fabric, name: str) -> ControlLogBuffer:
-    """Return the shared buffer of the named control log, creating it on first use."""
+    """Return the named list of coordination messages that all simulated ranks share, creating it on first use."""
     if name not in fabric.control_logs:
         detected_losses = fabric.lost_ranks if fabric.scheduler.now >= fabric.loss_detected_at else ()
         fabric.control_logs[name] = ControlLogBuffer([[WORKER_LOST, rank] for rank in detected_losses])
@@ -100,7 +100,10 @@ def get_log_buffer(fabric: Fabric, name: str) -> ControlLogBuffer:
 
 
 class SimulatedControlLog(ControlLog):
-    """A simulated rank's view of a control log. Simultaneous entries are in scheduling order."""
+    """A simulated rank's handle to an append-only log of coordination messages that all ranks share.
+
+    Messages posted at the same virtual time are in scheduling order.
+    """
 
     def __init__(self, fabric: Fabric, name: str) -> None:
         self._fabric, self._name, self._num_read = fabric, name, 0

@@ -1,4 +1,4 @@
-"""Detects desynchronized ranks, whose collectives match in type and size but not in step.
+"""Detects ranks that enter matching collectives while they are in different training steps.
 
 A rank that skips one backward pass (for example, on a batch without valid samples) is one step off from then on. On
 real hardware, gradients of different steps are averaged and nothing fails until the run ends. Three signals reveal
@@ -99,7 +99,10 @@ class DesyncDetector:
             self._record_finding("lines", description, call_sites)
 
     def _find_diverged_counter(self, line: tuple[object, ...], counters: Sequence[Mapping[str, int]]) -> str:
-        """Return the name of a counter on which the ranks at this line no longer agree, or ""."""
+        """Return the name of a loop counter that used to be equal on all ranks at this source line but now differs.
+
+        Return "" if there is none.
+        """
         agreed = {name: value for name, value in counters[0].items() if all(c.get(name) == value for c in counters)}
         previous, changing = self._agreed_counters.get(line), self._changing_counters.setdefault(line, set())
         if previous is not None:

@@ -168,7 +168,9 @@ def _init_default_group(fabric: Fabric, store: SimulatedStore, rank: int) -> Non
 
 
 class SimulatedContext(Context):
-    """`Context` of a simulated rank. Create it in the rank's thread, after the default group.
+    """Gives a simulated rank access to its process groups, virtual clock, RNGs and background tasks.
+
+    Create it in the rank's thread, after the default process group.
 
     Args:
         ranks: The run's rank manager.
@@ -202,7 +204,7 @@ class SimulatedContext(Context):
         self._state.context = self
 
     def early_exit_error(self, system_exit: SystemExit) -> RankFailed:
-        """Return the error for a rank that exited instead of returning, as the real engine does."""
+        """Return the error to raise when a rank calls `sys.exit` instead of returning, as for a real process."""
         step_suffix = "" if self._state.step is None else f" in step {self._state.step}"
         return RankFailed(
             f"rank {self.rank} ({self.role}) left early{step_suffix}, with {describe_exit_status(system_exit.code)}; "

@@ -57,7 +57,10 @@ def spawn_without_gpus(target: Callable[..., object], *connections: Connection) 
 
 
 def call_in_forkable_process(function: Callable[[], T]) -> T:
-    """Call `function` here if this process can fork. Otherwise spawn one, and forward output, errors and Ctrl-C."""
+    """Call `function` in a process that can safely fork with PyTorch loaded: this one, or a new one without GPUs.
+
+    Output, errors and Ctrl-C are forwarded between the two processes.
+    """
     if can_fork():
         return function()
     reader, writer = Pipe(duplex=False)

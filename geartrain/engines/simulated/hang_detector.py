@@ -12,7 +12,7 @@ from geartrain.engines.simulated.core.scheduler import SimThread as Running
 from geartrain.engines.simulated.simulation_state import Fabric
 
 IDLE_TIMEOUT = 6.0
-"""Wall-clock seconds for which a rank may be idle (heuristic).
+"""Wall-clock seconds without progress after which a simulated rank counts as hung (heuristic).
 
 This is shorter than in real runs, because ranks share a process with the detector and hangs are noticed later.
 """

@@ -72,7 +72,7 @@ def kill_ranks(fabric: Fabric, change: MembershipChange, ranks: Sequence[int], d
 
 
 def _truncate_log(log: RankLog, end: float) -> None:
-    """Drop what a rank logged after `end` while its clock was running ahead of the others."""
+    """Drop a killed rank's log entries after its time of death `end`, which its virtual clock may have overshot."""
     log.end = end
     log.ops = [op for op in log.ops if op.posted <= end]
     log.blocked = [blocked for blocked in log.blocked if blocked.begin <= end]

@@ -205,7 +205,10 @@ class OpTimingMode(DispatchMode):
         return result
 
     def num_simulator_calls(self) -> int:
-        """Return how often the program has used the simulator's clock other than by running an operator."""
+        """Return the number of this thread's simulator calls, such as communication, and explicitly added costs.
+
+        A code region during which this number changes cannot be timed from cached operator costs.
+        """
         return self._thread.calls + self._explicit_calls
 
     def charge(self, op_cost: OpCost) -> None:
@@ -225,7 +228,7 @@ class OpTimingMode(DispatchMode):
         self._thread.polls = 0
 
     def _launch_kernels(self, op_cost: OpCost) -> None:
-        """Launch an operator's kernels. The slowdown applies to device time only, not to host time."""
+        """Advance the host and device clocks for an operator's kernel launches. Slowdowns affect only the device."""
         thread, slowdown = self._thread, self._speed_sampler.slowdown
         clocks = StreamClocks(thread.host_time, thread.now)
         for launch in self._op_times.kernel_launches(op_cost):

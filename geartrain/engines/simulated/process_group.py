@@ -186,7 +186,7 @@ class SimulatedGroup(PythonProcessGroup):
 
 
 def _collective_bytes(call: CollectiveCall, group_size: int) -> int:
-    """Return a collective's size as the analytical model counts it: bytes of the unsharded tensor."""
+    """Return the size in bytes of the full, unsharded tensor that a collective operates on."""
     total = 0
     for item in call.items:
         match call.kind:

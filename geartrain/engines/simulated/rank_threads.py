@@ -193,7 +193,7 @@ class RankThreads:
         return self._speed_samplers[rank]
 
     def new_step(self, rank: int) -> None:
-        """Resample a rank's compute jitter at the start of a step."""
+        """Draw the random variation of a rank's compute speed for the next training step."""
         self._speed_samplers[rank].resample()
 
     def on_thread_switch(self, thread: SimThread) -> None:

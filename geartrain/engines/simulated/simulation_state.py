@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CollectiveNetworkLoad:
-    """The network load of one native collective.
+    """The latency and the bytes per network link of one built-in collective, such as `dist.all_reduce`.
 
     Attributes:
         algorithm: Name of the algorithm, e.g. "ring".
@@ -103,7 +103,7 @@ class Fabric:
     def collective_load(
         self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int
     ) -> CollectiveNetworkLoad:
-        """Return the network load of a native collective on `nbytes` bytes (the unsharded size)."""
+        """Return the latency and the bytes per network link of a collective whose unsharded tensor has `nbytes`."""
         key = (kind, ranks, nbytes, element_size, root)
         load = self._load_cache.get(key)
         if load is None:
@@ -130,7 +130,7 @@ class Fabric:
     def uneven_all_to_all_load(
         self, ranks: tuple[int, ...], split_bytes: Sequence[Sequence[int]]
     ) -> CollectiveNetworkLoad:
-        """Return the load of an uneven all-to-all in which rank i sends `split_bytes[i][j]` to rank j."""
+        """Return the latency and bytes per link of an all-to-all where rank i sends `split_bytes[i][j]` to rank j."""
         kind, placement = "all_to_all", self.placement
         algorithm = self.algorithms.get(kind) or placement.cluster.collectives.algorithm(kind)
         even = plan_collective(kind, len(ranks), max(map(sum, split_bytes)), algorithm=algorithm)

@@ -1,4 +1,4 @@
-"""Small real training tasks, and the proxy task for workloads. Register new tasks in `TASKS`."""
+"""Built-in training tasks (model, data and loss), real or simulated on meta tensors. Register new ones in `TASKS`."""
 
 from __future__ import annotations
 
@@ -75,7 +75,11 @@ def get_task(name: str) -> Task:
 
 
 def check_task_named_by_data(name: str) -> None:
-    """Raise `ConfigurationError` if a task that a data file names can download a model, unless the user trusts it."""
+    """Keep an untrusted file from triggering a model download through the training task that it names.
+
+    Raises:
+        ConfigurationError: If the task can download a model and the user has not opted in.
+    """
     if name.partition(":")[0].strip() == CausalLM.name:
         check_code_trusted(f"the task {name!r} (it can download a model)")
 

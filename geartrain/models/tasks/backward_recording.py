@@ -1,4 +1,4 @@
-"""Recording of a proxy model's backward pass, for replay on every rank and step.
+"""Recording of a meta-tensor model's backward pass, which the simulator replays on every rank and step.
 
 A backward pass takes on the order of ten milliseconds of real time. On meta tensors it depends only on the batch size
 and the gradient state, so it is recorded once per key:
@@ -81,7 +81,7 @@ class BackwardRecorder(DispatchMode):
 
 
 def record_backward(model: nn.Module, states: Sequence[GradState], forward: Callable[[], Tensor]) -> RecordedBackward:
-    """Record the backward pass of a private scratch model.
+    """Record the operator costs and gradient order of a backward pass. This modifies `model`, so pass a spare copy.
 
     Args:
         model: Model on the meta device.

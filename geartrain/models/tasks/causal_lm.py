@@ -190,7 +190,7 @@ class CausalLM(Task):
 
 @contextmanager
 def _no_progress_bars() -> Iterator[None]:
-    """Keep every rank from drawing a bar for loading weights over that of the training."""
+    """Hide Hugging Face's loading progress bars, which every rank would draw over the training progress bar."""
     from transformers.utils import logging
 
     enabled = logging.is_progress_bar_enabled()

@@ -42,7 +42,7 @@ _EXCLUDED_MODULES |= {"test", "tests", "turtledemo", "venv"}
 
 
 def _stdlib_source_files(root: Path) -> list[tuple[str, Path]]:
-    """Return sorted `(relative POSIX path, file)` pairs, the same on any machine for a given Python."""
+    """Return the standard library's source files as sorted `(relative path, file)` pairs, the same on any machine."""
     files: list[tuple[str, Path]] = []
     for top in sys.stdlib_module_names - _EXCLUDED_MODULES:  # ignores third-party files in the same folder
         paths = [root / f"{top}.py", *(root / top).rglob("*.py")]
@@ -79,7 +79,7 @@ def _split_into_sequences(text: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _test_sequences() -> tuple[Tensor, Tensor]:
-    """Return 128 windows spread evenly over the test text."""
+    """Return inputs and next-byte targets of 128 evaluation sequences, spread evenly over the held-out text."""
     inputs, targets = _split_into_sequences(_load_corpus()[1])
     chosen = torch.linspace(0, len(inputs) - 1, _NUM_TEST_SEQUENCES).long()
     return inputs[chosen], targets[chosen]

@@ -1,4 +1,4 @@
-"""On-disk caching of task workloads, so that not every process has to trace them."""
+"""On-disk cache of the traced step costs of training tasks, so that not every process has to trace them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from geartrain.training.task.definition import Task
 
 
 def cached_task_workload(task: Task, seed: int = 0) -> Workload:
-    """Return `task_workload(task, seed)`, from the disk cache if possible.
+    """Return the traced costs of a task's training step, from the disk cache if possible.
 
     Only built-in tasks are cached, since others may depend on unknown files. Their workloads do not depend on the seed.
     Even fast traces are cached, because tracing imports modules that take as long to load as PyTorch.
@@ -25,7 +25,7 @@ def cached_task_workload(task: Task, seed: int = 0) -> Workload:
 
 
 def try_task_workload(task: Task, seed: int = 0) -> Workload | None:
-    """Return the task's workload, or None if it cannot be traced. Training does not need one."""
+    """Return the traced costs of a task's training step, or None if tracing fails. Training works without them."""
     try:
         return cached_task_workload(task, seed)
     except UntraceableTaskError:

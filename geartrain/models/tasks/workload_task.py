@@ -1,4 +1,4 @@
-"""`WorkloadTask` simulates training a workload in real time proportional to its layer count.
+"""Simulated training from a model's traced costs, in wall-clock time that depends on layer count, not layer size.
 
 Its proxy model lives on the meta device and has the workload's parameter names, shapes and order. Forward and backward
 charge each layer's cost, and gradients become ready in the same order and at the same times as in the real model. The
@@ -63,8 +63,8 @@ class _LayerGroupCosts:
     backward: tuple[OpCost, ...]
 
 
-class _SharedProxyState:
-    """State shared by all proxy models of a workload: layer groups, costs and recorded backwards."""
+class _SharedProxyModelState:
+    """Layer costs and recorded backward passes, shared by the meta-tensor stand-in models of all simulated ranks."""
 
     def __init__(self, workload: Workload) -> None:
         self.workload, self.groups = workload, _group_layers(workload)
@@ -80,7 +80,9 @@ class _SharedProxyState:
         self._checked = False
 
     def check_parameter_order(self, model: nn.Module) -> None:
-        """Raise `TaskError` unless `model` has the workload's parameter order. Checked only once."""
+        """Raise `TaskError` unless the stand-in `model` orders its parameters as the traced model does. Checked
+        once.
+        """
         if self._checked:
             return
         for p, (name, _) in zip(self.workload.parameters, model.named_parameters(), strict=True):
@@ -92,7 +94,9 @@ class _SharedProxyState:
         self._checked = True
 
     def group_costs(self, samples: int) -> tuple[_LayerGroupCosts, ...]:
-        """Return the operator costs of each layer group at batch size `samples`."""
+        """Return the forward and backward operator costs of each group of consecutive layers at batch size
+        `samples`.
+        """
         if samples not in self._group_costs:
             workload = self.workload
             self._group_costs[samples] = tuple(
@@ -122,7 +126,7 @@ class _SharedProxyState:
         return self._forward_by_group[samples]
 
     def recorded_backward(self, samples: int, states: tuple[GradState, ...]) -> RecordedBackward:
-        """Return the backward pass for a batch size and gradient state, recording it on first use."""
+        """Return a replayable backward pass, recorded once per batch size and `(requires_grad, has grad)` flags."""
         recording = self._recordings.get((samples, states))
         if recording is None:
             scratch = ProxyModel(self, recorded=False)
@@ -158,7 +162,7 @@ class _SimulatedLayerFunction(torch.autograd.Function):
 
 
 class _ReplayBackwardFunction(torch.autograd.Function):
-    """Runs an entire proxy model as one autograd node, assigning gradients directly."""
+    """Autograd function that replays a simulated model's whole recorded backward pass, setting `.grad` directly."""
 
     @staticmethod
     def forward(ctx: Any, model: ProxyModel, samples: int, start: Tensor) -> Tensor:
@@ -172,7 +176,7 @@ class _ReplayBackwardFunction(torch.autograd.Function):
 
 
 class _ProxyModule(nn.Module):
-    """An empty submodule of the proxy model, called only to trigger its forward hooks."""
+    """An empty stand-in for a submodule of a simulated model, called only to trigger its forward hooks."""
 
     def forward(self) -> None:
         return
@@ -189,7 +193,7 @@ class ProxyModel(nn.Module):
         recorded: Whether to replay a recording instead of running autograd layer by layer.
     """
 
-    def __init__(self, shape: _SharedProxyState, recorded: bool) -> None:
+    def __init__(self, shape: _SharedProxyModelState, recorded: bool) -> None:
         super().__init__()
         self.shape, self._recorded = shape, recorded
         workload, self._proxy_parameters = shape.workload, list[nn.Parameter]()
@@ -266,7 +270,9 @@ def _get_or_create_module(modules: dict[str, nn.Module], path: str) -> nn.Module
 
 
 def _is_replayable(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
-    """Return whether a parameter still has its original dtype and no tensor hooks."""
+    """Return whether a recorded backward pass is valid for a parameter: its dtype is unchanged and it has no tensor
+    hooks.
+    """
     return parameter.dtype == dtype and not parameter._backward_hooks
 
 
@@ -336,7 +342,7 @@ class WorkloadTask(Task):
     """
 
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
-        self.workload, self.recorded, self._shape = workload, recorded, _SharedProxyState(workload)
+        self.workload, self.recorded, self._shape = workload, recorded, _SharedProxyModelState(workload)
         self.name, self.source = workload.name, workload.source
         compute_dtype = _DTYPES.get(workload.dtype)
         self.compute_dtype = None if compute_dtype == self._shape.dtype else compute_dtype

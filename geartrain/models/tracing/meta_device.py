@@ -74,7 +74,7 @@ class MetaShapeCache(DispatchMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._cache: dict[Any, _OutputSpec | None] = {}
+        self._cache: dict[Any, _OpOutputMetadata | None] = {}
         self._constants = ConstantFolder()
         self._attention = _FusedAttentionPatch()
 
@@ -93,11 +93,11 @@ class MetaShapeCache(DispatchMode):
         kwargs = kwargs or {}
         if func is TENSOR_ITEM_OP and (number := self._constants.known_values(args[0])) is not None:
             return number.item()
-        out = self._run_cached(func, args, kwargs)
+        out = self._run_op_with_cached_shapes(func, args, kwargs)
         self._constants.fold_op(func, args, kwargs, out)
         return out
 
-    def _run_cached(self, func: Any, args: Any, kwargs: Any) -> Any:
+    def _run_op_with_cached_shapes(self, func: Any, args: Any, kwargs: Any) -> Any:
         effect = _classify_op_mutation(func)
         key = (func, _cache_key(args), _cache_key(kwargs)) if effect else None
         if key is None or _UNCACHEABLE in key:
@@ -110,7 +110,7 @@ class MetaShapeCache(DispatchMode):
             if out is args[0] and _cache_key(args) == key[1]:
                 self._cache[key] = None
             return out
-        spec, input_storages = _OutputSpec(out), {storage_key(tensor) for tensor in tensors_in((args, kwargs))}
+        spec, input_storages = _OpOutputMetadata(out), {storage_key(tensor) for tensor in tensors_in((args, kwargs))}
         if spec.is_new and input_storages.isdisjoint(map(storage_key, tensors_in(out))):
             self._cache[key] = spec
         return out
@@ -156,7 +156,7 @@ def _fused_sdpa(
     return output
 
 
-class _OutputSpec:
+class _OpOutputMetadata:
     """The shapes, strides and dtypes of an operator's outputs."""
 
     def __init__(self, out: Any) -> None:
@@ -170,28 +170,30 @@ class _OutputSpec:
             isinstance(result, Tensor)
             and result.device.type == "meta"
             and result.layout is torch.strided
-            and result.untyped_storage().nbytes() == _empty_meta(shape).untyped_storage().nbytes()
+            and result.untyped_storage().nbytes() == _empty_meta_tensor(shape).untyped_storage().nbytes()
             for result, shape in zip(results, self._shapes, strict=True)
             if result is not None
         )
 
     def allocate(self) -> Any:
-        outputs = [None if shape is None else _empty_meta(shape) for shape in self._shapes]
+        outputs = [None if shape is None else _empty_meta_tensor(shape) for shape in self._shapes]
         return self._container_type(outputs) if self._container_type else outputs[0]
 
 
-def _empty_meta(shape: Any) -> Tensor:
+def _empty_meta_tensor(shape: Any) -> Tensor:
     size, stride, dtype = shape
     return torch.empty_strided(size, stride, dtype=dtype, device="meta")
 
 
 def _args_to_meta(args: Any, kwargs: Any) -> Any:
-    """Move arguments to the meta device if they mix it with the CPU, where forward may create tensors."""
+    """Move an operator's CPU tensors to the meta device if its other arguments are there, to avoid a device
+    mismatch.
+    """
     tensors = [*tensors_in((args, kwargs))]
     device_types = {tensor.device.type for tensor in tensors if tensor.dim()}
     if device_types != {"cpu", "meta"}:
         return args
-    return map_tensors(args, lambda tensor: _empty_meta((tensor.shape, tensor.stride(), tensor.dtype)))
+    return map_tensors(args, lambda tensor: _empty_meta_tensor((tensor.shape, tensor.stride(), tensor.dtype)))
 
 
 _UNCACHEABLE = object()
@@ -199,7 +201,7 @@ _UNCACHEABLE = object()
 
 @cache
 def _classify_op_mutation(func: Any) -> Literal["makes", "writes"] | None:
-    """Classify an operator: "makes" new tensors, "writes" only its first argument, or None."""
+    """Return "makes" if an operator returns new tensors, "writes" if it mutates only its first argument, else None."""
     schema = getattr(func, "_schema", None)
     if schema is None:
         return None

@@ -24,7 +24,7 @@ EMBEDDING_SKEW_OPTION = "skew"
 
 @dataclass(frozen=True, kw_only=True)
 class ModelPreset:
-    """The definition of a named workload.
+    """A built-in model with the example input, loss and optimizer needed to trace its training step.
 
     Attributes:
         model: Model factory. It is called on the meta device and allocates nothing.

@@ -17,7 +17,7 @@ from geartrain.training.task.definition import Task
 
 
 def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
-    """Return the blocks named by `task.split_points()`. Raises `TaskError` if they are not a chain.
+    """Return the model's pipeline blocks at `task.split_points()`. Raises `TaskError` unless they run sequentially.
 
     Without split points, return the model's structural blocks if they form a chain, and () otherwise.
 

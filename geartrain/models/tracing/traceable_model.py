@@ -57,7 +57,7 @@ _HALF_DTYPES = {"bf16": torch.bfloat16, "bf16_mixed": torch.bfloat16, "fp16": to
 
 
 def trace_model(model: Model, options: WorkloadOptions, *, name: str, source: str) -> Workload:
-    """Trace a model into a workload under the common options. A meta model allocates no memory.
+    """Trace a model's step costs with the given dtype, optimizer and checkpointing. A meta model needs no memory.
 
     Args:
         model: Model to trace. Its module is cast in place if a 16-bit dtype is requested.
@@ -88,7 +88,10 @@ def trace_model(model: Model, options: WorkloadOptions, *, name: str, source: st
 
 
 def _mark_attention_recomputation(layer: Layer) -> Layer:
-    """Count one of the five matmuls of fused attention's backward, the scores, as recomputation."""
+    """Mark the attention scores that FlashAttention's backward recomputes, so that MFU excludes their FLOPs.
+
+    They are one of the five matmuls of that backward pass.
+    """
     flop = sum(
         kernel.count * kernel.flop[1] / 5
         for kernel in layer.backward_kernels

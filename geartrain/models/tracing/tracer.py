@@ -58,7 +58,7 @@ _TRACE_BATCH_SIZES = (2, 4)  # not 1: a batch of one takes other paths in some o
 
 
 @dataclass
-class _CostTotals:
+class _OpCostTotals:
     flop: float = 0.0
     nbytes: float = 0.0
     num_kernels: int = 0
@@ -74,11 +74,11 @@ class _CostTotals:
 
 @dataclass(eq=False)
 class _LayerRecord:
-    """The trace of one layer. `parameters` holds the indices of those it is the first to use."""
+    """One layer's traced costs and memory. `parameters` holds the indices of the parameters that it uses first."""
 
     name: str
-    forward: _CostTotals = field(default_factory=_CostTotals)
-    backward: _CostTotals = field(default_factory=_CostTotals)
+    forward: _OpCostTotals = field(default_factory=_OpCostTotals)
+    backward: _OpCostTotals = field(default_factory=_OpCostTotals)
     activation_bytes: int = 0
     forward_live_bytes: list[int] = field(default_factory=list)
     backward_live_bytes: list[int] = field(default_factory=list)
@@ -89,7 +89,7 @@ class _LayerRecord:
         return not (self.forward.num_kernels or self.backward.num_kernels or self.parameters)
 
 
-class _AutogradOwners:
+class _AutogradNodeToLayerMap:
     """Maps each autograd node to the layer that created it.
 
     Holding the nodes keeps their Python identity stable, so that a revisited node is recognized.
@@ -100,7 +100,7 @@ class _AutogradOwners:
         self._indices = indices
 
     def assign_nodes_to_layer(self, value: Any, record: _LayerRecord) -> None:
-        """Assign all unowned autograd nodes reachable from `value` to `record`."""
+        """Attribute the autograd nodes behind `value` that belong to no layer yet to the layer `record`."""
         stack = [tensor.grad_fn for tensor in tensors_in(value)]
         while stack:
             node = stack.pop()
@@ -113,8 +113,8 @@ class _AutogradOwners:
             stack.extend(before for before, _ in node.next_functions)
 
 
-class _Tracer:
-    """Traces one training step. `current` is the record of the running layer."""
+class _TrainingStepTracer:
+    """Records the operator costs and memory of each layer during one forward and backward pass."""
 
     def __init__(self, module: nn.Module, costs: OpCostCache) -> None:
         self.records: list[_LayerRecord] = []
@@ -123,12 +123,12 @@ class _Tracer:
         self._module = module
         self._calls: list[tuple[str, _LayerRecord]] = []
         trainable = [p for p in module.parameters() if p.requires_grad]
-        self._graph = _AutogradOwners({p: index for index, p in enumerate(trainable)})
+        self._graph = _AutogradNodeToLayerMap({p: index for index, p in enumerate(trainable)})
         self._counted_storages = {storage_key(t) for t in (*module.parameters(), *module.buffers())}
         self.memory = StepMemoryTracker(module, self._record_live_bytes)
-        self.current = self._new_record("(loss)")
+        self.current = self._new_layer_record("(loss)")
 
-    def _new_record(self, name: str) -> _LayerRecord:
+    def _new_layer_record(self, name: str) -> _LayerRecord:
         record = _LayerRecord(name)
         self.records.append(record)
         return record
@@ -164,13 +164,15 @@ class _Tracer:
         def before(_: nn.Module, inputs: Any) -> None:
             self.assign_nodes_to_current_layer(inputs)
             self._calls.append((name, self.current))
-            self.current = self._new_record(name if leaf else _functional_layer_name(name))
+            self.current = self._new_layer_record(name if leaf else _functional_layer_name(name))
 
         def after(_: nn.Module, inputs: Any, output: Any) -> None:
             self.assign_nodes_to_current_layer(output)
             self._calls.pop()
             # Later operators get a new record, because their backward runs before this module's.
-            self.current = self._new_record(_functional_layer_name(self._calls[-1][0]) if self._calls else "(loss)")
+            self.current = self._new_layer_record(
+                _functional_layer_name(self._calls[-1][0]) if self._calls else "(loss)"
+            )
 
         yield module.register_forward_pre_hook(before)
         yield module.register_forward_hook(after)
@@ -202,7 +204,7 @@ class _Tracer:
 class _OpTracingMode(DispatchMode):
     """Reports every operator below autograd to the tracer."""
 
-    def __init__(self, tracer: _Tracer) -> None:
+    def __init__(self, tracer: _TrainingStepTracer) -> None:
         super().__init__()
         self._tracer = tracer
 
@@ -213,9 +215,9 @@ class _OpTracingMode(DispatchMode):
 
 
 class _FunctionTracingMode(TorchFunctionMode):
-    """Reports torch function results above autograd, where they have a `grad_fn`, to the tracer."""
+    """Passes the outputs of torch functions to the tracer, which attributes their `grad_fn` to the running layer."""
 
-    def __init__(self, tracer: _Tracer) -> None:
+    def __init__(self, tracer: _TrainingStepTracer) -> None:
         super().__init__()
         self._tracer = tracer
 
@@ -250,7 +252,7 @@ def trace_step(
     costs, shape_cache = OpCostCache(), MetaShapeCache()
     traces, memory = [], []
     for samples in _TRACE_BATCH_SIZES:
-        tracer = _Tracer(_copy_module(module, meta), costs)
+        tracer = _TrainingStepTracer(_copy_module(module, meta), costs)
         with explain_trace_errors(name) if meta else fork_rng(0), shape_cache:
             tracer.run(step, samples)
         traces.append([record for record in tracer.records if not record.is_empty])
@@ -262,7 +264,8 @@ def trace_step(
         )
     parameters, kernels = _trainable_parameter_specs(module), KernelBuilder(_TRACE_BATCH_SIZES)
     layers = [
-        _fit_layer_costs(*pair, parameters, kernels) for pair in zip(_deduplicate_names(small), large, strict=True)
+        _fit_layer_costs(*pair, parameters, kernels)
+        for pair in zip(_deduplicate_layer_names(small), large, strict=True)
     ]
     used = {p.index for layer in layers for p in layer.parameters}
     if unused := tuple(p for p in parameters if p.index not in used):
@@ -290,8 +293,8 @@ def _trainable_parameter_specs(module: nn.Module) -> list[ParameterSpec]:
     return [ParameterSpec(name, tuple(p.shape), index) for index, (name, p) in enumerate(trainable)]
 
 
-def _deduplicate_names(records: Iterable[_LayerRecord]) -> Iterator[_LayerRecord]:
-    """Yield the records, appending "#2", "#3", ... to repeated names."""
+def _deduplicate_layer_names(records: Iterable[_LayerRecord]) -> Iterator[_LayerRecord]:
+    """Yield the traced layers with unique names, appending "#2", "#3", ... to repeated ones."""
     times: dict[str, int] = {}
     for record in records:
         count = times[record.name] = times.get(record.name, 0) + 1
@@ -335,12 +338,12 @@ def _with_optimizer_cost(
     """Add the optimizer's cost to a workload, traced on the second step, when its state exists."""
     parameters = [p for p in module.parameters() if p.requires_grad]
     update = optimizer(parameters)
-    counted = _CostTotals()
+    counted = _OpCostTotals()
     for count in (False, True):
         for p in parameters:
             p.grad = torch.empty_like(p) if p.is_meta else torch.ones_like(p)
         tracker = AllocationTracker()
-        with tracker, _CostCounter(costs) as counter:
+        with tracker, _OpCostCounter(costs) as counter:
             update.step()
         counted = counter.total if count else counted
     numel, nbytes = workload.num_parameters, workload.gradient_bytes
@@ -356,12 +359,12 @@ def _with_optimizer_cost(
     )
 
 
-class _CostCounter(DispatchMode):
+class _OpCostCounter(DispatchMode):
     """Dispatch mode that sums the costs of all operators."""
 
     def __init__(self, costs: OpCostCache) -> None:
         super().__init__()
-        self.total = _CostTotals()
+        self.total = _OpCostTotals()
         self._costs = costs
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -436,7 +439,7 @@ def _copy_module(module: nn.Module, meta: bool) -> nn.Module:
 
 
 def _make_task_loss_fn(task: Task, meta: bool) -> StepFn:
-    """Return a function that computes the task's loss at either of the traced batch sizes."""
+    """Return a function `(model, batch size) -> loss` for the task, valid for the two batch sizes used in tracing."""
     small, large = _TRACE_BATCH_SIZES
     example = task.example_batch(small)
     if example.split_fn is None and all(shape[:1] == (example.num_samples,) for shape in example.shapes):
@@ -460,7 +463,7 @@ def _repeat_samples(batch: Batch, num_samples: int) -> Batch:
 
 
 def module_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[Block, ...]:
-    """Return a module's blocks, traced on a meta copy; see `geartrain.perf.capture.model_blocks`."""
+    """Divide a module into blocks, the units of FSDP sharding and pipelining, by tracing a meta-device copy."""
     meta_module, samples = copy_to_meta(module), _TRACE_BATCH_SIZES[0]
     inputs = [_meta_batch(example, samples) for example in example_inputs]
     with MetaShapeCache():

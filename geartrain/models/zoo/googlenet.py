@@ -45,7 +45,7 @@ def _downsampling_pool() -> nn.MaxPool2d:
 
 
 class Inception(nn.Module):
-    """Four parallel branches concatenated along the channels. `sizes` is a row of the paper's table 1."""
+    """An Inception block: four parallel branches, with channel counts `sizes`, concatenated along the channels."""
 
     def __init__(self, inputs: int, sizes: _BranchChannels) -> None:
         super().__init__()

@@ -64,17 +64,17 @@ def _avg_pool() -> nn.AvgPool2d:
 
 
 def _inception_a(inputs: int, pool: int) -> ConcatBranches:
-    """Build the Inception block for 35x35 feature maps (figure 5)."""
+    """Build the Inception block for 35x35 feature maps (Szegedy et al. 2015, figure 5)."""
     return _build_block(inputs, [(1, 64)], [(1, 48), (5, 64)], [(1, 64), (3, 96), (3, 96)], [_avg_pool(), (1, pool)])
 
 
 def _inception_b(inputs: int) -> ConcatBranches:
-    """Build the reduction block from 35x35 to 17x17 (figure 10)."""
+    """Build the block that downsamples feature maps from 35x35 to 17x17 (Szegedy et al. 2015, figure 10)."""
     return _build_block(inputs, [(3, 384, 2)], [(1, 64), (3, 96), (3, 96, 2)], [_downsampling_pool()])
 
 
 def _inception_c(inputs: int, width: int) -> ConcatBranches:
-    """Build the Inception block for 17x17 feature maps (figure 6)."""
+    """Build the Inception block for 17x17 feature maps (Szegedy et al. 2015, figure 6)."""
     return _build_block(
         inputs,
         [(1, 192)],
@@ -85,14 +85,14 @@ def _inception_c(inputs: int, width: int) -> ConcatBranches:
 
 
 def _inception_d(inputs: int) -> ConcatBranches:
-    """Build the reduction block from 17x17 to 8x8 (figure 10, with a longer branch)."""
+    """Build the block that downsamples from 17x17 to 8x8 (Szegedy et al. 2015, figure 10, with a longer branch)."""
     return _build_block(
         inputs, [(1, 192), (3, 320, 2)], [(1, 192), ((1, 7), 192), ((7, 1), 192), (3, 192, 2)], [_downsampling_pool()]
     )
 
 
 def _inception_e(inputs: int) -> ConcatBranches:
-    """Build the Inception block for 8x8 feature maps (figure 7)."""
+    """Build the Inception block for 8x8 feature maps (Szegedy et al. 2015, figure 7)."""
     return _build_block(
         inputs,
         [(1, 320)],

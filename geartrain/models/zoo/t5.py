@@ -142,7 +142,9 @@ class T5Stack(nn.Module):
 
 
 class T5(nn.Module):
-    """Feeds up to `seq_len` token ids to both stacks and returns logits `(batch, seq_len, vocab_size)`."""
+    """T5 model that feeds the same token ids to encoder and decoder and returns logits `(batch, seq_len,
+    vocab_size)`.
+    """
 
     def __init__(self, size: T5Size) -> None:
         super().__init__()

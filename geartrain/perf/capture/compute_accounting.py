@@ -1,4 +1,4 @@
-"""Charging compute costs to the calling rank's virtual clock.
+"""Advancing a simulated rank's clock by the estimated time of its operators, called "charging".
 
 The simulated engine installs one account per thread. Other engines install none, so charging is a no-op.
 """
@@ -14,7 +14,7 @@ from geartrain.perf.compute.compute import OpCost
 
 
 class OpCostSequence:
-    """A sequence of operator costs that is charged repeatedly. Hashed by identity for fast caching."""
+    """Operator costs that are added to a simulated clock many times. Hashed by identity for fast caching."""
 
     __slots__ = ("items",)
 
@@ -23,31 +23,31 @@ class OpCostSequence:
 
 
 class ComputeAccount(Protocol):
-    """Interface that receives the operator costs of one thread."""
+    """Interface that receives the FLOPs and bytes of a thread's operators, e.g. to advance a simulated clock."""
 
     def charge(self, op_cost: OpCost) -> None: ...
 
     def charge_all(self, op_costs: OpCostSequence) -> None:
-        """Call `charge` for each operator cost, in order."""
+        """Account for the FLOPs and bytes of several operators, like calling `charge` on each in order."""
 
 
 class RepeatedRegion(AbstractContextManager[None], Protocol):
-    """A code region that runs the same operators every time it is entered."""
+    """Code that runs the same operators every time, so that the simulator can reuse their recorded costs."""
 
     def suspend(self) -> None:
-        """Suspend the region, because the following operators may differ between executions."""
+        """Pause the reuse of recorded operator costs, because the next operators may differ between executions."""
 
     def resume(self) -> None:
-        """Resume the region after `suspend`."""
+        """Continue to reuse recorded operator costs after `suspend`."""
 
 
 class RegionCostCache(Protocol):
-    """A cache of the costs of repeated regions, which avoids intercepting every operator."""
+    """Cache of the operator costs of code that repeats exactly, which spares the simulator intercepting them."""
 
     active_region: RepeatedRegion | None
 
     def begin_region(self, key: Hashable) -> RepeatedRegion | None:
-        """Return the region for `key`, or None if its operators must be intercepted as usual."""
+        """Return a context that caches operator costs under `key`, or None to intercept each operator as usual."""
 
 
 class _AccountingState(threading.local):
@@ -61,24 +61,24 @@ _thread_state = _AccountingState()
 
 
 def charge_op_cost(op_cost: OpCost) -> None:
-    """Charge `op_cost` to the calling rank's device without running the operator."""
+    """Advance the calling rank's simulated clock by an operator's estimated time, without running it."""
     if _thread_state.account is not None and not _thread_state.paused:
         _thread_state.account.charge(op_cost)
 
 
 def charge_op_costs(op_costs: OpCostSequence) -> None:
-    """Charge a sequence of operator costs to the calling rank's device, in order."""
+    """Advance the calling rank's simulated clock by the estimated time of each operator, in order."""
     if _thread_state.account is not None and not _thread_state.paused:
         _thread_state.account.charge_all(op_costs)
 
 
 def set_compute_account(account: ComputeAccount | None, region_cache: RegionCostCache | None = None) -> None:
-    """Set the compute account and the region cache of this thread."""
+    """Set the receiver of this thread's operator costs, and the cache for the costs of repeated code."""
     _thread_state.account, _thread_state.region_cache = account, region_cache
 
 
 def repeated_region(*key: Hashable) -> AbstractContextManager[None]:
-    """Mark a region that runs the same operators, in order, whenever a rank enters it with `key`.
+    """Mark code that always runs the same operators for a given `key`, so the simulator can cache their costs.
 
     Values may differ between executions; operators and shapes may not. Simulated ranks then run nearly as fast as a
     plain training loop.
@@ -90,7 +90,7 @@ def repeated_region(*key: Hashable) -> AbstractContextManager[None]:
 
 @contextmanager
 def outside_repeated_region() -> Iterator[None]:
-    """Exclude the enclosed code, such as a communication hook, from the active `repeated_region`."""
+    """Suspend the simulator's caching of operator costs for code that may vary, such as a communication hook."""
     region = None if _thread_state.region_cache is None else _thread_state.region_cache.active_region
     if region is None:
         yield
@@ -104,7 +104,7 @@ def outside_repeated_region() -> Iterator[None]:
 
 @contextmanager
 def region_cache_disabled() -> Iterator[None]:
-    """Intercept every operator, even in repeated regions, so that other dispatch modes see them."""
+    """Turn off the simulator's reuse of recorded operator costs, so that dispatch modes see every operator."""
     previous, _thread_state.region_cache = _thread_state.region_cache, None
     try:
         yield
@@ -113,7 +113,7 @@ def region_cache_disabled() -> Iterator[None]:
 
 
 def is_charging_paused() -> bool:
-    """Return whether this thread's operators currently cost no virtual time."""
+    """Return whether this thread's operators currently run without advancing the simulated clock."""
     return _thread_state.paused
 
 
@@ -129,7 +129,7 @@ def uncharged() -> Iterator[None]:
 
 @contextmanager
 def always_charged() -> Iterator[None]:
-    """Charge the enclosed code even if it enters `uncharged`."""
+    """Make the enclosed operators advance the simulated clock, even within a nested `uncharged()` context."""
     previous, _thread_state.force_charging = _thread_state.force_charging, True
     try:
         yield
@@ -139,7 +139,7 @@ def always_charged() -> Iterator[None]:
 
 @contextmanager
 def charged_to(account: ComputeAccount | None) -> Iterator[None]:
-    """Charge the enclosed code to `account`, or to no account if it is None."""
+    """Report the FLOPs and bytes of the enclosed operators to `account`, or discard them if it is None."""
     previous = _thread_state.account, _thread_state.region_cache, _thread_state.paused
     _thread_state.account, _thread_state.region_cache, _thread_state.paused = account, None, False
     try:

@@ -26,7 +26,7 @@ class ConstantFolder:
         self._values: dict[StorageWeakRef, Tensor] = {}
 
     def known_values(self, tensor: Tensor) -> Tensor | None:
-        """Return the values of `tensor`, or None if unknown. Views share storage with their base."""
+        """Return a CPU tensor with the constant values of a meta tensor or its view, or None if they are unknown."""
         if tensor.device.type != "meta":
             return tensor
         stored = self._values.get(storage_key(tensor))

@@ -1,4 +1,4 @@
-"""Derivation of a layer's kernels from the operators it ran at two batch sizes."""
+"""Fitting of kernel shapes, FLOPs and bytes as linear functions of the batch size, from two traces."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _EMBEDDING_ARG_POSITIONS = {"aten.embedding.default": (0, 1), "aten._embedding_b
 
 
 class KernelBuilder:
-    """Builds kernels from the costs of the same operators at two batch sizes.
+    """Fits each kernel's shapes, FLOPs and bytes as linear functions of the batch size, from two traces.
 
     Equal kernels and kernel lists are interned, so that a model's repeated blocks share cached results.
 
@@ -28,12 +28,12 @@ class KernelBuilder:
         self._lists: dict[tuple[Kernel, ...], tuple[Kernel, ...]] = {}
 
     def fit_line(self, small: float, large: float) -> LinearInBatchSize:
-        """Fit `fixed + batch_size * per_sample` to two values. A decreasing value is treated as fixed."""
+        """Fit `fixed + batch_size * per_sample` to a cost traced at two batch sizes, keeping both terms >= 0."""
         slope = max((large - small) / (self._large - self._small), 0.0)
         return max(small - self._small * slope, 0.0), slope
 
     def build(self, small: Sequence[OpCost], large: Sequence[OpCost]) -> tuple[Kernel, ...]:
-        """Return the kernels in order, or () if the two runs differ in operators or tensor ranks."""
+        """Fit kernel costs to operators traced at two batch sizes. Return () if the traces do not correspond."""
         candidates = [self._cached_kernel(*pair) for pair in zip(small, large, strict=False)]
         kernels = [kernel for kernel in candidates if kernel is not None]
         if len(small) != len(large) or len(kernels) != len(candidates):

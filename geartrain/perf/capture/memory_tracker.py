@@ -73,14 +73,14 @@ class AllocationTracker(DispatchMode):
         self._storages: dict[StorageWeakRef, weakref.ref[torch.UntypedStorage]] = {}
 
     def after_op(self, output: Any) -> None:
-        """Update the peak after an operator has returned `output`."""
+        """Update the peak of allocated bytes after an operator has returned `output`."""
         self.peak_bytes = max(self.peak_bytes, self.live_bytes)
 
     def is_tracked(self, tensor: Tensor) -> bool:
-        """Return whether the tensor's storage is tracked."""
+        """Return whether the tensor's storage has been seen as an operator input or output and is still alive."""
         return storage_key(tensor) in self._storages
 
-    def _track(self, value: Any, *, new: bool) -> None:
+    def _track_tensor_storages(self, value: Any, *, new: bool) -> None:
         for tensor in tensors_in(value):
             if tensor.layout is torch.strided:
                 storage = tensor.untyped_storage()
@@ -99,9 +99,9 @@ class AllocationTracker(DispatchMode):
         return weakref.ref(storage, on_free)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self._track((args, kwargs), new=False)
+        self._track_tensor_storages((args, kwargs), new=False)
         out = func(*args, **(kwargs or {}))
-        self._track(out, new=True)
+        self._track_tensor_storages(out, new=True)
         self.after_op(out)
         return out
 
@@ -140,7 +140,7 @@ class StepMemoryTracker(AllocationTracker):
         self._in_backward = True
 
     def close(self) -> None:
-        """Remove all hooks and release the batch."""
+        """Stop tracking memory: remove the hooks from the model and drop the references to the input batch."""
         self._batch.clear()
         for hook in self._hooks:
             hook.remove()

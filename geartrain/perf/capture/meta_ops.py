@@ -17,7 +17,7 @@ _copy_costs: dict[tuple[Any, ...], OpCost] = {}
 
 
 def copy_or_charge(target: Tensor, source: Tensor) -> None:
-    """Run `target.copy_(source)`, or only charge its cost if both are meta tensors."""
+    """Run `target.copy_(source)`. For two meta tensors, only advance the simulated clock by the copy's time."""
     if not (target.is_meta and source.is_meta):
         target.copy_(source)
         return

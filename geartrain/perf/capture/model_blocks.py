@@ -86,7 +86,7 @@ def _has_parameters(model: nn.Module, block: Block) -> bool:
 
 @dataclass
 class _TensorLifetime:
-    """A tensor with the indices of the block that produced it and the last block that read it."""
+    """An activation, with the indices of the model block that produced it and the last one that read it."""
 
     tensor: Tensor
     producer: int
@@ -177,28 +177,28 @@ class BlockDataflow(DispatchMode):
         return result
 
     def is_output_replicated(self, name: str) -> bool:
-        """Return whether every device can compute all outputs of block `name` locally."""
+        """Return whether every pipeline stage can compute the outputs of module `name` itself, as for a mask."""
         return all(storage_key(tensor) in self._replicated for tensor in tensors_in(self.outputs[name]))
 
     def boundary_output(self, position: int) -> tuple[str, int] | None:
-        """Identify the single tensor that crosses the boundary after block `position`.
+        """Identify the single activation that a pipeline split after model block number `position` would send.
 
         Return the name of the block that returned it and its index among that block's outputs. Return None if several
         tensors cross, or if the tensor is only derived from a block's output.
         """
         crossing = {key for key, entry in self._lifetimes.items() if entry.producer <= position < entry.last_consumer}
         computing = [name for name in self.order[: position + 1] if not self.is_output_replicated(name)]
-        if len(crossing) != 1 or not computing or self._reruns_after(position):
+        if len(crossing) != 1 or not computing or self._earlier_block_runs_again(position):
             return None
         returned, (only,) = [storage_key(tensor) for tensor in tensors_in(self.outputs[computing[-1]])], crossing
         return (computing[-1], returned.index(only)) if only in returned else None
 
-    def _reruns_after(self, position: int) -> bool:
-        """Return whether a block at or before `position` runs again after it."""
+    def _earlier_block_runs_again(self, position: int) -> bool:
+        """Return whether any model block up to index `position` is called again after a later block."""
         return any(self.order.index(name) <= position < last for name, last in self.reruns.items())
 
     def describe_block(self, position: int) -> Block:
-        """Return the block at `position` with its output shape; for the last block, the model's output."""
+        """Describe the `position`-th executed model block and its output shape (the model's, for the last block)."""
         boundary, last = self.boundary_output(position), position == len(self.order) - 1
         if last:
             crossing = [tensor for tensor in tensors_in(self._result) if self._has_batch_dim(tensor)]
@@ -232,7 +232,7 @@ def _total_bytes(tensors: Iterable[Tensor]) -> int:
 
 
 def untraced_blocks(model: nn.Module, names: Sequence[str] | None) -> tuple[Block, ...]:
-    """Return the model's blocks without running it: with tied parameters but no output shapes.
+    """Divide a model into blocks for sharding without running it, which leaves their output shapes unknown.
 
     Args:
         names: Block names in order, or None to infer them from the module structure.

@@ -106,7 +106,7 @@ _op_infos: dict[int, _OpInfo] = {}
 
 
 def _get_op_info(func: Any) -> _OpInfo:
-    """Return the cached properties of `func`. A race between threads only duplicates work."""
+    """Return an ATen operator's name, mutated arguments and FLOP formula. Cached, and safe across threads."""
     cached = _op_infos.get(id(func))
     if cached is None:
         space, _, full = func.name().partition("::")
@@ -178,7 +178,7 @@ def _shape(tensor: Tensor) -> tuple[int, ...]:
 
 
 def _nested_matmul_flop(op: _OpInfo, args: Sequence[Any]) -> float:
-    """Return the FLOPs of a nested-tensor matmul. Backward costs as much per requested gradient."""
+    """Return the FLOPs of a nested-tensor matmul. Its backward costs one such matmul per requested gradient."""
     left, right = (args[position] for position in _NESTED_MATMULS[op.base_name])
     lefts = left.unbind() if left.is_nested else [left]
     rights = right.unbind() if right.is_nested else [right] * len(lefts)
@@ -210,7 +210,7 @@ def _count_flop(
 
 
 def dtype_key(dtype: torch.dtype) -> str:
-    """Return the key of `Device.flops` that applies to `dtype`."""
+    """Return the short dtype name, such as "bf16", under which a device lists its peak FLOP/s for `dtype`."""
     return _DTYPE_NAMES.get(dtype, "fp32")
 
 
@@ -259,7 +259,7 @@ _MAX_CACHE_SIZE = 1 << 16  # entries; a program whose shapes never repeat must n
 
 
 class OpCostCache:
-    """Memoized `estimate_op_cost`. A hit takes 1 to 5 us. Threads may share an instance."""
+    """Estimates operator FLOPs and bytes, cached by tensor metadata. A hit takes 1 to 5 us. Threads may share it."""
 
     def __init__(self) -> None:
         self._cache: dict[tuple[Any, ...], OpCost] = {}
@@ -337,7 +337,7 @@ class _OpCostRecorder(DispatchMode):
 
 
 def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[OpCost, ...]:
-    """Return the cost of each operator that `run` executes, as the simulator would charge it.
+    """Call `run` and return the FLOPs and memory traffic of each operator that it executes.
 
     Args:
         run: Tensor code to execute.

@@ -30,7 +30,7 @@ _POSITIONWISE_OPS = frozenset(
     native_layer_norm _fused_rms_norm
     """.split()  # noqa: SIM905
 )
-"""Operators that can be position-wise. The shapes decide whether a call is."""
+"""Operators that can treat each token position independently. Tensor shapes decide whether a call does."""
 
 
 def input_hidden_states(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
@@ -42,13 +42,13 @@ def input_hidden_states(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tenso
 
 
 def output_hidden_states(output: Any) -> Any:
-    """Return a block's output, or its first element if it is a tuple."""
+    """Return the hidden states from a transformer block's output: the output, or a tuple's first element."""
     return output[0] if isinstance(output, tuple) else output
 
 
 @dataclass(eq=False)
 class _BlockCall:
-    """One call of a block during the analysis.
+    """One forward call of a model block, observed to decide whether sequence parallelism can shard it.
 
     Attributes:
         hidden_states: Input hidden states.
@@ -128,7 +128,7 @@ class SequenceParallelAnalysis:
     def record_op(
         self, operation: str, inputs: Mapping[StorageWeakRef, Tensor], result: Any, input_is_sharded: bool
     ) -> None:
-        """Record an operator that runs outside any linear layer."""
+        """Check whether an operator outside the linear layers treats each token position independently."""
         for key in inputs:
             self._mark_needs_full_output(key)
         block = self._current
@@ -145,13 +145,13 @@ class SequenceParallelAnalysis:
         block.dependent_storages.update(map(storage_key, produced))
 
     def _mark_needs_full_output(self, key: StorageWeakRef) -> None:
-        """Mark a block output as needed unsharded, unless a later block reads it as hidden states."""
+        """Record that a block's output must be gathered along the sequence, unless it is a later block's input."""
         producer = self._producers.get(key)
         if producer is not None and (self._current is None or key not in self._current.dependent_storages):
             producer.needs_full_output = True
 
     def sequence_blocks(self, tp_pairs: Sequence[TPPair], result: Any) -> tuple[SequenceParallelBlock, ...]:
-        """Return the sequence-parallel blocks, given the TP pairs and the model's output."""
+        """Return the blocks that can be sharded along the sequence, given the tensor-parallel linear layers."""
         for tensor in tensors_in(result):
             self._mark_needs_full_output(storage_key(tensor))
         columns, rows = ({name for split in tp_pairs for name in getattr(split, side)} for side in ("columns", "rows"))

@@ -54,7 +54,7 @@ def output_dim(layer: nn.Module) -> int:
 
 
 def _pairs_from_hf_tp_plan(model: nn.Module) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield the column and row layers of each module, according to the TP plans of Transformers configurations."""
+    """Yield each module's column- and row-parallel layer names from a Hugging Face tensor-parallel plan."""
     styles = dict[str, str]()
     for module in model.modules():
         styles |= getattr(getattr(module, "config", None), "base_model_tp_plan", None) or {}
@@ -73,7 +73,7 @@ def _pairs_from_hf_tp_plan(model: nn.Module) -> Iterator[tuple[list[str], list[s
 def analyze_tensor_parallelism(
     model: nn.Module, run: Callable[[], Any]
 ) -> tuple[tuple[TPPair, ...], tuple[SequenceParallelBlock, ...]]:
-    """Return the model's TP pairs, in execution order, and its sequence-parallel blocks.
+    """Find a model's column/row-parallel linear pairs, in execution order, and its sequence-parallel blocks.
 
     See this module and `geartrain.perf.capture.sequence_parallel_analysis` for the rules.
 
@@ -128,7 +128,7 @@ class _LinearDataflow(DispatchMode):
         self._current_sources: frozenset[str] | None = None
 
     def enter_linear(self, name: str, inputs: Any) -> None:
-        """Record the start of a linear layer. Its output is sharded unless its input is."""
+        """Record a linear layer's call. It is taken as row-parallel if its input is sharded, else column-parallel."""
         sources = self._source_layers(inputs)
         if sources <= self.unshardable:  # e.g. a gate whose output has reached the residual stream
             sources = frozenset()

@@ -56,7 +56,7 @@ def split_proportionally(batch: int, speeds: Sequence[float]) -> list[int]:
 def split_global_batch(
     batch: int, nodes: Sequence[int], speeds: Sequence[float] | None = None, shard: DataShardFn = shard_per_rank
 ) -> list[int]:
-    """Return the batch size of each data shard. A shard is as fast as its slowest worker.
+    """Return the local batch size of each data-parallel replica, whose speed is that of its slowest worker.
 
     Args:
         nodes: Node index of each worker.

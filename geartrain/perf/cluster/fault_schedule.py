@@ -106,7 +106,7 @@ class FaultSchedule:
         return any(event.action.kind in MEMBERSHIP_FAULTS for _, event, _ in self._faults)
 
     def nodes_absent_at_start(self) -> frozenset[int]:
-        """Return the nodes whose first membership event with a fixed time is a join."""
+        """Return the nodes that start outside the run, because their first scheduled event is to join it."""
         first: dict[int, tuple[float, FaultKind]] = {}
         for _, event, target in self._faults:
             if event.action.kind in MEMBERSHIP_FAULTS and event.at is not None:

@@ -69,7 +69,7 @@ def _link_targets(cluster: NodeDirectory, ref: int | str, num_nodes: int) -> Ite
 
 
 def _parse_direction(cluster: NodeDirectory, ref: int | str) -> tuple[range, str]:
-    """Return the nodes that `ref` names and its direction: "up", "down", or "" for both."""
+    """Parse a link name such as "node-3.up" into node indices and a direction: "up", "down", or "" for both."""
     base, _, direction = str(ref).rpartition(".")
     if isinstance(ref, str) and direction in ("up", "down"):
         return cluster.find(base), direction
@@ -77,7 +77,7 @@ def _parse_direction(cluster: NodeDirectory, ref: int | str) -> tuple[range, str
 
 
 def _matrix_link_targets(cluster: NodeDirectory, ref: int | str, num_nodes: int) -> Iterator[FaultTarget]:
-    """Yield targets in a matrix topology: one directed link, or all links of a node."""
+    """Yield the links that a fault affects in a topology of node-to-node links: one, or all links of a node."""
     source, separator, target = str(ref).partition(">")
     if separator:
         ends = [cluster.find(source), cluster.find(target)]

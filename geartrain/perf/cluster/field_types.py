@@ -23,7 +23,7 @@ QuantityParser = Callable[[Any, ValidationInfo], float]
 
 
 def _quantity_parser(quantity: QuantityName, zero_means: str = "") -> QuantityParser:
-    """Return a parser for `quantity`. If `zero_means` is set, zero is rejected with that explanation."""
+    """Return a parser for values with units, such as "10 ms". If `zero_means` is set, it explains why 0 is rejected."""
     kind = QUANTITIES[quantity]
 
     def read(value: Any, info: ValidationInfo) -> float:
@@ -43,7 +43,7 @@ def _quantity_parser(quantity: QuantityName, zero_means: str = "") -> QuantityPa
 
 
 def _matrix_cell_parser(read: QuantityParser) -> Callable[[Any, ValidationInfo], float | None]:
-    """Return a parser for matrix cells that accepts "-" or None, which mark the diagonal."""
+    """Return a parser for entries of a node-to-node bandwidth or latency matrix. "-" or None is the diagonal."""
     return lambda value, info: None if value is None or value == "-" else read(value, info)
 
 
@@ -87,7 +87,7 @@ def _is_int_at_least(value: Any, minimum: int) -> bool:
 
 
 def not_empty(value: _SizedT) -> _SizedT:
-    """Reject an empty collection. Unlike `min_length`, add no error if the items were invalid."""
+    """Pydantic validator that rejects an empty collection, without `min_length`'s second error for invalid items."""
     if not len(value):
         raise ValueError("is empty; give at least one")
     return value

@@ -28,7 +28,7 @@ NODE_FAULTS: frozenset[FaultKind] = frozenset({"dies", "leaves", "joins", "slows
 MEMBERSHIP_FAULTS: frozenset[FaultKind] = frozenset({"dies", "leaves", "joins"})
 """Fault kinds that change which nodes take part in the run."""
 
-_SYNTAX_HINT = (
+_FAULT_SYNTAX_HINT = (
     'write what happens to a `node` as "dies", "leaves", "joins" or "slows to 0.3", and to a `link` as "down", '
     '"loses 1 %" or "bandwidth 200 Mbit/s"; a duration may follow, like "slows to 0.3 for 10 s"'
 )
@@ -73,7 +73,7 @@ def parse_action(text: Any) -> FaultAction:
     if isinstance(text, FaultAction):
         return text
     if not isinstance(text, str):
-        raise ValueError(f"{text!r} is not an event; {_SYNTAX_HINT}")
+        raise ValueError(f"{text!r} is not an event; {_FAULT_SYNTAX_HINT}")
     effect, separator, duration = text.strip().partition(" for ")
     seconds = TIME.parse(duration.strip().strip("\"'")) if separator else math.inf
     for kind, pattern in _ACTION_PATTERNS.items():
@@ -82,11 +82,11 @@ def parse_action(text: Any) -> FaultAction:
             value = match[1] if match.groups() else "0"
             action = FaultAction(kind, BANDWIDTH.parse(value) if kind == "bandwidth" else float(value), seconds)
             return _validate_action(action, text)
-    raise ValueError(f"{text!r} is not an event; {_SYNTAX_HINT}")
+    raise ValueError(f"{text!r} is not an event; {_FAULT_SYNTAX_HINT}")
 
 
 def _validate_action(action: FaultAction, text: str) -> FaultAction:
-    """Check the action's values and convert a loss percentage to a fraction."""
+    """Check that a fault's values are in range, and convert a packet-loss percentage to a fraction."""
     kind, value = action.kind, action.value
     if action.duration == 0:
         raise ValueError(f"{text!r} has no duration; give one above zero, or leave it out")
@@ -126,8 +126,8 @@ class InjectedFault(FrozenSpec):
 
     @model_validator(mode="before")
     @classmethod
-    def _merge_duration(cls, data: Any) -> Any:
-        """Merge a separate `for` key into the action string."""
+    def _append_duration_to_action(cls, data: Any) -> Any:
+        """Append a fault's duration, if given under the TOML key `for`, to its action, as in "down for 10 s"."""
         if not isinstance(data, dict) or "for" not in data:
             return data
         data = dict(data)

@@ -139,7 +139,7 @@ class CollectiveCurve(FrozenSpec):
 
 
 class HostContention(FrozenSpec):
-    """Measured contention between the ranks of one host.
+    """The measured slowdown of ranks that compete for the CPUs and memory bandwidth of one host.
 
     Args:
         ranks: Number of ranks computing concurrently.
@@ -181,11 +181,11 @@ class Measurements(FrozenSpec):
     contention: tuple[HostContention, ...] = ()
 
     def collective_time_curve(self, kind: str, ranks: int) -> CollectiveCurve | None:
-        """Return the fitted curve for a collective type and group size, or None."""
+        """Return the fitted curve of time over message size for a collective type and group size, or None."""
         return next((entry for entry in self.curves if (entry.kind, entry.ranks) == (kind, ranks)), None)
 
     def host_contention(self, ranks: int) -> HostContention | None:
-        """Return the measured contention among `ranks` ranks, or None."""
+        """Return the compute slowdown measured when `ranks` ranks share one host, or None if not measured."""
         return next((entry for entry in self.contention if entry.ranks == ranks), None)
 
     def collective_seconds(self, kind: str, size: int) -> float | None:
@@ -206,7 +206,7 @@ def key_paths(data: Any, prefix: str = "") -> Iterator[str]:
 
 
 def find_provenance(key_path: str, origins: Mapping[str, str]) -> str | None:
-    """Return the provenance note of a cluster-file key or of its nearest parent key, or None."""
+    """Return the note on where a cluster-file value came from, inherited from parent keys, or None."""
     while key_path:
         if key_path in origins:
             return origins[key_path]

@@ -33,7 +33,7 @@ class NodeOverride(FrozenSpec):
 
 
 class LinkOverride(FrozenSpec):
-    """Override of node-to-switch links (star, two_level). Each direction gets half the latency."""
+    """A different bandwidth or latency for some nodes' links to their switch. Each direction gets half the latency."""
 
     node: NodeRef
     direction: Literal["up", "down", "both"] = "both"
@@ -42,7 +42,7 @@ class LinkOverride(FrozenSpec):
 
 
 class PairOverride(FrozenSpec):
-    """Override of the link between two nodes of a matrix topology, by default in both directions."""
+    """A different bandwidth or latency for the direct link between two nodes, by default in both directions."""
 
     pair: tuple[NodeRef, NodeRef]
     bidirectional: bool = True
@@ -51,7 +51,7 @@ class PairOverride(FrozenSpec):
 
 
 class Overrides(FrozenSpec):
-    """All overrides of a cluster: for nodes, links (star, two_level) and node pairs (matrix)."""
+    """Exceptions to a cluster's uniform hardware: node speeds, node-to-switch links and node-to-node links."""
 
     nodes: tuple[NodeOverride, ...] = ()
     links: tuple[LinkOverride, ...] = ()

@@ -25,9 +25,9 @@ class ServicePlacement:
 
     Args:
         name: Service name, e.g. "server".
-        where: "own" (a dedicated node), "colocated" (a worker's device) or "switch".
+        where: "dedicated" (its own node), "colocated" (a worker's device) or "switch".
         colocated_with: Rank of that worker. Only for "colocated".
-        rack: Rack index. Only for "own". Services of one rack share a node, one device each, until it is full.
+        rack: Rack index. Only for "dedicated". Services of one rack share a node, one device each, until it is full.
     """
 
     name: str
@@ -94,7 +94,7 @@ class Placement:
                 f"{num_workers + len(services):,} workers and services are more than any supported cluster has; "
                 f"give {MAX_RANKS:,} or fewer"
             )
-        slots, in_racks = _place_racks(cluster, num_workers, services)
+        slots, in_racks = _assign_devices_by_rack(cluster, num_workers, services)
         used = max(node for node, _ in slots + in_racks) + 1
         self.original_ranks = tuple(rank for rank, (node, _) in enumerate(slots) if node not in missing)
         if not self.original_ranks:
@@ -140,7 +140,7 @@ class Placement:
         return self._slots[rank][1]
 
     def device(self, rank: int) -> Device:
-        """Return the rank's device. Raises `PlacementError` for an in-switch service."""
+        """Return the rank's device. Raises `PlacementError` if the rank runs inside a network switch."""
         node = self.node(rank)
         if node == SWITCH_NODE_INDEX:
             raise PlacementError(f"rank {rank} ({self.role(rank)}) is at the switch, which has no compute device")
@@ -151,7 +151,7 @@ class Placement:
         return self._groups[self.node(rank)].host
 
     def role(self, rank: int) -> str:
-        """Return "worker" or the name of the service that `rank` runs."""
+        """Return "worker" for a training rank, or the name of an auxiliary rank's service, such as "server"."""
         return "worker" if rank < self.num_workers else self.services[rank - self.num_workers].name
 
     def device_speed(self, rank: int) -> DeviceSpeed:
@@ -168,12 +168,12 @@ class Placement:
         return self.contention.overlap_slowdown if self.contention else 0.0
 
     def collective_time_curve(self, kind: str, num_ranks: int) -> CollectiveCurve | None:
-        """Return the measured curve for a collective type and group size, or None."""
+        """Return the measured curve of time over message size for a collective type and group size, or None."""
         return self.cluster.measured.collective_time_curve(kind, num_ranks) if self.cluster.measured else None
 
     @cached_property
     def distinct_ranks(self) -> tuple[int, ...]:
-        """The first worker of each combination of device and speed. One of them is the slowest worker."""
+        """One worker rank per combination of device type and speed. Timing these suffices to find the slowest."""
         first: dict[tuple[int, float], int] = {}
         for rank in range(self.num_workers):
             first.setdefault((id(self.device(rank)), self.speed(rank)), rank)
@@ -198,7 +198,10 @@ class Placement:
         return route
 
     def route_links(self, sources: NDArray[np.int64], targets: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return the link indices of many routes, shaped `(routes, 4)`: first link, two more or -1, last link or -1."""
+        """Return the indices of the network links from each source rank to its target, shaped `(routes, 4)`.
+
+        A route with fewer than four links is padded with -1 after its first link.
+        """
         topology = self.cluster.topology
         if not (isinstance(topology, Matrix) or topology.intra_node_pair_bandwidth or self.services):
             devices = np.array([group.devices_per_node for group in self._groups])
@@ -212,7 +215,9 @@ class Placement:
 
     @cached_property
     def link_table(self) -> NDArray[np.float64]:
-        """The capacity, latency and message overhead of each link as three rows, with zeros at index -1."""
+        """Link capacities, latencies and message overheads, shaped `(3, links + 1)`. The last column is zero
+        padding.
+        """
         columns = [link.capacity for link in self.links], [link.latency for link in self.links]
         return np.pad([*columns, [link.message_overhead for link in self.links]], ((0, 0), (0, 1)))
 
@@ -280,10 +285,10 @@ _DeviceSlot = tuple[int, int]
 """A device as `(node index, device index)`."""
 
 
-def _place_racks(
+def _assign_devices_by_rack(
     cluster: Cluster, num_workers: int, services: Sequence[ServicePlacement]
 ) -> tuple[list[_DeviceSlot], list[_DeviceSlot]]:
-    """Return the device slots of the workers and of the services that specify a rack."""
+    """Return `(node, device)` for each worker and each service, such as a parameter server, that names a rack."""
     service_racks = [service.rack for service in services if service.rack is not None]
     if service_racks != sorted(service_racks) or {*service_racks} != {*range(len({*service_racks}))}:
         raise PlacementError(f"services name the racks {service_racks}; number them from 0 and give them in that order")
@@ -305,7 +310,7 @@ def _place_racks(
 
 
 def _allocate_devices(cluster: Cluster, first: int, count: int) -> list[_DeviceSlot]:
-    """Return `count` consecutive device slots, starting at node `first`."""
+    """Return `(node index, device index)` for `count` consecutive devices, starting at node `first`."""
     slots: list[_DeviceSlot] = []
     for group, span in cluster.node_group_ranges():
         for node in range(max(first, span.start), span.stop):

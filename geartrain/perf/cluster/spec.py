@@ -5,7 +5,7 @@ also accepts a number in SI units (seconds, bytes, bytes per second, FLOP per se
 
     Cluster
     ├── nodes: NodeGroup ...      `count` identical nodes, each with `devices_per_node` identical devices
-    ├── topology                  Star | TwoLevel | Matrix: inter-node and intra-node links
+    ├── topology                  Star | TwoLevelTopology | Matrix: inter-node and intra-node links
     ├── overrides                 exceptions for individual nodes, links and pairs
     └── origins, measured         provenance of the constants, and raw measurements
 """
@@ -166,7 +166,7 @@ class LinkSpec(FrozenSpec):
 
     @property
     def message_overhead(self) -> float:
-        """Seconds that a message costs at either end."""
+        """The fixed overhead in seconds of sending a message over this link, paid again to receive it."""
         return 0.0 if self.transport is None else self.transport.message_overhead
 
     @property
@@ -242,7 +242,7 @@ class TwoLevelTopology(SwitchedTopology):
 
 
 class Matrix(FrozenSpec):
-    """A wide-area topology with a link for every ordered pair of nodes, or of sites given as nodes.
+    """A wide-area topology with a link for every ordered pair of nodes. A node may stand for a data center.
 
     Entry `[i][j]` of each table describes the link from node i to node j, with "-" on the diagonal. Bandwidths count
     payload only.

@@ -73,7 +73,9 @@ class Topology:
         return {link.name: index for index, link in enumerate(self.links)}
 
     def route(self, node_a: int, device_a: int, node_b: int, device_b: int) -> Route:
-        """Return the route between two devices. Either node may be `SWITCH_NODE_INDEX`, with device 0."""
+        """Return the network route between two devices. To address the switch, pass `SWITCH_NODE_INDEX` and
+        device 0.
+        """
         key = (node_a, device_a, node_b, device_b)
         route = self._routes.get(key)
         if route is None:
@@ -130,7 +132,7 @@ def switched_routes(
     sources: NDArray[np.int64],
     targets: NDArray[np.int64],
 ) -> NDArray[np.int64]:
-    """Return the links of many routes at once, from the order in which `build_topology` creates the links.
+    """Return the network links between many pairs of devices, numbered as `build_topology` creates them.
 
     Args:
         topology: Topology without per-pair links inside nodes.
@@ -183,7 +185,7 @@ def _device_pair_links(bandwidth: float, names: list[str], devices: list[int]) -
 def _build_switched_topology(
     cluster: Cluster, topology: Star | TwoLevelTopology, names: list[str], devices: list[int]
 ) -> tuple[list[Link], _RouteFinder]:
-    """Build a star or two-level topology. Routes cross the core only between different leaves."""
+    """Build the links and routing function of a network with one switch, or leaf switches under a core switch."""
     per_device, num_nics = topology.link_per == "device", topology.nics or 1
     directions = _node_link_properties(cluster, topology.link, len(names))
 
@@ -224,7 +226,7 @@ def _build_switched_topology(
 
 
 def _node_link_properties(cluster: Cluster, link: LinkSpec, num_nodes: int) -> list[dict[str, tuple[float, float]]]:
-    """Return `(goodput, latency)` per node and direction, with overrides applied in order."""
+    """Return the payload bandwidth and latency of each node's uplink and downlink, after per-node overrides."""
     defaults = {"up": (link.goodput, link.latency / 2), "down": (link.goodput, link.latency / 2)}
     directions = [dict(defaults) for _ in range(num_nodes)]
     for override in cluster.overrides.links:

@@ -17,7 +17,7 @@ MessageSpec = tuple[int, int, int]
 """A message as `(sender, receiver, bytes)`."""
 
 MessageRounds = tuple[list[list[MessageSpec]], int]
-"""The messages of each round, and the number of leading rounds that reduce the received data."""
+"""The messages in each round of a collective, and the number of initial rounds whose receivers reduce the data."""
 
 
 def shard_sizes(nbytes: int, num_ranks: int, element_size: int = 1) -> tuple[int, ...]:
@@ -82,7 +82,7 @@ class AlgorithmCost:
 
 
 def _ring_all_reduce(call: CollectiveArgs) -> AlgorithmCost:
-    """Return the ring cost. Rank r skips shard r + 1 in the reduce-scatter, r + 2 in the all-gather."""
+    """Return the ring all-reduce cost. Rank r sends all shards but r + 1 to reduce, and all but r + 2 to gather."""
     n, shards = call.num_ranks, call.shard_sizes
     sizes = [2 * call.nbytes - shards[(rank + 1) % n] - shards[(rank + 2) % n] for rank in range(n)]
     return _ring_cost(2 * (n - 1), max(shards), (n - 1) * max(shards), sizes)
@@ -144,8 +144,10 @@ def _linear_all_to_all(call: CollectiveArgs) -> AlgorithmCost:
 # Algorithms in rounds: everything follows from the messages of each round.
 
 
-def _cost_of_rounds(num_ranks: int, rounds: Sequence[Sequence[MessageSpec]], num_reducing: int = 0) -> AlgorithmCost:
-    """Return the cost of sequential rounds, of which the first `num_reducing` reduce their data."""
+def _cost_of_message_rounds(
+    num_ranks: int, rounds: Sequence[Sequence[MessageSpec]], num_reducing: int = 0
+) -> AlgorithmCost:
+    """Return a collective's cost from its messages per round. Receivers reduce in the first `num_reducing` rounds."""
     pairs: dict[tuple[int, int], int] = {}
     messages = [0] * num_ranks
     critical = reduced = 0
@@ -164,12 +166,15 @@ def _cost_of_rounds(num_ranks: int, rounds: Sequence[Sequence[MessageSpec]], num
     )
 
 
-def _reverse_rounds(rounds: Sequence[Sequence[MessageSpec]]) -> list[list[MessageSpec]]:
+def _reverse_message_flow(rounds: Sequence[Sequence[MessageSpec]]) -> list[list[MessageSpec]]:
     return [[(target, source, size) for source, target, size in messages] for messages in reversed(rounds)]
 
 
-def _tree_rounds(call: CollectiveArgs, size: Callable[[int, int], int]) -> list[list[MessageSpec]]:
-    """Return the rounds of a binomial tree to the root. A subtree sends `size(position, end)` bytes."""
+def _binomial_tree_message_rounds(call: CollectiveArgs, size: Callable[[int, int], int]) -> list[list[MessageSpec]]:
+    """Return the messages, round by round, that move data up a binomial tree to the root rank.
+
+    The subtree of the ranks at offsets `position` to `end - 1` from the root sends `size(position, end)` bytes.
+    """
     n, rounds, distance = call.num_ranks, [], 1
     while distance < n:
         senders = range(distance, n, 2 * distance)
@@ -184,19 +189,19 @@ def _tree_rounds(call: CollectiveArgs, size: Callable[[int, int], int]) -> list[
 
 
 def _full_buffer_tree_rounds(call: CollectiveArgs) -> list[list[MessageSpec]]:
-    return _tree_rounds(call, lambda position, end: call.nbytes)
+    return _binomial_tree_message_rounds(call, lambda position, end: call.nbytes)
 
 
 def _sharded_tree_rounds(call: CollectiveArgs) -> list[list[MessageSpec]]:
     shards, offsets = call.shard_sizes, [0]
     for position in range(call.num_ranks):
         offsets.append(offsets[-1] + shards[call.rank(position)])
-    return _tree_rounds(call, lambda position, end: offsets[end] - offsets[position])
+    return _binomial_tree_message_rounds(call, lambda position, end: offsets[end] - offsets[position])
 
 
 def _tree_all_reduce(call: CollectiveArgs) -> MessageRounds:
     rounds = _full_buffer_tree_rounds(call)
-    return [*rounds, *_reverse_rounds(rounds)], len(rounds)
+    return [*rounds, *_reverse_message_flow(rounds)], len(rounds)
 
 
 def _tree_reduce(call: CollectiveArgs) -> MessageRounds:
@@ -205,15 +210,15 @@ def _tree_reduce(call: CollectiveArgs) -> MessageRounds:
 
 
 def _tree_broadcast(call: CollectiveArgs) -> MessageRounds:
-    return _reverse_rounds(_full_buffer_tree_rounds(call)), 0
+    return _reverse_message_flow(_full_buffer_tree_rounds(call)), 0
 
 
 def _tree_gather(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _sharded_tree_rounds(call))
+    return _cost_of_message_rounds(call.num_ranks, _sharded_tree_rounds(call))
 
 
 def _tree_scatter(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_sharded_tree_rounds(call)))
+    return _cost_of_message_rounds(call.num_ranks, _reverse_message_flow(_sharded_tree_rounds(call)))
 
 
 def _messages_to_root(call: CollectiveArgs, sizes: Sequence[int]) -> list[list[MessageSpec]]:
@@ -221,26 +226,30 @@ def _messages_to_root(call: CollectiveArgs, sizes: Sequence[int]) -> list[list[M
 
 
 def _linear_reduce(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _messages_to_root(call, [call.nbytes] * call.num_ranks), 1)
+    return _cost_of_message_rounds(call.num_ranks, _messages_to_root(call, [call.nbytes] * call.num_ranks), 1)
 
 
 def _linear_broadcast(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_messages_to_root(call, [call.nbytes] * call.num_ranks)))
+    return _cost_of_message_rounds(
+        call.num_ranks, _reverse_message_flow(_messages_to_root(call, [call.nbytes] * call.num_ranks))
+    )
 
 
 def _linear_gather(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _messages_to_root(call, call.shard_sizes))
+    return _cost_of_message_rounds(call.num_ranks, _messages_to_root(call, call.shard_sizes))
 
 
 def _linear_scatter(call: CollectiveArgs) -> AlgorithmCost:
-    return _cost_of_rounds(call.num_ranks, _reverse_rounds(_messages_to_root(call, call.shard_sizes)))
+    return _cost_of_message_rounds(call.num_ranks, _reverse_message_flow(_messages_to_root(call, call.shard_sizes)))
 
 
 def _dissemination_barrier(call: CollectiveArgs) -> AlgorithmCost:
     """Return the cost of a dissemination barrier: in round k, rank r notifies rank r + 2^k."""
     n = call.num_ranks
     distances = [1 << k for k in range((n - 1).bit_length())]
-    return _cost_of_rounds(n, [[(rank, (rank + distance) % n, 0) for rank in range(n)] for distance in distances])
+    return _cost_of_message_rounds(
+        n, [[(rank, (rank + distance) % n, 0) for rank in range(n)] for distance in distances]
+    )
 
 
 # Recursive algorithms need a power of two, so each surplus rank sends its data to the next rank and waits.
@@ -261,15 +270,15 @@ def power_of_two_ranks(num_ranks: int) -> tuple[list[int], list[int]]:
 def _add_surplus_rank_rounds(
     call: CollectiveArgs, extras: Sequence[int], rounds: list[list[MessageSpec]], num_reducing: int
 ) -> MessageRounds:
-    """Add a first round that collects the surplus ranks' data and a last that returns the result."""
+    """Extend a power-of-two all-reduce to the leftover ranks, which send their data first and get the result last."""
     if extras:
         fold = [(rank, rank + 1, call.nbytes) for rank in extras]
-        rounds, num_reducing = [fold, *rounds, *_reverse_rounds([fold])], num_reducing + 1
+        rounds, num_reducing = [fold, *rounds, *_reverse_message_flow([fold])], num_reducing + 1
     return rounds, num_reducing
 
 
 def _recursive_doubling(call: CollectiveArgs) -> MessageRounds:
-    """Return rounds in which partners at distance 2^k exchange their full buffers."""
+    """Return the messages of an all-reduce in whose round k ranks at distance 2^k exchange their full buffers."""
     participants, extras = power_of_two_ranks(call.num_ranks)
     rounds, distance = [], 1
     while distance < len(participants):
@@ -278,7 +287,7 @@ def _recursive_doubling(call: CollectiveArgs) -> MessageRounds:
     return _add_surplus_rank_rounds(call, extras, rounds, len(rounds))
 
 
-def _halving_doubling(call: CollectiveArgs) -> MessageRounds:
+def _halving_doubling_all_reduce(call: CollectiveArgs) -> MessageRounds:
     """Return the rounds of a recursive-halving reduce-scatter and a recursive-doubling all-gather."""
     participants, extras = power_of_two_ranks(call.num_ranks)
     shards, offsets = shard_sizes(call.nbytes, len(participants), call.element_size), [0]
@@ -294,23 +303,23 @@ def _halving_doubling(call: CollectiveArgs) -> MessageRounds:
             messages.append((rank, participants[partner], offsets[first + distance] - offsets[first]))
         halving.append(messages)
         distance //= 2
-    return _add_surplus_rank_rounds(call, extras, [*halving, *_reverse_rounds(halving)], len(halving))
+    return _add_surplus_rank_rounds(call, extras, [*halving, *_reverse_message_flow(halving)], len(halving))
 
 
 MESSAGE_ROUND_BUILDERS: dict[str, dict[str, Callable[[CollectiveArgs], MessageRounds]]] = {
     "all_reduce": {
-        "halving_doubling": _halving_doubling,
+        "halving_doubling": _halving_doubling_all_reduce,
         "recursive_doubling": _recursive_doubling,
         "tree": _tree_all_reduce,
     },
     "broadcast": {"tree": _tree_broadcast},
     "reduce": {"tree": _tree_reduce},
 }
-"""Round generators by collective type and name, for the point-to-point algorithms except rings."""
+"""Functions that list the messages in each round of a tree or recursive collective, by type and algorithm."""
 
 
 def _cost_fn_from_rounds(kind: str, name: str) -> Callable[[CollectiveArgs], AlgorithmCost]:
-    return lambda call: _cost_of_rounds(call.num_ranks, *MESSAGE_ROUND_BUILDERS[kind][name](call))
+    return lambda call: _cost_of_message_rounds(call.num_ranks, *MESSAGE_ROUND_BUILDERS[kind][name](call))
 
 
 COLLECTIVE_COST_FNS: dict[str, dict[str, Callable[[CollectiveArgs], AlgorithmCost]]] = {

@@ -85,7 +85,10 @@ def _asymptotic_bandwidth(rows: Sequence[tuple[int, float]], factor: float, over
 
 
 def _fit_sigmoid(points: Sequence[tuple[float, float]]) -> tuple[float, float, float, float]:
-    """Return least-squares (a, x0, k, b) of a / (1 + exp(-k (x - x0))) + b, within `_MAX_LOG_BANDWIDTH_SLOPE`."""
+    """Fit log bandwidth over log message size x as a / (1 + exp(-k (x - x0))) + b, with a capped slope.
+
+    Return the least-squares parameters `(a, x0, k, b)`.
+    """
     low, high = points[0][0], points[-1][0]
     best: tuple[float, tuple[float, float, float, float]] | None = None
     for steepness in _SIGMOID_STEEPNESS_GRID:

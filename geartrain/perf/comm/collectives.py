@@ -77,10 +77,9 @@ class CollectivePlan:
                     yield source, target, nbytes
 
     def link_bytes(self, route: Callable[[int, int], Sequence[int]]) -> dict[int, int]:
-        """Return the bytes on each link, given a function from a rank pair to its links.
+        """Return the bytes that the collective sends over each network link, in order of first use.
 
-        This is the link usage of a fluid flow of size 1. Links appear in order of first use. An all-to-all looks up n
-        (n - 1) routes.
+        `route` maps a sender and a receiver to link indices. An all-to-all calls it for every ordered pair of ranks.
         """
         loads: dict[int, int] = {}
         for source, target, nbytes in self.traffic():
@@ -100,7 +99,7 @@ class CollectivePlan:
         return self.fixed_time(alpha, bandwidth, gamma) + self.busiest_rank_bytes / bandwidth
 
     def fixed_time(self, alpha: float, bandwidth: float, gamma: float = 0.0) -> float:
-        """Return the part of `time` when the busiest link is idle. The simulator adds it to the flow.
+        """Return the collective's seconds beyond transmission on its busiest link, which contention does not affect.
 
         It covers latency, reduction and critical-path transfers on other links, as in a tree that reduces before it
         broadcasts.
@@ -119,7 +118,7 @@ def plan_collective(
     algorithm: str | None = None,
     segment_size: int = PIPELINE_SEGMENT_SIZE,
 ) -> CollectivePlan:
-    """Return the plan of a collective. Results are cached.
+    """Return the per-rank traffic and critical path of a collective, from which its time follows. Cached.
 
     Args:
         kind: Collective type, a key of `COLLECTIVE_COST_FNS`.
@@ -141,7 +140,7 @@ def plan_collective(
 
 
 def choose_algorithm(kind: str, num_ranks: int, nbytes: int, algorithm: str | None = None) -> str:
-    """Return `algorithm` if given; otherwise favor latency for small sizes and bandwidth for large."""
+    """Choose a collective algorithm, unless given: low-latency for small messages, bandwidth-efficient for large."""
     if kind not in COLLECTIVE_COST_FNS:
         raise UnknownNameError("collective", kind, COLLECTIVE_COST_FNS)
     if algorithm is not None:

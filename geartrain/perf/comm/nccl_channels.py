@@ -88,7 +88,7 @@ def _num_channels(nodes: RanksByNode) -> int:
 
 
 def _split_evenly(numels: int | IntArray, count: int) -> IntArray:
-    """Split element counts into `count` shards along a new last axis. The first get the remainder."""
+    """Return the sizes of `count` nearly equal parts of each of `numels`, along a new last axis, larger ones first."""
     base, extra = np.divmod(np.asarray(numels, dtype=np.int64)[..., None], count)
     shards: IntArray = base + (np.arange(count) < extra)
     return shards
@@ -121,12 +121,14 @@ def _double_tree_traffic(nodes: RanksByNode, root: int) -> ChannelTrafficPattern
         numels,
         inter_node_hops=2 * max(map(_tree_depth, trees)),
         intra_node_hops=2 * has_intra_node,
-        busiest_rank_factor=max(_max_half_shards_sent(trees), 1) / (1 + has_intra_node) if len(nodes) > 1 else 1.0,
+        busiest_rank_factor=max(_max_double_tree_sends_per_node(trees), 1) / (1 + has_intra_node)
+        if len(nodes) > 1
+        else 1.0,
     )
 
 
 def _double_tree_parents(size: int) -> tuple[dict[int, int], dict[int, int]]:
-    """Return the parent maps of two binary trees. Only a root may have children in both."""
+    """Return the child-to-parent maps of NCCL's double binary tree. Only a root may have children in both trees."""
     first = {index: _tree_parent(index, size) for index in range(1, size)}
     if size % 2:  # shift by one, or else mirror: both turn odd indices into even ones
         second = {(index + 1) % size: (parent + 1) % size for index, parent in first.items()}
@@ -136,7 +138,9 @@ def _double_tree_parents(size: int) -> tuple[dict[int, int], dict[int, int]]:
 
 
 def _tree_parent(index: int, size: int) -> int:
-    """Return a node's parent in the tree rooted at 0 where height is the lowest set bit."""
+    """Return the parent of `index` in an NCCL-style binary tree rooted at 0, where the lowest set bit gives the
+    level.
+    """
     bit = index & -index
     parent = (index ^ bit) | (bit << 1)
     return parent if parent < size else index ^ bit
@@ -152,8 +156,8 @@ def _tree_depth(tree: Mapping[int, int]) -> int:
     return max(map(depth, tree), default=0)
 
 
-def _max_half_shards_sent(trees: Sequence[Mapping[int, int]]) -> int:
-    """Return the most half-shards that any node sends: one per parent and child in each tree."""
+def _max_double_tree_sends_per_node(trees: Sequence[Mapping[int, int]]) -> int:
+    """Return the most messages that a node sends in a double-binary-tree all-reduce: one per parent and child."""
     sent = Counter(node for tree in trees for edge in tree.items() for node in edge)
     return max(sent.values(), default=0)
 
@@ -162,7 +166,7 @@ def _max_half_shards_sent(trees: Sequence[Mapping[int, int]]) -> int:
 
 
 def _ring_rank_orders(nodes: RanksByNode) -> list[list[int]]:
-    """Return the rank order of each channel's ring."""
+    """Return the order in which each of NCCL's parallel rings (channels) visits the ranks."""
     return [
         [node[index] for node in nodes for index in _zigzag_rank_order(len(node), first)]
         for first in range(_num_channels(nodes))
@@ -170,16 +174,21 @@ def _ring_rank_orders(nodes: RanksByNode) -> list[list[int]]:
 
 
 def _zigzag_rank_order(size: int, first: int) -> Iterator[int]:
-    """Yield first, first + 1, first - 1, ... For even sizes, all starts together use each pair once."""
+    """Yield the order in which a ring visits a node's local ranks: first, first + 1, first - 1, ... modulo `size`.
+
+    For even sizes, the rings for all values of `first` together use each directed pair of ranks once, which balances
+    the load on intra-node links.
+    """
     for step in range(size):
         yield (first + (step // 2 + 1 if step % 2 else -(step // 2))) % size
 
 
 def _ring_traffic(nodes: RanksByNode, root: int, *, kept: tuple[int, ...], rounds: int = 1) -> ChannelTrafficPattern:
-    """Return a ring pattern in which each rank sends every shard once per round, with exceptions.
+    """Return the messages of an all-reduce, reduce-scatter or all-gather over NCCL-style parallel rings.
 
     Args:
-        kept: Ring offsets of the ranks whose shards it does not send.
+        kept: For each pass around the ring, the offset from a rank to the owner of the one shard it does not send.
+        rounds: Number of passes: two for all-reduce, otherwise one.
     """
     rings = np.array(_ring_rank_orders(nodes), dtype=np.int64)
     num_channels, size = rings.shape
@@ -204,7 +213,9 @@ def _ring_traffic(nodes: RanksByNode, root: int, *, kept: tuple[int, ...], round
         )
 
     def spread(numel: int) -> IntArray:
-        """Spread traffic evenly over all pairs. Such rings exist except for 4 or 6 ranks (Tillson, 1980)."""
+        """Spread each rank's ring traffic evenly over its peers, as is possible except for 4 or 6 ranks (Tillson,
+        1980).
+        """
         sent = np.zeros(size, dtype=np.int64)
         np.add.at(sent, rings, numels_per_channel(numel))
         return _split_evenly(sent, size - 1).ravel()
@@ -217,13 +228,13 @@ def _ring_traffic(nodes: RanksByNode, root: int, *, kept: tuple[int, ...], round
 
 
 def _ring_hop_counts(nodes: RanksByNode) -> tuple[int, int]:
-    """Return the inter- and intra-node hop counts around a ring, omitting its fastest hop."""
+    """Return the numbers of inter-node and intra-node hops on the slowest path once through a ring's ranks."""
     hops = sum(map(len, nodes)) - 1
     inter_node = min(len(nodes), hops) if len(nodes) > 1 else 0
     return inter_node, hops - inter_node
 
 
-def _chain_traffic(nodes: RanksByNode, root: int, *, to_root: bool) -> ChannelTrafficPattern:
+def _chain_broadcast_or_reduce_traffic(nodes: RanksByNode, root: int, *, to_root: bool) -> ChannelTrafficPattern:
     """Return the traffic of a broadcast or reduce that passes data along each channel's ring."""
     edges = []
     for channel, ring in enumerate(_ring_rank_orders(nodes)):
@@ -240,7 +251,7 @@ CHANNEL_ALGORITHMS: dict[str, dict[str, Callable[[RanksByNode, int], ChannelTraf
     "all_reduce": {"double_tree": _double_tree_traffic, "rings": partial(_ring_traffic, kept=(1, 2), rounds=2)},
     "reduce_scatter": {"rings": partial(_ring_traffic, kept=(0,))},
     "all_gather": {"rings": partial(_ring_traffic, kept=(1,))},
-    "broadcast": {"rings": partial(_chain_traffic, to_root=False)},
-    "reduce": {"rings": partial(_chain_traffic, to_root=True)},
+    "broadcast": {"rings": partial(_chain_broadcast_or_reduce_traffic, to_root=False)},
+    "reduce": {"rings": partial(_chain_broadcast_or_reduce_traffic, to_root=True)},
 }
-"""Pattern builders by collective type and name. The first is the default for multi-NIC nodes."""
+"""Builders of NCCL-style traffic by collective type and algorithm. The first is the default for multi-NIC nodes."""

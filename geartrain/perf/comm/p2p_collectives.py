@@ -66,7 +66,7 @@ class Hierarchy:
     min_ranks_per_node: int
 
     def surplus_rank_pairs(self) -> list[tuple[int, int]]:
-        """Return `(surplus rank, rank that receives its buffer)` pairs in receive order."""
+        """Pair each rank beyond the smallest node's size with the rank on its node that all-reduces on its behalf."""
         return [
             (rank, node[index % self.min_ranks_per_node])
             for node in self.nodes
@@ -129,7 +129,7 @@ def p2p_traffic(
 def p2p_phases(
     kind: str, algorithm: str, numel: int, element_size: int, nodes: Sequence[int], *, root: int = 0
 ) -> tuple[CollectivePhase, ...]:
-    """Return the phases of one collective in order. See `p2p_traffic` for the arguments."""
+    """Return a collective's rounds of concurrent messages, in order. See `p2p_traffic` for the arguments."""
     _check_algorithm(kind, algorithm)
     nbytes, size = numel * element_size, len(nodes)
     if size == 1:
@@ -196,7 +196,7 @@ def _hierarchical_phases(nbytes: int, element_size: int, ranks: Hierarchy) -> It
 
 
 def _ring_phase(rings: Sequence[Sequence[int]], largest: Sequence[int], *, reduces: bool) -> CollectivePhase:
-    """Return a phase of concurrent, equally long rings, each sending its largest shard."""
+    """Return the message rounds of equally long rings that run concurrently, each sized by its largest shard."""
     messages = [
         (rank, ring[(index + 1) % len(ring)], shard)
         for ring, shard in zip(rings, largest, strict=True)

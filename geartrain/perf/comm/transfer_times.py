@@ -133,7 +133,7 @@ def place_collective(
 
 
 def _default_algorithm(placement: Placement, kind: str) -> str | None:
-    """Return the multi-channel algorithm if nodes have several NICs, or None to select by size."""
+    """Return the NCCL-style collective algorithm if nodes have several NICs, or None to select by message size."""
     topology = placement.cluster.topology
     has_multiple_nics = isinstance(topology, SwitchedTopology) and (topology.nics or 1) > 1
     return next(iter(CHANNEL_ALGORITHMS[kind])) if has_multiple_nics and kind in CHANNEL_ALGORITHMS else None
@@ -193,7 +193,7 @@ def _route_multi_channel_collective(
 
 @dataclass(frozen=True, eq=False, slots=True)
 class _RoutedChannels:
-    """A size-independent channel pattern routed over the links of a cluster.
+    """The network links used by each message of an NCCL-style collective, reusable for any tensor size.
 
     Attributes:
         links, messages: Parallel arrays of link and message indices, with one entry per hop.
@@ -237,7 +237,7 @@ class _RoutedChannels:
 def _segmentation_overhead(
     pattern: ChannelTrafficPattern, busy: float, send_overhead: float, min_segments: float
 ) -> float:
-    """Return the seconds that a channel loses by sending its data in at least `min_segments` segments."""
+    """Return the pipeline-fill and send overhead, in seconds, of a collective sent in `min_segments` or more pieces."""
     path = pattern.inter_node_hops + pattern.intra_node_hops
     if not pattern.has_fill_phase:
         return max(0.0, min_segments - path) * send_overhead
@@ -293,7 +293,7 @@ def _routed_collective_cost(
 def _uniform_network_cost(
     placement: Placement, kind: str, ranks: Sequence[int], nbytes: int, element_size: int
 ) -> _TimeAndTraffic | None:
-    """Return the cost if all routes are equivalent, else None. Handles 100,000 ranks in seconds."""
+    """Return a collective's time and traffic if all ranks have identical links, else None. Scales to 100,000 ranks."""
     algorithm = placement.cluster.collectives.algorithm(kind)
     if (
         not placement.homogeneous
@@ -328,7 +328,7 @@ def concurrent_collectives_time(
 
 
 def shared_links_time(placement: Placement, collectives: Sequence[PlacedCollective]) -> float:
-    """Return the seconds until placed collectives that start together have all finished."""
+    """Return the seconds until collectives that start together and compete for network links have all finished."""
     loads: dict[int, int] = defaultdict(int)
     for collective in collectives:
         for link, load in collective.bytes_per_link.items():

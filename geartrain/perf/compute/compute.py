@@ -54,7 +54,7 @@ class OpCost:
 
 @lru_cache(maxsize=8192)
 def kernel_op_cost(kernel: Kernel, samples: float) -> OpCost:
-    """Return a kernel's cost at batch size `samples`, with the same key as the executed operator."""
+    """Return a traced kernel's FLOPs, bytes and tensor shapes at batch size `samples`."""
     shapes = tuple(tuple(round(fixed + samples * per_sample) for fixed, per_sample in shape) for shape in kernel.shapes)
     lookup = kernel.lookup
     return OpCost(
@@ -80,7 +80,7 @@ def _kernel_op_costs(kernels: tuple[Kernel, ...], samples: float) -> tuple[OpCos
 
 
 class ComputeModel(ABC):
-    """Base class for estimators of operator time. `parse_compute` parses their `str()`."""
+    """Base class for estimators of operator run time. `str(model)` gives a string that `parse_compute` accepts."""
 
     @property
     def is_async(self) -> bool:
@@ -115,14 +115,14 @@ class ComputeModel(ABC):
 _warned_missing_dtypes: set[tuple[str, str]] = set()
 
 
-def _warn(message: str) -> None:
+def _warn_missing_dtype(message: str) -> None:
     warnings.warn(message, stacklevel=4)
 
 
 class MissingDtypeWarning:
     """Holds the handler called once when a device lacks a FLOP rate for a dtype. It warns by default."""
 
-    handler: Callable[[str], None] = staticmethod(_warn)
+    handler: Callable[[str], None] = staticmethod(_warn_missing_dtype)
 
 
 def _peak_flops(device: Device, dtype: str) -> float:
@@ -326,7 +326,9 @@ def _step_times(workload: Workload, device: Device, samples: float, compute_mode
 
 
 def _async_step_times(workload: Workload, device: Device, samples: float, compute_model: ComputeModel) -> StepTimes:
-    """Return step times on an asynchronous device: how far each layer advances the device clock."""
+    """Return the per-layer seconds of a step on a device that, like a GPU, runs kernels while the host launches
+    more.
+    """
     clocks = StreamClocks()
 
     def advance(op_cost: OpCost) -> float:

@@ -54,7 +54,7 @@ class ContentionModel(ComputeModel):
 
 
 def with_contention(compute_model: ComputeModel, placement: Placement) -> ComputeModel:
-    """Return `compute_model` with the placement's memory contention applied, if there is any."""
+    """Wrap a compute-time model to slow memory-bound kernels if ranks compete for one host's memory bandwidth."""
     host_contention = placement.contention
     if host_contention is None or host_contention.memory_slowdown <= host_contention.slowdown or compute_model.is_async:
         return compute_model

@@ -46,7 +46,7 @@ _JSON_NATIVE_FIELDS = (
     "cache_rate",
 )
 _STRATEGY_OPS = frozenset({"add", "copy", "merge", "move", "quantise", "reduce", "restore", "squares", "update"})
-"""Names of the operator costs that strategies charge, each one or more identical kernels."""
+"""Names of the non-ATen operations, such as quantization, whose time distributed strategies add to a step."""
 _MATMUL_DIMS_FNS: Mapping[KernelClass, Callable[[OpSignature], MatmulDims | None]] = {
     "product": matmul_dims,
     "convolution": convolution_dims,
@@ -197,7 +197,7 @@ def load_profile(name_or_path: str) -> DeviceProfile:
 
 @dataclass(frozen=True)
 class ProfiledCompute(ComputeModel):
-    """Compute model that times each kernel from a profile, ignoring the cluster's device.
+    """Compute model that times each kernel from a measured profile, ignoring the cluster's device.
 
         device time = the table entry for its shapes,
                       else the fit or curve of its class,
@@ -214,7 +214,7 @@ class ProfiledCompute(ComputeModel):
         path: Name or path passed to `load_profile`, if any.
 
     Example:
-        Profiled(load_profile("FILE.json")).seconds(Work("aten.relu.default", 0.0, 8e6), device)
+        ProfiledCompute(load_profile("FILE.json")).seconds(OpCost("aten.relu.default", 0.0, 8e6), device)
     """
 
     profile: DeviceProfile
@@ -260,12 +260,12 @@ class ProfiledCompute(ComputeModel):
             seconds = self._device_seconds(kernel)
             for _ in range(kernel.num_kernels):
                 launches.append(KernelLaunch(after + self._host_overhead(kernel.name), seconds))
-                after = _op_overhead(self.profile.overheads.after, kernel.name)
+                after = _host_overhead_for_op(self.profile.overheads.after, kernel.name)
         return (*launches, KernelLaunch(after, 0.0)) if after else tuple(launches)
 
     def _host_overhead(self, op: str) -> float:
         overheads = self.profile.overheads
-        return overheads.between + _op_overhead(overheads.before, op) + overheads.launch
+        return overheads.between + _host_overhead_for_op(overheads.before, op) + overheads.launch
 
     def _device_seconds(self, op_cost: OpCost) -> float:
         """Return the device time of a single kernel of `op_cost`."""
@@ -293,7 +293,10 @@ class ProfiledCompute(ComputeModel):
         return seconds
 
     def _matmul_fit_seconds(self, kind: KernelClass, op_cost: OpCost) -> float | None:
-        """Return the time of the equivalent matmul, scaled by FLOPs for a backward pass, or None."""
+        """Estimate the seconds of a matmul, convolution or attention kernel from the device's fitted matmul times.
+
+        A backward kernel scales the forward time by the ratio of their FLOPs. Return None if no fit applies.
+        """
         if kind not in _MATMUL_DIMS_FNS or op_cost.key is None:
             return None
         dims = _MATMUL_DIMS_FNS[kind](op_cost.key)
@@ -320,7 +323,7 @@ class ProfiledCompute(ComputeModel):
                 if key.startswith(prefix) and (not rest or rest[0].isdigit())
             }
             if sizes:
-                return fits[min(sizes, key=lambda key: _kernel_size_distance(sizes[key], size))]
+                return fits[min(sizes, key=lambda key: _conv_kernel_size_distance(sizes[key], size))]
         return None
 
     def _embedding_lookup_seconds(self, op_cost: OpCost) -> float | None:
@@ -341,11 +344,11 @@ class ProfiledCompute(ComputeModel):
         return tuple(lines)
 
 
-def _op_overhead(seconds: Mapping[str, float], op: str) -> float:
+def _host_overhead_for_op(seconds: Mapping[str, float], op: str) -> float:
     return seconds.get(op, seconds.get("default", 0.0))
 
 
-def _kernel_size_distance(size: str, other: str) -> float:
-    """Return the absolute log area ratio of two kernel sizes such as "3x3", or 0 if one is empty."""
+def _conv_kernel_size_distance(size: str, other: str) -> float:
+    """Return how much two convolution kernel sizes such as "3x3" differ: |log(area ratio)|, or 0 if one is ""."""
     areas = [math.prod(map(int, kernel.split("x"))) if kernel else 1 for kernel in (size, other)]
     return abs(math.log(areas[0] / areas[1])) if size and other else 0.0

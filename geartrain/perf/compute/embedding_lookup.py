@@ -74,7 +74,9 @@ def _row_access_probability(p: float, lookups: float) -> float:
 
 @lru_cache(maxsize=256)
 def _popularity_bins(rows: int, skew: float) -> tuple[tuple[int, float], ...]:
-    """Return `(row count, probability per row)` for bins of similar popularity, most popular first."""
+    """Bin an embedding table's rows by Zipf access probability, as `(row count, probability per row)`, highest
+    first.
+    """
     if skew == 0.0:
         return ((rows, 1.0 / rows),)
     bins: list[tuple[int, float]] = []
@@ -88,7 +90,7 @@ def _popularity_bins(rows: int, skew: float) -> tuple[tuple[int, float], ...]:
 
 
 def _top_rows_probability(bins: tuple[tuple[int, float], ...], rows: float) -> float:
-    """Return the total probability of the `rows` most popular rows."""
+    """Return the probability that a lookup hits one of the `rows` most accessed rows of an embedding table."""
     share, left = 0.0, rows
     for count, p in bins:
         taken = min(count, left)

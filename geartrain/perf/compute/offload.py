@@ -26,7 +26,7 @@ DEFAULT_HOST = Host(
 default: link: about what PCIe 3.0 x16 leaves of 15.75 GB/s; update: fitted, as a step of LLaMA 7B on 8 A800 takes \
 16.8 s more when two Intel 8358 update its 6.7 billion parameters (DeepSpeed; gist chenyaofo/d4cd6a20)""",
 )
-"""The host assumed if the cluster does not describe one."""
+"""The host-device and CPU optimizer bandwidths assumed for offloading if the cluster does not specify them."""
 
 
 @dataclass(frozen=True)
@@ -44,14 +44,14 @@ class HostShare:
     memory: int | None
 
     def seconds(self, op_cost: OpCost) -> float | None:
-        """Return the time of a host copy or host update, or None for any other operator."""
+        """Return the seconds of a host-device copy or a CPU optimizer step, or None for any other operator."""
         if op_cost.name == HOST_COPY_OP:
             return op_cost.nbytes / self.link_bandwidth if self.link_bandwidth else 0.0
         return op_cost.nbytes / self.optimizer_bandwidth if op_cost.name == HOST_UPDATE_OP else None
 
 
 def host_share(placement: Placement, rank: int) -> HostShare:
-    """Return a rank's share of its host, divided equally among the node's workers."""
+    """Return the host memory and bandwidth that a rank can use for offloading. A node's workers share equally."""
     host = placement.host(rank) or DEFAULT_HOST
     workers = max(1, placement.workers_per_node[placement.node(rank)])
     bandwidth = (

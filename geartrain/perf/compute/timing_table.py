@@ -104,7 +104,9 @@ class TimingTable:
 
     @cached_property
     def _roofline_parameters(self) -> tuple[float, float, float]:
-        """The best FLOP/s, the best bytes/s, and the shortest time as a proxy for launch overhead."""
+        """Roofline constants from the measured operators: best FLOP/s, best bytes/s, shortest time as launch
+        overhead.
+        """
         entries = [entry for entry in self.entries.values() if entry.seconds > 0]
         flops = max((e.flop / e.seconds for e in entries), default=0.0)
         memory = max((e.nbytes / e.seconds for e in entries), default=0.0)
@@ -116,7 +118,7 @@ class TimingTable:
 
     @cached_property
     def measured_to_roofline_ratios(self) -> Mapping[str, float]:
-        """The ratio of measured time to this host's roofline time, per operator class."""
+        """Measured seconds divided by roofline-predicted seconds, for convolutions, matmuls and other operators."""
         measured: dict[str, float] = {}
         ideal: dict[str, float] = {}
         for (op, _, _), entry in self.entries.items():
@@ -126,9 +128,10 @@ class TimingTable:
         return {kind: measured[kind] / ideal[kind] for kind in measured if ideal[kind] > 0}
 
     def estimate(self, name: str, flop: float, nbytes: float, num_kernels: int) -> float | None:
-        """Estimate the seconds of an unmeasured operator, or return None if its class has no entries.
+        """Estimate the seconds of an unmeasured operator from a roofline of the best measured FLOP/s and bytes/s.
 
-        seconds = scale of the class * (launches + max(flop / best FLOP rate, bytes / best memory rate))
+        The roofline time is multiplied by the ratio of measured to roofline time for operators of the same class
+        (convolution, matmul or other). Return None if none of them was measured.
         """
         scale = self.measured_to_roofline_ratios.get(_throughput_class(name))
         return None if scale is None else scale * self._roofline_seconds(flop, nbytes, num_kernels)

@@ -1,1 +1,1 @@
-"""The step graph of a parallel layout: one builder, scheduler and memory model for every kind of parallelism."""
+"""Prediction of step time and memory for any parallelism, from a graph of kernels, collectives and allocations."""

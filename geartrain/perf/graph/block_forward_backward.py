@@ -44,7 +44,7 @@ class BlockSharding:
     ep: int
 
     def is_tensor_parallel(self, item: TracedLayer) -> bool:
-        """Return whether the layer's features or vocabulary are sharded over the `tensor` axes."""
+        """Return whether tensor parallelism shards the layer's features or vocabulary."""
         divisible = self.tp > 1 and item.num_slices % self.tp == 0
         if item.role in _VOCAB_SHARD_STYLES:
             return self.plan.vocab_parallel and (divisible or self.framework.vocab_multiple > 0)
@@ -56,7 +56,7 @@ class BlockSharding:
         return item.has_fused_projection and "linear" not in self.framework.fused
 
     def is_expert_parallel(self, item: TracedLayer) -> bool:
-        """Return whether the layer's experts or table rows are sharded over the `expert` axes."""
+        """Return whether expert parallelism shards the layer's MoE experts or embedding rows."""
         shardable = item.role in ("experts", "table", "embedding") and not self.is_tensor_parallel(item)
         return shardable and self.ep > 1 and item.num_slices % self.ep == 0
 
@@ -73,7 +73,7 @@ class BlockSharding:
 
 
 @dataclass
-class _LocalLayer:
+class _LayerShard:
     """One rank's shard of a layer, with the collectives around its forward pass and those of its backward pass."""
 
     layer: Layer
@@ -86,7 +86,7 @@ class _LocalLayer:
 
 @lru_cache(maxsize=512)
 def local_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
-    """Return one rank's shards of a block's layers, with the framework's kernels."""
+    """Return one rank's shards of a model block's layers, with kernels fused as the training framework would."""
     sharded, seq_len = list[TracedLayer](), split.template.seq_len
     for item in split.template.layers:
         layer = shard_layer(item.layer, *split.weight_sharding(item))
@@ -101,7 +101,7 @@ def local_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
 def build_block_subgraph(
     split: BlockSharding, samples: float, kind: ActionKind, new_gradients: bool = False
 ) -> Subgraph:
-    """Return the nodes of one pass of a block over `samples` samples.
+    """Return the kernels, collectives and allocations of a model block's forward or backward on `samples` samples.
 
     Args:
         kind: Forward, backward, or the input-gradient or weight-gradient half of backward.
@@ -118,27 +118,27 @@ class _BlockGraphBuilder:
     def __init__(self, split: BlockSharding, samples: float) -> None:
         self._split, self._samples, self._size = split, samples, split.workload.compute_element_size
         items = local_layers(split)
-        layers = [self._local_layer(items, index) for index in range(len(items))]
+        layers = [self._build_layer_shard(items, index) for index in range(len(items))]
         self._segments = [list(run) for _, run in groupby(layers, lambda local: local.checkpoint)]
 
     def forward(self) -> Iterator[GraphNode]:
         for segment in self._segments:
             for local in segment:
                 yield from local.pre_forward_collectives
-                yield self._forward_op(local)
+                yield self._forward_pass_cost(local)
                 yield from local.post_forward_collectives
                 yield from _temporary_allocation(peak_bytes_at_batch_size(local.layer.forward_held, self._samples))
                 yield Allocate("activations", local.saved_activation_bytes if local.checkpoint == "none" else 0)
-            yield Allocate("activations", self._checkpoint_bytes(segment))
+            yield Allocate("activations", self._activation_checkpoint_bytes(segment))
 
     def backward(self, kind: ActionKind, new_gradients: bool) -> Iterator[GraphNode]:
         gradients = 0
         for segment in reversed(self._segments):
             if segment[0].checkpoint != "none" and kind != "W":
-                nodes = list(self._recompute(segment))
-                yield from nodes if self._split.plan.activation_checkpoint != "none" else _merge_operators(nodes)
+                nodes = list(self._activation_recompute_nodes(segment))
+                yield from nodes if self._split.plan.activation_checkpoint != "none" else _merge_recomputed_ops(nodes)
             for local in reversed(segment):
-                yield _backward_op(self._split.workload, local.layer, self._samples, kind)
+                yield _backward_pass_cost(self._split.workload, local.layer, self._samples, kind)
                 yield from local.backward_collectives if kind != "W" else ()
                 yield from _temporary_allocation(peak_bytes_at_batch_size(local.layer.backward_held, self._samples))
                 if kind != "B":
@@ -150,25 +150,29 @@ class _BlockGraphBuilder:
         yield Allocate("gradients", -gradients)
 
     def _output_gradient_bytes(self, layer: Layer) -> int:
-        """Return what the input-gradient pass keeps for the weight-gradient pass of a layer."""
+        """Return the bytes of a layer's output gradient, which a zero-bubble pipeline keeps to compute weight
+        gradients.
+        """
         outputs = [shape for kernel in layer.forward_kernels[-1:] for shape in kernel.shapes if is_batched(shape)]
         if not (layer.parameters and outputs):
             return 0
         numel = numel_per_sample(outputs[-1]) if find_matmul(layer) else max(map(numel_per_sample, outputs))
         return round(self._samples * numel * self._size)
 
-    def _forward_op(self, local: _LocalLayer) -> OpCost:
+    def _forward_pass_cost(self, local: _LayerShard) -> OpCost:
         return forward_op_cost(self._split.workload, local.layer, self._samples)
 
-    def _checkpoint_bytes(self, segment: Sequence[_LocalLayer]) -> int:
-        """Return what a checkpointed run of layers saves: its input and, if selective, the outputs of its matmuls."""
+    def _activation_checkpoint_bytes(self, segment: Sequence[_LayerShard]) -> int:
+        """Return the bytes that activation checkpointing saves for these layers: input and, if selective, matmul
+        outputs.
+        """
         if segment[0].checkpoint == "none":
             return 0
         matmuls = (find_matmul(local.layer) for local in segment if local.checkpoint == "selective")
         outputs = sum(numel_per_sample(matmul.shapes[-1]) for matmul in matmuls if matmul)
         return round(self._samples * (input_bytes(segment[0].layer) + outputs * self._size))
 
-    def _recompute(self, segment: Sequence[_LocalLayer]) -> Iterator[GraphNode]:
+    def _activation_recompute_nodes(self, segment: Sequence[_LayerShard]) -> Iterator[GraphNode]:
         # A linear layer saves its input before it computes, so an early stop skips its matmul and what follows.
         stops_early = self._split.framework.checkpoint_early_stop and self._split.plan.activation_checkpoint != "none"
         saving = [
@@ -179,17 +183,18 @@ class _BlockGraphBuilder:
             linear = find_matmul(local.layer) is not None
             yield from local.pre_forward_collectives
             if not (linear and (index == last or local.checkpoint == "selective")):
-                yield self._forward_op(local)
+                yield self._forward_pass_cost(local)
             yield from () if linear and index == last else local.post_forward_collectives
         yield Allocate(
-            "activations", sum(local.saved_activation_bytes for local in segment) - self._checkpoint_bytes(segment)
+            "activations",
+            sum(local.saved_activation_bytes for local in segment) - self._activation_checkpoint_bytes(segment),
         )
 
-    def _local_layer(self, items: Sequence[TracedLayer], index: int) -> _LocalLayer:
+    def _build_layer_shard(self, items: Sequence[TracedLayer], index: int) -> _LayerShard:
         item, split = items[index], self._split
         checkpoint = "none" if item.layer.name.startswith("(") else split.plan.activation_checkpoint
         saved = round(item.layer.fixed_activation + self._samples * item.layer.activation)
-        local = _LocalLayer(item.layer, "full" if item.recomputed else checkpoint, saved)
+        local = _LayerShard(item.layer, "full" if item.recomputed else checkpoint, saved)
         if split.is_tensor_parallel(item):
             self._add_tensor_parallelism(local, item.role, items[index - 1].role if index else "other")
             if split.gathers_features(item) and (matmul := find_matmul(item.layer)):
@@ -197,21 +202,23 @@ class _BlockGraphBuilder:
                     (-1, local.post_forward_collectives) if item.role == "columns" else (-3, local.backward_collectives)
                 )
                 numel = split.tp * numel_per_sample(matmul.shapes[position])
-                collectives.append(self._collective("all_gather", split.plan.tensor, numel))
+                collectives.append(self._activation_collective("all_gather", split.plan.tensor, numel))
         if split.is_expert_parallel(item):
             experts = [position for position, other in enumerate(items) if other.role == "experts"]
             self._add_expert_all_to_alls(local, item, index in experts[:1], index in experts[-1:])
         if split.cp > 1:
             self._add_key_value_exchange(local)
         if not split.framework.flat_buffers:
-            self._add_partial_gradient_sums(local, item)
+            self._add_replicated_grad_all_reduces(local, item)
         return local
 
-    def _collective(self, kind: CollectiveKind, axes: MeshAxes, numel: float, size: int = 0) -> MeshCollective:
-        """Return a collective on `numel` elements per sample, by default in the compute dtype."""
+    def _activation_collective(
+        self, kind: CollectiveKind, axes: MeshAxes, numel: float, size: int = 0
+    ) -> MeshCollective:
+        """Describe a collective on activations of `numel` elements per sample, by default in the compute dtype."""
         return MeshCollective(kind, axes, round(self._samples * numel) * (size or self._size), size or self._size)
 
-    def _add_tensor_parallelism(self, local: _LocalLayer, role: LayerRole, previous: LayerRole) -> None:
+    def _add_tensor_parallelism(self, local: _LayerShard, role: LayerRole, previous: LayerRole) -> None:
         split, axes, sequence = self._split, self._split.plan.tensor, self._split.plan.sequence_parallel
         kernel = next((k for k in local.layer.forward_kernels if k.lookup or is_matmul(k)), None)
         enters = role == "head" or (role == "columns" and previous not in ("columns", "between"))
@@ -220,8 +227,8 @@ class _BlockGraphBuilder:
         numel = numel_per_sample(kernel.shapes[-3 if enters else -1])
         # Under autocast, a linear layer's output is narrower than its input.
         size = self._size if enters else ELEMENT_SIZES[kernel.dtypes[-1]]
-        gather = [self._collective("all_gather", axes, numel, size)] if sequence else []
-        reduce = [self._collective("reduce_scatter" if sequence else "all_reduce", axes, numel, size)]
+        gather = [self._activation_collective("all_gather", axes, numel, size)] if sequence else []
+        reduce = [self._activation_collective("reduce_scatter" if sequence else "all_reduce", axes, numel, size)]
         if not enters:
             local.post_forward_collectives, local.backward_collectives = reduce, gather
             return
@@ -238,12 +245,12 @@ class _BlockGraphBuilder:
             )
         if role == "head":  # the loss exchanges a normalizer and a target logit per token
             local.post_forward_collectives = [
-                self._collective(
+                self._activation_collective(
                     "all_gather", axes, 2 * split.tp * numel_per_sample(kernel.shapes[-1][:1]), max(4, size)
                 )
             ]
 
-    def _add_partial_gradient_sums(self, local: _LocalLayer, item: TracedLayer) -> None:
+    def _add_replicated_grad_all_reduces(self, local: _LayerShard, item: TracedLayer) -> None:
         """All-reduce the gradients of replicated parameters that were applied to sharded activations."""
         split = self._split
         inside_pair = item.role == "between" and split.is_tensor_parallel(item)
@@ -254,34 +261,39 @@ class _BlockGraphBuilder:
                 if item.role != "rows" or len(parameter.shape) == 1
             ]
 
-    def _add_key_value_exchange(self, local: _LocalLayer) -> None:
+    def _add_key_value_exchange(self, local: _LayerShard) -> None:
         axes = self._split.plan.context
         for kernel in local.layer.forward_kernels:
             for numel in map(numel_per_sample, kernel.shapes[1:3] if "attention" in kernel.op else ()):
-                local.pre_forward_collectives.append(self._collective("all_gather", axes, numel))
-                local.backward_collectives.append(self._collective("reduce_scatter", axes, numel))
+                local.pre_forward_collectives.append(self._activation_collective("all_gather", axes, numel))
+                local.backward_collectives.append(self._activation_collective("reduce_scatter", axes, numel))
                 local.saved_activation_bytes += round(
                     local.pre_forward_collectives[-1].nbytes * (1 - 1 / self._split.cp)
                 )
 
-    def _add_expert_all_to_alls(self, local: _LocalLayer, item: TracedLayer, first: bool, last: bool) -> None:
-        """Add the all-to-alls of experts or table rows, assuming that every rank receives equally many tokens."""
+    def _add_expert_all_to_alls(self, local: _LayerShard, item: TracedLayer, first: bool, last: bool) -> None:
+        """Add the all-to-alls of sharded MoE experts or embeddings, assuming that all ranks get equally many tokens."""
         axes, kernels = self._split.plan.expert, local.layer.forward_kernels
         counts = MeshCollective("all_to_all", axes, 8 * (item.num_slices if first else self._split.ep), 8)
         if lookup := next((kernel.lookup for kernel in kernels if kernel.lookup), None):
-            local.pre_forward_collectives = [counts, self._collective("all_to_all", axes, lookup.per_sample, 8)]
-            local.post_forward_collectives = [self._collective("all_to_all", axes, lookup.per_sample * lookup.width)]
+            local.pre_forward_collectives = [
+                counts,
+                self._activation_collective("all_to_all", axes, lookup.per_sample, 8),
+            ]
+            local.post_forward_collectives = [
+                self._activation_collective("all_to_all", axes, lookup.per_sample * lookup.width)
+            ]
             local.backward_collectives = list(local.post_forward_collectives)
             return
         matmuls = [kernel for kernel in kernels if "mm." in kernel.op]
         if first:
             local.pre_forward_collectives = [
                 counts,
-                self._collective("all_to_all", axes, numel_per_sample(matmuls[0].shapes[0])),
+                self._activation_collective("all_to_all", axes, numel_per_sample(matmuls[0].shapes[0])),
             ]
         if last:
             local.post_forward_collectives = [
-                self._collective("all_to_all", axes, numel_per_sample(matmuls[-1].shapes[-1]))
+                self._activation_collective("all_to_all", axes, numel_per_sample(matmuls[-1].shapes[-1]))
             ]
             local.saved_activation_bytes += local.post_forward_collectives[
                 0
@@ -289,8 +301,11 @@ class _BlockGraphBuilder:
         local.backward_collectives = [*local.post_forward_collectives, *local.pre_forward_collectives[1:]]
 
 
-def _merge_operators(nodes: Sequence[GraphNode]) -> Iterator[GraphNode]:
-    """Time a recomputation as one operator, as a checkpointed workload does, so that all strategies are comparable."""
+def _merge_recomputed_ops(nodes: Sequence[GraphNode]) -> Iterator[GraphNode]:
+    """Merge the operators recomputed by activation checkpointing into one cost entry.
+
+    Strategies that do not use the step graph time recomputation this way, so their estimates stay comparable.
+    """
     ops = [node for node in nodes if isinstance(node, OpCost)]
     flop, nbytes, count = sum(op.flop for op in ops), sum(op.nbytes for op in ops), sum(op.num_kernels for op in ops)
     yield OpCost("recompute", flop, nbytes, ops[0].dtype, count, kernels=tuple(k for op in ops for k in op.kernels))
@@ -301,8 +316,8 @@ def _temporary_allocation(nbytes: float) -> tuple[Allocate, ...]:
     return (Allocate("activations", round(nbytes)), Allocate("activations", -round(nbytes))) if nbytes > 0 else ()
 
 
-def _backward_op(workload: Workload, layer: Layer, samples: float, kind: ActionKind) -> OpCost:
-    """Return a layer's backward pass, or only its input-gradient ("I") or weight-gradient ("W") kernels."""
+def _backward_pass_cost(workload: Workload, layer: Layer, samples: float, kind: ActionKind) -> OpCost:
+    """Return the cost of a layer's backward, or of only its input-gradient ("I") or weight-gradient ("W") kernels."""
     full = backward_op_cost(workload, layer, samples)
     if kind == "B":
         return full

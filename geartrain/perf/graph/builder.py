@@ -1,4 +1,4 @@
-"""Construction of the step graph of one pipeline stage, which all of its ranks with equal batches share."""
+"""Construction of the graph of kernels, communication and allocations in one pipeline stage's training step."""
 
 from __future__ import annotations
 
@@ -20,14 +20,16 @@ _cached_pipeline_actions = lru_cache(maxsize=8)(actions_by_stage)
 
 @dataclass(frozen=True)
 class StepGraph:
-    """The nodes of one rank's training step, and the bytes per category that it keeps in host memory."""
+    """One rank's kernels, communication and allocations in a training step, and its host memory in bytes per
+    category.
+    """
 
     nodes: Subgraph
     host_memory: Mapping[str, int]
 
 
 def build_step_graph(model: PartitionedModel, stage: int, local_batch: int, staging_copy: bool = False) -> StepGraph:
-    """Return the graph of a rank of pipeline stage `stage` that loads `local_batch` samples per step.
+    """Return the operations in a training step of a rank of pipeline stage `stage` with `local_batch` samples.
 
     Args:
         staging_copy: Whether the backend copies the buffers of collectives, which takes memory.
@@ -36,7 +38,7 @@ def build_step_graph(model: PartitionedModel, stage: int, local_batch: int, stag
 
 
 class _StageGraphBuilder:
-    """Builds a pipeline stage's step graph. Passes that start with equal live buffers share a subgraph."""
+    """Builds the graph of operations in a pipeline stage's training step. Identical micro-batches share a subgraph."""
 
     def __init__(self, model: PartitionedModel, stage: int, local_batch: int, staging_copy: bool) -> None:
         self._model, self._layout, self._stage, self._local_batch = model, model.layout, stage, local_batch
@@ -63,7 +65,7 @@ class _StageGraphBuilder:
             nodes += (following or ()) if ahead else needed
             nodes += [
                 *(WaitEvent(receive.tag) for receive in needed),
-                self._action_subgraph(action),
+                self._microbatch_pass_subgraph(action),
                 *self._sends(action),
             ]
         self._state.end_step()
@@ -78,13 +80,19 @@ class _StageGraphBuilder:
         return even_split_size(self._local_batch, self._layout.num_microbatches, action.microbatch)
 
     def _receives(self, action: PipelineAction) -> list[StageRecv]:
-        return [StageRecv(*message) for message in self._stage_messages(action, -1 if action.kind == "F" else 1)]
+        return [
+            StageRecv(*message) for message in self._adjacent_stage_messages(action, -1 if action.kind == "F" else 1)
+        ]
 
     def _sends(self, action: PipelineAction) -> list[StageSend]:
-        return [StageSend(*message) for message in self._stage_messages(action, 1 if action.kind == "F" else -1)]
+        return [
+            StageSend(*message) for message in self._adjacent_stage_messages(action, 1 if action.kind == "F" else -1)
+        ]
 
-    def _stage_messages(self, action: PipelineAction, offset: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the peer stage, bytes and tag of an action's message with the adjacent chunk, if there is one."""
+    def _adjacent_stage_messages(self, action: PipelineAction, offset: int) -> Iterator[tuple[int, int, int]]:
+        """Yield `(peer stage, bytes, tag)` of the activation or gradient exchanged with an adjacent pipeline stage, if
+        any.
+        """
         chunks, peer = self._model.chunks, action.chunk + offset
         if action.kind != "W" and 0 <= peer < len(chunks):
             boundary = min(peer, action.chunk)
@@ -95,7 +103,7 @@ class _StageGraphBuilder:
             tag = 2 * (action.microbatch * len(chunks) + boundary) + (action.kind != "F")
             yield peer % self._layout.pp, nbytes, tag
 
-    def _action_subgraph(self, action: PipelineAction) -> Subgraph:
+    def _microbatch_pass_subgraph(self, action: PipelineAction) -> Subgraph:
         out, samples = self._out, self._microbatch_size(action)
         last = action.kind != "F" and action.microbatch == self._layout.num_microbatches - 1
         key = action.kind, action.chunk, samples, last, frozenset(out.live_buffers)
@@ -142,13 +150,19 @@ class _StageGraphBuilder:
             state.after_backward(chunk.root_unit, last)
 
     def _block_microbatch_size(self, block: LocalBlock, samples: int) -> float:
-        """Return a block's micro-batch size, which differs from the default if its tensor-parallel degree does."""
+        """Return a model block's micro-batch size: `samples` times its tensor-parallel degree over the default
+        degree.
+        """
         return samples * block.sharding.tp / self._layout.size(self._layout.default.tensor)
 
     def _activation_shard_axes(
         self, chunk: LocalModelChunk, index: int
     ) -> tuple[MeshAxes, MeshAxes, MeshAxes, MeshAxes]:
-        """Return the axes on which a block scatters the batch, gathers it, and splits the context and the sequence."""
+        """Return the mesh axes along which a block's activations are laid out differently from the model's input.
+
+        The four entries are the axes that split the batch further, gather the batch, split the sequence for context
+        parallelism, and split it for sequence parallelism.
+        """
         if not 0 <= index < len(chunk.blocks):
             return (), (), (), ()
         plan, default = chunk.blocks[index].sharding.plan, self._layout.default.tensor
@@ -160,7 +174,9 @@ class _StageGraphBuilder:
     def _reshard_activations(
         self, chunk: LocalModelChunk, index: int, samples: int, backward: bool
     ) -> Iterator[GraphNode]:
-        """Yield the collectives where a run of blocks with equally split activations begins or ends."""
+        """Yield the collectives that redistribute activations between adjacent model blocks that shard them
+        differently.
+        """
         splits = scattered, gathered, context, sequence = self._activation_shard_axes(chunk, index)
         if not any(splits):
             return

@@ -33,7 +33,7 @@ def layout_cost(
     framework: str = "eager",
     unreduced: MeshAxes = (),
 ) -> Cost:
-    """Build and schedule the step graph of a layout.
+    """Predict the time, traffic and peak memory of one training step under a parallel layout.
 
     Each pipeline stage advances at the pace of its slowest rank and its slowest process groups.
 
@@ -89,7 +89,7 @@ def _time_breakdown(stages: Sequence[tuple[StepGraph, DeviceTimer]], network: Me
 
 
 def _device_timers(placement: Placement, compute_model: ComputeModel) -> list[DeviceTimer]:
-    """Return the timer of each worker. Workers with the same device and speed share one."""
+    """Return an operator-time estimator for each worker. Workers with the same device and speed share one."""
     if len(placement.cluster.nodes) == 1 and not placement.cluster.overrides.nodes:
         return [DeviceTimer(placement, 0, compute_model)] * placement.num_workers
     keys = [(id(placement.device(rank)), placement.speed(rank)) for rank in range(placement.num_workers)]
@@ -117,7 +117,7 @@ def _local_batch_sizes(layout: ParallelLayout, placement: Placement, batch: int)
 
 
 def _check_layout_applies_to_model(model: PartitionedModel) -> None:
-    """Raise `StrategyError` for a feature of the layout that would apply to no block of the model."""
+    """Raise `StrategyError` if the layout requests a kind of parallelism that no block of the model supports."""
     plans, splits, name = model.layout.plans, set(model.block_shardings), model.workload.name
     model.layout.check_overrides([module for block in model.workload.blocks for module in block.modules])
     if any(plan.sequence_parallel for plan in plans) and not any(split.plan.sequence_parallel for split in splits):

@@ -1,4 +1,4 @@
-"""Framework profiles: data on how a training framework executes a layout."""
+"""The kernel fusions and buffers of eager PyTorch and Megatron-LM, for predicting step time and memory."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ FRAMEWORKS: Mapping[str, FrameworkProfile] = {
 
 
 def select_framework(name: str, workload: Workload) -> FrameworkProfile:
-    """Return the profile called `name`, or the eager one if that does not cover the workload.
+    """Return the named training framework's profile, or eager PyTorch's if it does not support the model or dtype.
 
     Raises:
         UnknownNameError: If there is no such profile.

@@ -1,4 +1,4 @@
-"""Replacement of traced operators by the fused kernels that a framework profile lists.
+"""Cost model of kernel fusion: replaces traced operators with the fused kernels of, e.g., Megatron-LM.
 
     linear        the column-parallel layers of a pair become one; the matmul accumulates weight gradients in fp32
     attention     RoPE in one kernel per tensor, and flash attention without repeating keys and values
@@ -43,19 +43,21 @@ def _fuse_layer(item: TracedLayer, fused: Collection[FusedKernel]) -> Layer:
     if "linear" in fused and item.role in ("rows", "head"):
         return _fuse_linear_layers([layer])
     if "loss" in fused and item.role == "loss" and _contains_op([layer], "softmax"):
-        return _rebuild_layer(
+        return _layer_with_fused_kernels(
             layer, [_make_kernel("_log_softmax", x, x, x)], [_make_kernel("_log_softmax_backward_data", x, x)], [x], []
         )
     if "norm" in fused and layer.parameters and _contains_op([layer], "rsqrt", "layer_norm", "rms_norm"):
         backward = [_make_kernel("_fused_rms_norm_backward", x, x, x), _make_kernel("add", x, x, x)]
-        return _rebuild_layer(layer, [_make_kernel("_fused_rms_norm", x, x)], backward, [x], [x, x])
+        return _layer_with_fused_kernels(layer, [_make_kernel("_fused_rms_norm", x, x)], backward, [x], [x, x])
     return layer
 
 
 def _fuse_tp_pair(
     pair: Sequence[TracedLayer], row: Layer, fused: Collection[FusedKernel], tp: int
 ) -> Iterator[TracedLayer]:
-    """Yield the layers of a TP pair that precede its row-parallel layer."""
+    """Yield fused versions of the column-parallel linears and the attention or activation before a row-parallel
+    linear.
+    """
     columns = [item.layer for item in pair if item.role == "columns"]
     between = [item.layer for item in pair if item.role == "between"]
     outputs = [_require_matmul(layer).shapes[-1] for layer in columns]
@@ -67,7 +69,7 @@ def _fuse_tp_pair(
     elif "activation" in fused and between:
         x, y = (outputs[0][0], (sum(shape[1][0] for shape in outputs), 0)), _require_matmul(row).shapes[-3]
         kernels = [_make_kernel("silu", x, y)], [_make_kernel("silu_backward", y, x, x)]
-        between = [*with_parameters, _rebuild_layer(Layer(name=between[0].name), *kernels, [x], [x, y])]
+        between = [*with_parameters, _layer_with_fused_kernels(Layer(name=between[0].name), *kernels, [x], [x, y])]
     yield from (
         pair[0]._replace(layer=layer) for layer in ([_fuse_linear_layers(columns)] if "linear" in fused else columns)
     )
@@ -97,7 +99,7 @@ def _fuse_linear_layers(layers: Sequence[Layer]) -> Layer:
     )
     merged = replace(layers[0], parameters=tuple(parameter for layer in layers for parameter in layer.parameters))
     backward = [_make_kernel("mm", y, weight, x, flop=flop), accumulating]
-    return _rebuild_layer(merged, [_make_kernel("linear", x, weight, y, flop=flop)], backward, [x], [x, y])
+    return _layer_with_fused_kernels(merged, [_make_kernel("linear", x, weight, y, flop=flop)], backward, [x], [x, y])
 
 
 def _fuse_attention(traced: Sequence[Layer], queries: _Shape, keys: _Shape, kv_heads: int) -> Layer:
@@ -112,13 +114,15 @@ def _fuse_attention(traced: Sequence[Layer], queries: _Shape, keys: _Shape, kv_h
         _make_kernel("cat", *[q, k, k] * 2),
     ]
     fp32_logsumexp = (*q[:3], (2, 0))
-    return _rebuild_layer(Layer(name=traced[-1].name), forward, backward, [q, k, k, fp32_logsumexp], [q, q, k, k])
+    return _layer_with_fused_kernels(
+        Layer(name=traced[-1].name), forward, backward, [q, k, k, fp32_logsumexp], [q, q, k, k]
+    )
 
 
-def _rebuild_layer(
+def _layer_with_fused_kernels(
     layer: Layer, forward: list[Kernel], backward: list[Kernel], saved: list[_Shape], gradients: list[_Shape]
 ) -> Layer:
-    """Return `layer` with new kernels, saved tensors, and activation gradients that are live in its backward."""
+    """Return a layer's cost description with its kernels, saved activations and backward temporaries replaced."""
     return replace(
         with_kernels(layer, forward, backward),
         activation=_nbytes(saved),

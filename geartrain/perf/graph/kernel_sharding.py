@@ -41,7 +41,7 @@ def is_batched(shape: Sequence[BatchDependentDim]) -> bool:
 
 
 def with_kernels(layer: Layer, forward: Sequence[Kernel], backward: Sequence[Kernel]) -> Layer:
-    """Return the layer with other kernels and the totals that follow from them."""
+    """Return a copy of a layer description with the given kernels, and its total FLOPs and bytes recomputed."""
     totals = [[0.0] * 4, [0.0] * 4]
     for total, kernels in zip(totals, (forward, backward), strict=True):
         for kernel in kernels:
@@ -74,7 +74,10 @@ def shard_parameter(parameter: ParameterSpec, style: ShardStyle, degree: float) 
 
 
 def shard_layer(layer: Layer, style: ShardStyle, degree: float, seq_len: int = 0) -> Layer:
-    """Return one of `degree` shards of a layer. Padding makes `degree` fractional; "sequence" needs `seq_len`."""
+    """Scale a layer's kernel costs, parameters and memory to one of `degree` shards.
+
+    `degree` is fractional for a padded vocabulary. Sharding in the "sequence" style requires `seq_len`.
+    """
     if degree == 1:
         return layer
     forward = [_shard_kernel(kernel, style, degree, False, seq_len) for kernel in layer.forward_kernels]
@@ -151,7 +154,10 @@ def _shard_dims(kernel: Kernel, style: ShardStyle, backward: bool, seq_len: int)
 
 
 def _feature_dim(shape: Sequence[BatchDependentDim]) -> int | None:
-    """Return the head or feature dim: first if merged with the batch in 3D, second from 4D, else last."""
+    """Return the dimension of an activation that tensor parallelism shards: its heads or features.
+
+    This is dim 0 of `(batch * heads, *, *)`, dim 1 of a tensor with four or more dimensions, and otherwise the last.
+    """
     if not is_batched(shape):
         return None
     if len(shape) >= 4:

@@ -1,7 +1,8 @@
-"""Time and traffic of a step graph's communication on a cluster.
+"""Time and traffic of a device mesh's collectives and pipeline sends on a cluster's network.
 
-All groups of a pipeline stage communicate at once and share links. On a uniform cluster most are translated copies of
-each other, so only one set of each kind is routed. That keeps thousands of ranks cheap without approximating.
+All process groups of a pipeline stage communicate at once and share links. On a uniform cluster most groups have the
+same traffic pattern on different nodes, so each pattern is routed only once. That keeps thousands of ranks cheap
+without approximating.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _CommCost = tuple[float, NDArray[np.float64]]
 
 
 def stage_groups(layout: ParallelLayout, axes: MeshAxes, stages: Sequence[int]) -> _Ranks:
-    """Return the groups along `axes` that span `stages`, as an array of shape `(groups, ranks per group)`."""
+    """Return the process groups along mesh `axes` that span pipeline `stages`, shaped `(groups, ranks per group)`."""
     return np.hstack([layout.group_array(exclude_axes(axes, ("pp",)), stage) for stage in stages])
 
 
@@ -42,13 +43,15 @@ class MeshNetwork:
         self._seconds = dict[Hashable, float]()
 
     def seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
-        """Return the time until the slowest group of `stage` has completed `node`."""
+        """Return the seconds that a collective or send takes in the slowest process group of a pipeline stage."""
         if (node, stage) not in self._seconds:
             self._seconds[node, stage] = max(seconds for _, (seconds, _) in self._group_comm_costs(node, stage))
         return self._seconds[node, stage]
 
     def traffic(self, counts: Counter[MeshCollective | StageSend], stage: int) -> NDArray[np.float64]:
-        """Return the bytes and messages of each rank, shaped `(world_size, 2)` and valid for the ranks of `stage`."""
+        """Return the bytes and messages sent per rank, shaped `(world_size, 2)`. Only rows of pipeline `stage` are
+        valid.
+        """
         sent = np.zeros((self._layout.world_size, 2))
         for node, count in counts.items():
             for ranks, (_, traffic) in self._group_comm_costs(node, stage):
@@ -85,7 +88,10 @@ class MeshNetwork:
         return np.array(self._placement.nodes)
 
     def _split_groups_by_bottleneck(self, groups: _Ranks) -> dict[Hashable, _Ranks]:
-        """Split process groups into sets that share no bottleneck link, stacking equivalent sets."""
+        """Split process groups into sets that share no bottleneck link and can thus be timed independently.
+
+        Sets with the same traffic pattern are stacked under one key, so that only one of them needs to be timed.
+        """
         cluster, nodes = self._placement.cluster, self._node_by_rank[groups]
         topology, per_node = cluster.topology, cluster.nodes[0].devices_per_node
         everything: dict[Hashable, _Ranks] = {(groups.shape, groups.tobytes()): groups[None]}

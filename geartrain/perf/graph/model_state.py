@@ -1,4 +1,4 @@
-"""The nodes that gather parameters, reduce gradients and update the weights of one pipeline stage."""
+"""Cost model of a pipeline stage's parameter all-gathers, gradient reductions and optimizer step."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from geartrain.perf.layout import MeshAxes, exclude_axes
 _ELEMENT_SIZES: dict[str | None, int] = {"fp32": 4, "bf16": 2, "fp16": 2}
 _UNSHARDED_MEMORY_CATEGORY = "unsharded blocks"
 _NUM_ALL_REDUCED_SCALARS = 5
-"""Numbers, such as the loss, that the worker all-reduces after backward along with one flag per parameter."""
+"""Number of scalars, such as the loss, that are all-reduced after backward, besides one flag per parameter."""
 
 
 @dataclass
 class GraphNodeRecorder:
-    """Collects nodes, and tracks named buffers so that each is allocated and freed once."""
+    """Collects the operations of a modeled training step, allocating and freeing each named buffer only once."""
 
     nodes: list[GraphNode] = field(default_factory=list)
     live_buffers: dict[Hashable, Allocate] = field(default_factory=dict)
 
     def allocate(self, name: Hashable, category: str, nbytes: int) -> None:
-        """Allocate a buffer unless it is live."""
+        """Record the allocation of a named device buffer, unless it is already allocated."""
         if name not in self.live_buffers:
             self.nodes.append(self.live_buffers.setdefault(name, Allocate(category, nbytes)))
 
     def free(self, *names: Hashable) -> None:
-        """Free those of the buffers that are live."""
+        """Record the release of the named device buffers, skipping any that are not allocated."""
         for name in names:
             if buffer := self.live_buffers.pop(name, None):
                 self.nodes.append(Allocate(buffer.category, -buffer.nbytes))
 
 
 class ModelState:
-    """Base class for the ways to store parameters, gradients and optimizer state. Its hooks do nothing.
+    """Base class for cost models of how parameters, gradients and optimizer state are stored and communicated.
 
     Attributes:
         host: Bytes per category in host memory.
@@ -55,10 +55,10 @@ class ModelState:
         self.host = Counter[str]()
 
     def begin_step(self) -> None:
-        """Allocate the state that exists between steps."""
+        """Record the memory that persists between training steps, such as parameters and optimizer state."""
 
     def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
-        """Make a unit's parameters available, and prefetch the next of the `upcoming` units."""
+        """Record the all-gather of an FSDP unit's parameters, and the prefetch of the next `upcoming` units."""
 
     def after_forward(self, unit: ParameterUnit) -> None:
         """Reshard an FSDP unit after forward, unless backward needs it at once."""
@@ -96,14 +96,14 @@ class ModelState:
                 nbytes = self._stored_size * sum(numels[name] for name in holders if holders[name] == set(stages))
                 self._out.nodes.append(MeshCollective("all_reduce", ("pp",), nbytes, self._stored_size, stages))
 
-    def _reduce_scalars(self, count: int) -> None:
+    def _all_reduce_step_scalars(self, count: int) -> None:
         if axes := exclude_axes(self._layout.axes, self._model.unreduced_axes):
             stages = tuple(range(self._layout.pp)) if "pp" in axes else ()
             size = max(4, self._stored_size)
             self._out.nodes.append(MeshCollective("all_reduce", axes, size * count, size, stages))
 
     def _add_optimizer_step(self, numel: int, tensors: int) -> None:
-        """Run the optimizer on the device."""
+        """Add the cost of an on-device optimizer step over `numel` parameter elements to the step graph."""
         workload = self._workload
         if "optimizer" in self._model.framework.fused:
             self._add_memory_bound_op(numel * self._stored_size, "squares")  # the gradient norm
@@ -155,14 +155,14 @@ class FlatBufferState(ModelState):
             self._add_collective("reduce_scatter", shards, full, self._reduce_size)
             self._add_collective("all_reduce", replicas, numel, self._reduce_size)
         self._reduce_tied_gradients()
-        self._reduce_scalars(1)
+        self._all_reduce_step_scalars(1)
         self._add_optimizer_step(buffers.total(), len(buffers))
         for (shards, _), numel in buffers.items():
             self._add_collective("all_gather", shards, numel * self._layout.size(shards), self._param_size)
 
 
 class FullyShardState(ModelState):
-    """geartrain's worker: master weights are sharded like the optimizer state, and `fully_shard` gathers each unit.
+    """Cost model of FSDP2 (`fully_shard`), with master weights sharded like the optimizer state.
 
     In a pipeline, PyTorch keeps units unsharded throughout the schedule and reduces gradients after it.
 
@@ -188,7 +188,7 @@ class FullyShardState(ModelState):
     def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
         out = self._out
         if ("parameters", unit) not in out.live_buffers:
-            self._start_gather(unit)
+            self._start_param_all_gather(unit)
             nbytes = unit.numel * unit.num_shards * self._param_size
             if unit.plan.optim_shard:
                 out.nodes.append(WaitEvent(("gather", unit)))
@@ -198,9 +198,9 @@ class FullyShardState(ModelState):
             out.allocate(("parameters", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes if copied else 0)
             out.free(("gather", unit))
         for other in upcoming[: self._layout.overlap.prefetch]:
-            self._start_gather(other)
+            self._start_param_all_gather(other)
 
-    def _start_gather(self, unit: ParameterUnit) -> None:
+    def _start_param_all_gather(self, unit: ParameterUnit) -> None:
         out, plan, size = self._out, unit.plan, self._param_size
         if ("parameters", unit) in out.live_buffers or ("gather", unit) in out.live_buffers:
             return
@@ -293,7 +293,7 @@ class FullyShardState(ModelState):
         numel = sum(unit.grad_numel for unit in on_device)
         out.allocate("gradients", "gradients", numel * self._stored_size)
         self._reduce_tied_gradients()
-        self._reduce_scalars(_NUM_ALL_REDUCED_SCALARS + len(self._workload.parameters))
+        self._all_reduce_step_scalars(_NUM_ALL_REDUCED_SCALARS + len(self._workload.parameters))
         self._add_optimizer_step(numel, sum(len(unit.trainable) for unit in on_device))
         if self.host:
             out.nodes.append(host_update_cost(self.host["gradients"], self._workload.optimizer_state))

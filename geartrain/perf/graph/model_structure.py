@@ -1,4 +1,4 @@
-"""The layout-independent structure of a workload: its blocks, and the role of each layer in parallelism."""
+"""A traced model's division into blocks, and how tensor or expert parallelism can shard each layer."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ from geartrain.perf.graph.kernel_sharding import find_matmul, with_kernels
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Block, Layer, ParameterSpec, PeakMemory, Workload
 
 LayerRole = Literal["other", "columns", "between", "rows", "embedding", "table", "head", "loss", "experts"]
-"""The parts of a TP pair, the token embedding, other embedding tables, the LM head, the loss, and MoE experts."""
+"""A layer's role in model parallelism.
+
+It is a column-parallel linear, a row-parallel linear or an operator between the two; the token embedding or another
+embedding table; the LM head; the loss; MoE experts; or none of these.
+"""
 
 
 class TracedLayer(NamedTuple):
-    """A layer without recomputation or weight casts.
+    """A layer's traced costs, excluding recomputation and weight casts, and how parallelism can shard it.
 
     Attributes:
         layer: Its `forward_held` excludes the saved activations of earlier layers, and `backward_held` also its own.
@@ -36,7 +40,9 @@ class TracedLayer(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class BlockTemplate:
-    """The layers of a block. Blocks that differ only in their names share one template and its cached results."""
+    """The layer costs of a model block. Identical blocks, e.g. transformer layers, share one so results can be
+    cached.
+    """
 
     layers: tuple[TracedLayer, ...]
     seq_len: int
@@ -44,7 +50,9 @@ class BlockTemplate:
 
 @dataclass(frozen=True, eq=False)
 class ModelBlock:
-    """A block with its layers and the parameters, including frozen and tied ones, that it needs."""
+    """A model block, e.g. a transformer layer, with its layer costs and all its parameters, even frozen and
+    tied ones.
+    """
 
     block: Block
     template: BlockTemplate
@@ -52,7 +60,7 @@ class ModelBlock:
 
     @cached_property
     def name(self) -> str:
-        """The module that has the block's parameters, or else its first module."""
+        """The block's name: that of the submodule that owns its parameters, or of its first submodule if none does."""
         owners = (enclosing_module(parameter.name, self.block.modules) for parameter in self.parameters)
         return next(filter(None, owners), self.block.modules[0])
 
@@ -103,7 +111,11 @@ def _layer_signature(item: TracedLayer) -> Hashable:
 
 
 def _strip_checkpointing_and_casts(workload: Workload) -> Iterator[TracedLayer]:
-    """Undo the workload's checkpointing and weight casts, which depend on the layout, and make memory relative."""
+    """Yield each layer's costs without activation recomputation and mixed-precision weight casts.
+
+    Both depend on the parallel layout and are added back later. A layer's peak memory no longer includes the
+    activations saved by earlier layers.
+    """
     layers = [layer for layer in workload.layers if layer.name != UNUSED_PARAMS_LAYER]
     segments = {end - layer.recomputed_layers: end for end, layer in enumerate(layers, 1) if layer.recomputed_layers}
     start, saved, fixed = 0, 0.0, 0.0
@@ -121,7 +133,9 @@ def _strip_checkpointing_and_casts(workload: Workload) -> Iterator[TracedLayer]:
                 ),
             )
             fixed += layer.fixed_activation
-            yield TracedLayer(_without_casts(plain) if workload.has_master_weights else plain, recomputed=recomputed)
+            yield TracedLayer(
+                _without_weight_casts(plain) if workload.has_master_weights else plain, recomputed=recomputed
+            )
         start, saved = start + len(segment), saved + sum(layer.activation for layer in segment)
 
 
@@ -142,7 +156,7 @@ def _without_recomputation(layer: Layer, segment: Sequence[Layer]) -> Layer:
     )
 
 
-def _without_casts(layer: Layer) -> Layer:
+def _without_weight_casts(layer: Layer) -> Layer:
     count = len(layer.parameters)
     if not (count and layer.forward_kernels and layer.backward_kernels):
         return layer
@@ -150,7 +164,7 @@ def _without_casts(layer: Layer) -> Layer:
 
 
 def _exclude_tied_gradients(workload: Workload, layers: Sequence[list[TracedLayer]]) -> None:
-    """Remove partial gradients of tied parameters from the traced temporaries, since the graph allocates them."""
+    """Subtract the gradients of tied weights from each layer's traced peak memory, to avoid counting them twice."""
     tied = {name for block in workload.blocks for name in block.tied_parameters}
     for parameter in (parameter for parameter in workload.parameters if parameter.name in tied):
         users = [index for index, block in enumerate(workload.blocks) if parameter.name in block.tied_parameters]
@@ -188,7 +202,7 @@ def _assign_parallel_roles(workload: Workload, traced: Sequence[TracedLayer]) ->
 
 
 def _vocabulary_and_expert_roles(layers: Sequence[Layer]) -> dict[int, tuple[LayerRole, int]]:
-    """Return the role and slice count of embeddings, the LM head, the loss and experts, by layer index."""
+    """Find embeddings, the LM head, the loss and MoE experts: layer index to role and shardable row or expert count."""
     roles = dict[int, tuple[LayerRole, int]]()
     for index, layer in enumerate(layers):
         stacked = [parameter.shape[0] for parameter in layer.parameters if len(parameter.shape) == 3]

@@ -1,4 +1,4 @@
-"""The nodes of a step graph. They hold FLOPs and bytes, not seconds, so one graph serves any cluster.
+"""The operations of a modeled training step. They hold FLOPs and bytes, not seconds, and so suit any cluster.
 
 A rank issues its nodes in order. An `OpCost` runs on the compute stream. Asynchronous nodes signal a named event, and
 `WaitEvent` makes the compute stream depend on it. Equal blocks and micro-batches share a `Subgraph`.
@@ -34,7 +34,10 @@ class MeshCollective(NamedTuple):
 
 
 class AsyncCollective(NamedTuple):
-    """A collective that starts after the event `after` and earlier ones on the same axes, and then signals `event`."""
+    """A non-blocking collective that signals `event` when it completes.
+
+    It starts once the event `after` is signaled and earlier collectives of the same process group have finished.
+    """
 
     collective: MeshCollective
     event: Hashable
@@ -71,7 +74,7 @@ class Allocate(NamedTuple):
 
 
 class MemoryUse(NamedTuple):
-    """Bytes per category, relative to the start of a subgraph, at its peak and at its end."""
+    """Net device bytes allocated by a sequence of operations, per memory category, at its peak and at its end."""
 
     peak: dict[str, int]
     end: dict[str, int]
@@ -79,7 +82,7 @@ class MemoryUse(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Subgraph:
-    """A sequence of nodes. Subgraphs compare by identity, so results can be cached for each."""
+    """A sequence of kernels, communication and allocations in a training step. Hashed by identity for fast caching."""
 
     nodes: tuple[GraphNode, ...]
 
@@ -90,7 +93,7 @@ class Subgraph:
 
     @cached_property
     def memory(self) -> MemoryUse:
-        """The device memory that these nodes allocate."""
+        """The net device bytes that this subgraph allocates, per memory category, at its peak and at its end."""
         live, peak, total, peak_total = dict[str, int](), dict[str, int](), 0, 0
         for node in self.nodes:
             if isinstance(node, Subgraph):

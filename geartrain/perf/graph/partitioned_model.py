@@ -20,7 +20,7 @@ from geartrain.perf.workload.transforms import with_param_dtype
 
 @dataclass(frozen=True, eq=False)
 class ParameterUnit:
-    """Parameters that are gathered and reduced together.
+    """An FSDP unit: parameters that are all-gathered together and whose gradients are reduced together.
 
     Attributes:
         plan: Their plan. For expert weights, its sharding axes exclude the `expert` axes.
@@ -81,7 +81,7 @@ class LocalModelChunk:
 
 @dataclass(frozen=True, eq=False)
 class PartitionedModel:
-    """A workload divided according to a layout.
+    """A traced model divided into pipeline chunks, sharded blocks and FSDP units according to a parallel layout.
 
     Attributes:
         unreduced_axes: Batch axes on which gradients are not reduced, because another strategy connects those replicas.
@@ -94,7 +94,7 @@ class PartitionedModel:
 
     @cached_property
     def chunks(self) -> tuple[LocalModelChunk, ...]:
-        """The model chunks in order. Raises `StrategyError` if the split points do not name blocks in order."""
+        """The model's pipeline chunks, in order. Raises `StrategyError` if split points are unknown or out of order."""
         blocks, points = self.blocks, self.layout.split_points
         index_of = {module: index for index, block in enumerate(blocks) for module in block.unsharded.block.modules}
         bounds = [0, *(index_of.get(point, 0) for point in points), len(blocks)]
@@ -105,21 +105,21 @@ class PartitionedModel:
                 f"  its blocks start with {', '.join(list(index_of)[:4])}"
             )
         runs, pp = [blocks[start:stop] for start, stop in pairwise(bounds)], self.layout.pp
-        roots = [self._build_root_unit([block for run in runs[stage::pp] for block in run]) for stage in range(pp)]
+        roots = [self._build_root_fsdp_unit([block for run in runs[stage::pp] for block in run]) for stage in range(pp)]
         return tuple(LocalModelChunk(run, roots[index % pp]) for index, run in enumerate(runs))
 
     def stage_fsdp_units(self, stage: int) -> list[ParameterUnit]:
-        """Return the parameter units of all chunks of a pipeline stage."""
+        """Return the FSDP units of all model chunks that run on a pipeline stage."""
         return list(dict.fromkeys(unit for chunk in self.chunks[stage :: self.layout.pp] for unit in chunk.units))
 
     @cached_property
     def blocks(self) -> tuple[LocalBlock, ...]:
         """All blocks of the model, in order."""
-        return tuple(self._local_blocks())
+        return tuple(self._per_rank_block_shards())
 
     @cached_property
     def block_shardings(self) -> list[BlockSharding]:
-        """The way that each block is split. Equal blocks share one object."""
+        """The tensor-, context- and expert-parallel sharding of each model block. Identical blocks share one object."""
         cache, splits = dict[tuple[BlockTemplate, BlockPlan, bool], BlockSharding](), []
         blocks = analyze_structure(self.workload).blocks
         numbered = {block for block in blocks if block.name[-1:].isdigit()} or set(blocks)
@@ -128,7 +128,7 @@ class PartitionedModel:
             splits.append(cache.get(key) or cache.setdefault(key, self._resolve_block_sharding(*key)))
         return splits
 
-    def _local_blocks(self) -> Iterator[LocalBlock]:
+    def _per_rank_block_shards(self) -> Iterator[LocalBlock]:
         structure = analyze_structure(self.workload)
         shapes = {parameter.name: parameter.shape for block in structure.blocks for parameter in block.parameters}
         modules = set(unit_modules(self.workload.blocks, shapes, self.layout))
@@ -146,7 +146,7 @@ class PartitionedModel:
             )
             yield LocalBlock(block, split, tuple(units), root)
 
-    def _build_root_unit(self, blocks: Sequence[LocalBlock]) -> ParameterUnit:
+    def _build_root_fsdp_unit(self, blocks: Sequence[LocalBlock]) -> ParameterUnit:
         parameters = dict.fromkeys(parameter for block in blocks for parameter in block.root_parameters)
         return self._build_fsdp_unit(self.layout.default, list(parameters), ())
 
@@ -160,7 +160,9 @@ class PartitionedModel:
         return ParameterUnit(plan, tuple(parameters), replicas, self.layout.size(plan.optim_shard))
 
     def _resolve_block_sharding(self, template: BlockTemplate, plan: BlockPlan, repeated: bool) -> BlockSharding:
-        """Drop the parts of a plan that do not apply to a block, such as sequence parallelism to an embedding."""
+        """Return a block's sharding without the options that do not apply, e.g. sequence parallelism for an
+        embedding.
+        """
         size, everywhere = self.layout.size, self.framework.splits_whole_sequence
         slices = [item.num_slices for item in template.layers if item.role == "columns"]
         divisible = template.seq_len > 0 and all(count % size(plan.tensor) == 0 for count in slices)
@@ -186,12 +188,12 @@ def partition_workload(
     workload: Workload, layout: ParallelLayout, framework: str, unreduced: MeshAxes = ()
 ) -> PartitionedModel:
     """Partition a workload according to a parallel layout, as the named training framework would."""
-    workload = _without_separated_pairs(with_param_dtype(workload, layout.precision.param_dtype), layout.split_points)
+    workload = _drop_cross_stage_tp_pairs(with_param_dtype(workload, layout.precision.param_dtype), layout.split_points)
     return PartitionedModel(workload, layout, select_framework(framework, workload), unreduced)
 
 
-def _without_separated_pairs(workload: Workload, split_points: Sequence[str]) -> Workload:
-    """Drop the TP pairs whose layers lie in different model chunks."""
+def _drop_cross_stage_tp_pairs(workload: Workload, split_points: Sequence[str]) -> Workload:
+    """Disable tensor parallelism for column/row-parallel linear pairs that a pipeline split point separates."""
     modules = [module for block in workload.blocks for module in block.modules]
     chunk_of = dict(zip(modules, accumulate(int(module in split_points) for module in modules), strict=True))
     pairs = tuple(

@@ -30,7 +30,7 @@ class PipelineAction(NamedTuple):
 def actions_by_stage(
     schedule: PipelineScheduleName, stages: int, num_chunks: int, num_microbatches: int
 ) -> list[list[PipelineAction]]:
-    """Return the actions of each pipeline stage, in execution order."""
+    """Return the forward and backward micro-batch passes of each pipeline stage, in execution order."""
     match schedule:
         case "gpipe":
             table = gpipe(stages, num_microbatches)
@@ -47,7 +47,7 @@ def actions_by_stage(
 
 
 def _split_backward(row: Sequence[PipelineAction], delay: int) -> Iterator[PipelineAction]:
-    """Split each backward into I and W actions, deferring W by `delay` micro-batches."""
+    """Split each backward into an input-gradient pass and a weight-gradient pass `delay` micro-batches later."""
     waiting = list[PipelineAction]()
     for kind, chunk, microbatch in row:
         if kind == "F":
@@ -61,12 +61,12 @@ def _split_backward(row: Sequence[PipelineAction], delay: int) -> Iterator[Pipel
 
 
 def prefetches_receives(schedule: PipelineScheduleName) -> bool:
-    """Whether a stage begins to receive for its next action while it still waits for the one before."""
+    """Return whether the pipeline schedule posts the receive for a stage's next pass before running the current one."""
     return schedule in ("interleaved", "zero_bubble")
 
 
 def choose_num_microbatches(schedule: PipelineScheduleName, stages: int, samples: Sequence[int], max_count: int) -> int:
-    """Return the largest count up to `max_count` that suits the schedule and divides all `samples`.
+    """Return the most micro-batches, up to `max_count`, that suit the schedule and divide each batch size in `samples`.
 
     Raises:
         StrategyError: If there is no such count.

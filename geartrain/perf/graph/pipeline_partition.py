@@ -18,7 +18,7 @@ from geartrain.perf.workload.spec import Workload
 
 
 def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
-    """Return the block counts of `count` contiguous chunks that minimize the largest chunk's work.
+    """Split per-block costs into `count` contiguous pipeline chunks, minimizing the costliest; return their lengths.
 
     Of several such partitions, the most even one is returned.
 
@@ -53,7 +53,7 @@ def balanced_split_points(
     compute_model: ComputeModel,
     framework: str = "eager",
 ) -> tuple[str, ...]:
-    """Return the first module of each model chunk but the first, so that the chunks take similar times.
+    """Return the names of the modules before which to split a model into pipeline chunks of similar compute time.
 
     Raises:
         StrategyError: If the model has too few places where a single tensor passes between blocks.

@@ -42,11 +42,11 @@ class ScheduleOp(NamedTuple):
 
 @dataclass(frozen=True)
 class ScheduleTable:
-    """A pipeline schedule, as an ordered list of ops per stage.
+    """A pipeline schedule, as an ordered list of forward and backward passes per stage.
 
     Attributes:
         ops_by_stage: Ops of each stage, in execution order.
-        num_chunks: Number of model chunks. Chunk p runs on stage `p % len(rows)`.
+        num_chunks: Number of model chunks. Chunk p runs on stage `p % len(ops_by_stage)`.
         num_microbatches: Micro-batches per step.
 
     Example:
@@ -91,7 +91,7 @@ class ScheduleTable:
         self._check_no_deadlock()
 
     def _check_no_deadlock(self) -> None:
-        """Advance each stage as far as dependencies allow, and raise if any op remains."""
+        """Dry-run the pipeline schedule, and raise `StrategyError` if stages would wait for each other forever."""
         done: set[ScheduleOp] = set()
         cursors = [0] * len(self.ops_by_stage)
         progressed = True
@@ -178,7 +178,9 @@ def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
 
 
 def interleaved(num_stages: int, chunks: int, num_microbatches: int) -> ScheduleTable:
-    """Return interleaved 1F1B, which divides the pipeline bubble by the `chunks` per stage.
+    """Return the interleaved 1F1B schedule, which divides the pipeline bubble by the `chunks` per stage.
+
+    With N stages and c chunks per stage:
 
         forward unit k of a stage: chunk (k / N) mod c,  micro-batch (k / (N c)) N + k mod N;  backward: chunks reversed
         stage s begins with 2 (N - s - 1) + (c - 1) N forward units

@@ -28,7 +28,7 @@ from geartrain.perf.graph.nodes import (
 
 
 class StreamBusyTime(NamedTuple):
-    """Consecutive work on the compute stream, in seconds.
+    """The host and device seconds of consecutive kernels on the compute stream.
 
     Attributes:
         host: Time that the host needs to launch it.
@@ -41,7 +41,7 @@ class StreamBusyTime(NamedTuple):
     seconds_if_device_idle: float
 
     def followed_by(self, other: StreamBusyTime) -> StreamBusyTime:
-        """Return the time of this work followed by `other`."""
+        """Return the combined host and device times of running these kernels and then those of `other`."""
         from_idle = max(self.seconds_if_device_idle + other.device, self.host + other.seconds_if_device_idle)
         return StreamBusyTime(self.host + other.host, self.device + other.device, from_idle)
 
@@ -91,7 +91,7 @@ def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network:
         network: Communication costs. With None communication is free, which leaves compute and pipeline bubbles.
     """
     posted = dict[Hashable, float]()  # times of sends, and of arrivals at collectives across stages
-    stages = [_StageClock(stage, timer, network, posted) for stage, timer in enumerate(timers)]
+    stages = [_PipelineStageClock(stage, timer, network, posted) for stage, timer in enumerate(timers)]
     running = [stage.run(graph) for stage, graph in zip(stages, graphs, strict=True)]
     while running:
         before = len(posted), len(running)
@@ -100,11 +100,11 @@ def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network:
     return max(stage.now for stage in stages)
 
 
-_Instruction = StreamBusyTime | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent
+_StreamOperation = StreamBusyTime | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent
 
 
-class _StageClock:
-    """Advances the streams of one pipeline stage."""
+class _PipelineStageClock:
+    """Tracks the predicted time of one pipeline stage's host, compute stream and communication streams."""
 
     def __init__(
         self, stage: int, timer: DeviceTimer, network: MeshNetwork | None, posted: dict[Hashable, float]
@@ -115,10 +115,12 @@ class _StageClock:
         self._events: dict[Hashable, float] = {None: 0.0}
         self._receives = dict[Hashable, tuple[StageRecv, float]]()
         self._rounds = defaultdict[Hashable, int](int)
-        self._compiled = dict[Subgraph, list[_Instruction]]()
+        self._compiled = dict[Subgraph, list[_StreamOperation]]()
 
     def run(self, graph: Subgraph) -> Iterator[bool]:
-        """Run the graph, yielding True whenever it has to wait for another stage."""
+        """Advance the clocks through a step's operations, yielding True whenever another pipeline stage must go
+        first.
+        """
         for node in self._flatten_subgraph(graph):
             if isinstance(node, StreamBusyTime):
                 self.now = max(self.now + node.device, self._host + node.seconds_if_device_idle)
@@ -160,11 +162,13 @@ class _StageClock:
             yield True
         self.now = max(self._posted[key] for key in keys.values()) + self._comm_seconds(node, self._stage)
 
-    def _flatten_subgraph(self, graph: Subgraph) -> list[_Instruction]:
-        """Flatten a subgraph, merging each run of operators and blocking collectives into one instruction."""
+    def _flatten_subgraph(self, graph: Subgraph) -> list[_StreamOperation]:
+        """Flatten nested operations into a list, merging consecutive kernels and blocking collectives into one
+        duration.
+        """
         if graph in self._compiled:
             return self._compiled[graph]
-        program = self._compiled[graph] = list[_Instruction]()
+        program = self._compiled[graph] = list[_StreamOperation]()
         for node in graph.nodes:
             if isinstance(node, Allocate):
                 continue

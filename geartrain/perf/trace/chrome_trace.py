@@ -31,7 +31,7 @@ _TimelineSlice = tuple[float, float, str, str, dict[str, Any]]
 
 
 def chrome_trace(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
-    """Return a JSON-compatible Chrome trace of the first steps, or of the start of a script.
+    """Return a JSON-compatible Chrome trace of a run's first steps, or of its start if it logged no steps.
 
     It covers at most `MAX_TRACE_STEPS` steps, and fewer if they exceed `MAX_TRACE_EVENTS` events. The metadata records
     the window.
@@ -49,18 +49,18 @@ def chrome_trace(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
 
 
 def _exported_time_window(record: RunRecord, breakdown: RunBreakdown) -> Interval:
-    """Return an initial time window that fits the step and event limits."""
+    """Return the time range at the start of a run to export, within `MAX_TRACE_STEPS` and `MAX_TRACE_EVENTS`."""
     ends = sorted({step.step for rank in breakdown.ranks for step in rank.steps})
     num_steps = min(len(ends), MAX_TRACE_STEPS)
     last = max((rank.total.end for rank in breakdown.ranks), default=0.0)
-    begin, end = _span_of_steps(breakdown, set(ends[:num_steps])) if num_steps else (0.0, last)
+    begin, end = _time_range_of_steps(breakdown, set(ends[:num_steps])) if num_steps else (0.0, last)
     while end > begin and _count_events(record, breakdown, (begin, end)) > MAX_TRACE_EVENTS and num_steps != 1:
         num_steps //= 2
-        end = _span_of_steps(breakdown, set(ends[:num_steps]))[1] if num_steps else begin + (end - begin) / 2
+        end = _time_range_of_steps(breakdown, set(ends[:num_steps]))[1] if num_steps else begin + (end - begin) / 2
     return begin, end
 
 
-def _span_of_steps(breakdown: RunBreakdown, steps: set[int]) -> Interval:
+def _time_range_of_steps(breakdown: RunBreakdown, steps: set[int]) -> Interval:
     chosen = [step.times for rank in breakdown.ranks for step in rank.steps if step.step in steps]
     return min(times.begin for times in chosen), max(times.end for times in chosen)
 
@@ -89,7 +89,7 @@ def _rank_events(
     for name, tid in tids.items():
         yield _metadata_event(rank.rank, "thread_name", {"name": name}, tid)
         yield _metadata_event(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
-    slices = [*_main_thread_slices(log, rank), *_background_slices(log), *faults]
+    slices = [*_main_thread_slices(log, rank), *_background_task_timeline_slices(log), *faults]
     for begin, end, thread, name, args in slices:
         begin, end = max(begin, window[0]), min(end, window[1])
         if begin < end:
@@ -120,7 +120,7 @@ def _main_thread_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_Timeline
         yield stall.begin, stall.end, thread, _stall_label(stall.reason, stall.peer, stall.kind), {}
 
 
-def _background_slices(log: RankLog) -> Iterator[_TimelineSlice]:
+def _background_task_timeline_slices(log: RankLog) -> Iterator[_TimelineSlice]:
     kinds = {op.key: op.kind for op in log.ops}
     for blocked in log.blocked:
         if blocked.task_name:
@@ -147,7 +147,7 @@ _Transfer = tuple[float, float, CommOp]
 
 
 def _transfers(log: RankLog, rank: RankBreakdown, window: Interval) -> list[_Transfer]:
-    """Return a rank's transfers within the window, sorted by start time."""
+    """Return a rank's communication operations within a time range as `(start, end, op)`, sorted by start."""
     transfers = []
     for op in log.ops:
         begin = max(rank.op_ready_times.get(op.key, op.posted), op.posted, window[0])
@@ -158,7 +158,7 @@ def _transfers(log: RankLog, rank: RankBreakdown, window: Interval) -> list[_Tra
 
 
 def _pack_transfers_into_rows(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
-    """Pack transfers into one or more rows without overlap, since a thread's slices must nest."""
+    """Spread overlapping transfers over separate timeline rows, since Chrome trace events in one row must nest."""
     rows: list[list[_Transfer]] = [[]]
     for transfer in transfers:
         for row in rows:

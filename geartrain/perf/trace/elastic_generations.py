@@ -43,7 +43,7 @@ class Generation:
 
 
 def merge_generations(generations: Sequence[Generation], num_workers: int) -> RunRecord:
-    """Merge the generations of an elastic run into one record.
+    """Merge the logs of the periods between an elastic run's restarts into one record.
 
     Args:
         generations: Generations in order. The last was not interrupted.
@@ -55,7 +55,7 @@ def merge_generations(generations: Sequence[Generation], num_workers: int) -> Ru
     missed: dict[int, list[tuple[int, float]]] = defaultdict(list)
     lost: dict[int, str] = {}
     for position, generation in enumerate(generations):
-        number = _rank_mapping(generation.workers, num_workers)
+        number = _original_rank_mapping(generation.workers, num_workers)
         next_start = generations[position + 1].start_time if generation is not last else inf
         for log in generation.record.logs:
             merged_log = logs.setdefault(number(log.rank), RankLog(number(log.rank), log.role))
@@ -73,7 +73,7 @@ def merge_generations(generations: Sequence[Generation], num_workers: int) -> Ru
                 _record_restart_gap(
                     merged_log, generation, next_start, rank >= num_workers or rank in generation.workers
                 )
-    number = _rank_mapping(last.workers, num_workers)
+    number = _original_rank_mapping(last.workers, num_workers)
     results = {number(rank): result for rank, result in enumerate(last.record.results)}
     end = max(log.end for log in last.record.logs)
     for rank, log in logs.items():
@@ -92,8 +92,8 @@ def merge_generations(generations: Sequence[Generation], num_workers: int) -> Ru
     )
 
 
-def _rank_mapping(workers: Sequence[int], num_workers: int) -> Callable[[int], int]:
-    """Return a function from a generation's ranks to original ranks. Services follow all workers."""
+def _original_rank_mapping(workers: Sequence[int], num_workers: int) -> Callable[[int], int]:
+    """Return a function from the ranks after an elastic restart to the original ranks, with workers numbered first."""
     return lambda rank: workers[rank] if rank < len(workers) else num_workers + rank - len(workers)
 
 
@@ -125,7 +125,9 @@ def _append_log(
 
 
 def _record_restart_gap(merged_log: RankLog, generation: Generation, next_start: float, present: bool) -> None:
-    """Record the time until the next generation as lost work and restart, or as absence."""
+    """Log a rank's time from the last checkpoint until training resumes: as lost work and restart, or as node
+    absence.
+    """
     parts = [
         (generation.work_lost_after, generation.interrupted_at, LOST_WORK),
         (generation.interrupted_at, next_start, RESTART),

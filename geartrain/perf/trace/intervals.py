@@ -44,7 +44,7 @@ def subtract_intervals(intervals: Sequence[Interval], holes: Sequence[Interval])
 
 
 def overlap_per_window(intervals: Sequence[Interval], windows: Sequence[Interval]) -> list[float]:
-    """Return the seconds of `intervals` in each window. Both are sorted and disjoint; windows may touch."""
+    """Return how many seconds of each time window `intervals` cover. Both lists must be sorted and non-overlapping."""
     lengths: list[float] = []
     first = 0
     for begin, end in windows:

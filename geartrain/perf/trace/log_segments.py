@@ -1,4 +1,4 @@
-"""Splitting of a growing log into segments, and merging them after the run has resumed.
+"""Saving of each rank's event log in increments, and merging them after the run resumes from a checkpoint.
 
 Logs are cut while no rank is in a step. An operation in flight at a process's last cut is posted again by the resuming
 process, and merging restores its original post time. Operation keys restart from zero in each process, so later ones
@@ -21,7 +21,7 @@ from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, OpKey, RankLo
 
 @dataclass(frozen=True)
 class LogSegment:
-    """The log entries of one rank between two cuts.
+    """The events that one rank logged since its log was last saved.
 
     Attributes:
         process: 0 for the original process, 1 after the first resume, and so on.
@@ -59,7 +59,7 @@ def load_log_segment(data: bytes) -> LogSegment:
 
 @dataclass
 class LogSegmenter:
-    """Splits the growing log of one rank into consecutive segments."""
+    """Splits one rank's growing event log into consecutive segments, so that it can be saved incrementally."""
 
     process: int = 0
     since: float = 0.0
@@ -69,7 +69,7 @@ class LogSegmenter:
     _unfinished_steps: list[StepLogEntry] = field(default_factory=list)
 
     def next_segment(self, log: RankLog, link_bytes: dict[str, float]) -> LogSegment:
-        """Return the entries completed since the last call. Unfinished ones carry over to the next."""
+        """Return the log entries completed since the last call. Unfinished entries go into a later segment."""
         num_ops, num_blocked, num_steps, num_spans = self._consumed_entry_counts
         ops = [*self._unfinished_ops, *log.ops[num_ops:]]
         blocked = [*self._unfinished_stalls, *log.blocked[num_blocked:]]
@@ -91,7 +91,7 @@ class LogSegmenter:
 
 
 def merge_log_segments(cuts: Sequence[Sequence[LogSegment]], since: float, record: RunRecord) -> RunRecord:
-    """Merge the log segments of earlier processes and the final record into one record.
+    """Merge the logs saved before a run was resumed with those of its last process into one record.
 
     Args:
         cuts: For each cut of the earlier processes, in order, the segments of all ranks.
@@ -134,7 +134,7 @@ def _merge_rank_log(last: RankLog, segments: Sequence[LogSegment], since: float)
 def _append_log(
     merged_log: RankLog, log: RankLog, process: int, since: float, original_times: Mapping[OpKey, float]
 ) -> None:
-    """Append the entries that a process logged after it started training."""
+    """Append one process's events to the merged log of a resumed run, omitting those from its setup."""
     reposted = {op.task_name: op.posted for op in log.ops if op.key in original_times}  # the latest per task
 
     def name(key: OpKey) -> OpKey:
@@ -159,7 +159,7 @@ def _append_log(
 
 
 def _original_post_times(ops: Sequence[CommOp], since: float, pending: Sequence[CommOp]) -> dict[OpKey, float]:
-    """Return the original post times of the operations that were posted again on resume."""
+    """Return the original start times of in-flight communication that was reissued when the run resumed."""
     reposted = sorted((op for op in ops if op.posted >= since), key=attrgetter("posted")) if pending else []
     post_times: dict[OpKey, float] = {}
     for original in pending:

@@ -40,7 +40,7 @@ class MeanStep:
 
 
 def mean_step(breakdown: RunBreakdown, warm_up: int = WARMUP_STEPS, period: int = 1) -> MeanStep | None:
-    """Return the mean of the steps finished by all workers after `warm_up`, or None without steps.
+    """Return the mean time and traffic of the steps that all workers finished after warmup, or None if there are none.
 
     If the run is too short, fewer warmup steps are excluded. If the steps hold at least one `period` of a periodic
     strategy, only whole periods count.
@@ -88,7 +88,9 @@ def busiest_rank_bytes(
 
 
 def _timed_steps(finished: Iterable[int], warm_up: int, period: int) -> list[int]:
-    """Return the finished steps after warmup, trimmed at the start to whole periods."""
+    """Return the steps to average: those after warmup, minus the first few so that they fill whole `period`-step
+    cycles.
+    """
     steps = list(finished)
     steps = steps[warm_up:] or steps[WARMUP_STEPS:] or steps
     return steps[len(steps) % period :] or steps

@@ -14,7 +14,8 @@ from geartrain.common.units import format_time
 OpKey = tuple[Any, ...]
 """Identifier of a transfer or collective, equal on all participating ranks.
 
-(group, sequence) or (group, source, destination, tag, n).
+It is `(group, sequence number)` for a collective, and `(group, source, destination, tag, sequence number)` for a
+point-to-point message.
 """
 
 
@@ -47,7 +48,7 @@ class CommOp:
 
 @dataclass(slots=True)
 class BlockedInterval:
-    """An interval in which a rank blocked on operation `key` or, if None, on a queue, sleep, etc."""
+    """A time interval in which a rank blocked on communication `key` or, if that is None, on a queue, sleep, etc."""
 
     begin: float
     end: float
@@ -58,7 +59,7 @@ class BlockedInterval:
 
 @dataclass(slots=True)
 class Span:
-    """A named interval. `kind` is "compute" or "user"."""
+    """A named time interval on a rank's timeline: device work (`kind="compute"`) or an annotation (`"user"`)."""
 
     begin: float
     end: float

@@ -34,7 +34,7 @@ from geartrain.perf.trace.summary import summarise
 from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown
 
 RUN_FORMAT_VERSION = 1
-"""Version of the layout of these files."""
+"""Format version of a run's output files."""
 
 RUN_FILE, STEPS_FILE, TRACE_FILE = "run.json", "steps.jsonl", "trace.json.gz"
 
@@ -66,7 +66,7 @@ class RunFolder:
         summary: Mapping[str, Any],
         cost: Any = None,
     ) -> None:
-        """Write the three output files, each atomically.
+        """Write run.json, steps.jsonl and trace.json.gz, each atomically.
 
         Args:
             config: Effective configuration, including the cluster and seed.
@@ -115,7 +115,9 @@ def versions() -> dict[str, str]:
 
 
 def sorted_wait_times(breakdown: RunBreakdown) -> list[tuple[tuple[int, int | None], float]]:
-    """Return the nonzero wait-matrix entries by rank, each rank's unattributed wait first."""
+    """Return sorted `((waiting rank, awaited rank), seconds)` pairs. The awaited rank is None, and first, if
+    unknown.
+    """
     return sorted(breakdown.waits().items(), key=lambda item: (item[0][0], -1 if item[0][1] is None else item[0][1]))
 
 

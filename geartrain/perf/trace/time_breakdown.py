@@ -52,7 +52,7 @@ _COMPRESSION_SPAN_NAMES = frozenset({"compress", "decompress"})
 SLEEP_STALL_REASON = "sleep"
 """The reason logged for a deliberate sleep."""
 
-_NON_COMM_REASONS = frozenset({SLEEP_STALL_REASON, LOST_WORK, RESTART, NODE_ABSENT})
+_NON_COMM_STALL_REASONS = frozenset({SLEEP_STALL_REASON, LOST_WORK, RESTART, NODE_ABSENT})
 """Stall reasons that are never attributed to background communication."""
 
 
@@ -77,7 +77,7 @@ class Stall:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TimeBreakdown:
-    """The breakdown of one rank's time window in seconds, with the payload that the rank sent."""
+    """One rank's seconds of compute, communication and waiting in a time range, and the bytes and messages it sent."""
 
     begin: float
     end: float
@@ -110,7 +110,7 @@ class StepBreakdown:
 
 @dataclass(frozen=True, slots=True)
 class RankBreakdown:
-    """One rank's time breakdown, for the entire run and per step (a script has no steps).
+    """One rank's compute, communication and wait times, for the entire run and for each logged step.
 
     Attributes:
         stalls: Stalls of the main thread, in order.
@@ -138,7 +138,7 @@ class RunBreakdown:
     ranks: tuple[RankBreakdown, ...]
 
     def finished_steps(self) -> dict[int, list[TimeBreakdown]]:
-        """Return the per-worker breakdowns of each step that all its participants finished, in order."""
+        """Return each worker's compute, communication and wait times for every step that all its workers finished."""
         workers = [rank for rank in self.ranks if rank.role == "worker"]
         by_step: dict[int, list[TimeBreakdown]] = defaultdict(list)
         for rank in workers:
@@ -161,7 +161,9 @@ class RunBreakdown:
         return dict(seconds)
 
     def wait_matrix(self) -> NDArray[np.float64]:
-        """Return seconds waited as `[waiting rank, awaited rank]`. The last column is unattributed."""
+        """Return the seconds that rank i waited for rank j at `[i, j]`. An extra last column has waits for no known
+        rank.
+        """
         size = len(self.ranks)
         matrix = np.zeros((size, size + 1))
         for (rank, other), seconds in self.waits().items():
@@ -177,22 +179,22 @@ def break_down_run(record: RunRecord) -> RunBreakdown:
             posts[op.key].append((op.posted, log.rank))
     for entries in posts.values():
         entries.sort()
-    ready = [{op.key: _ready_time(op, posts[op.key]) for op in log.ops} for log in record.logs]
+    ready = [{op.key: _last_participant_arrival(op, posts[op.key]) for op in log.ops} for log in record.logs]
     in_flight = _in_flight_sends(record.logs, ready)
-    ranks = (_break_down_rank(log, ready[i], in_flight.get(log.rank, [])) for i, log in enumerate(record.logs))
+    ranks = (_rank_time_breakdown(log, ready[i], in_flight.get(log.rank, [])) for i, log in enumerate(record.logs))
     return RunBreakdown(tuple(replace(rank, missed_steps=_missed_steps(record, rank)) for rank in ranks))
 
 
 def _missed_steps(record: RunRecord, rank: RankBreakdown) -> tuple[tuple[int, float], ...]:
-    """Return the step ranges that a worker missed: by default, all after a lost worker's last step."""
+    """Return the ranges of steps that ran without this worker: as recorded, or else all steps after it died."""
     if rank.rank in record.missed or rank.rank not in record.lost:
         return tuple(record.missed.get(rank.rank, ()))
     return ((max((step.step for step in rank.steps), default=-1) + 1, float("inf")),)
 
 
-def _break_down_rank(log: RankLog, ready: _ReadyTimeByOp, in_flight: _InFlightSends) -> RankBreakdown:
+def _rank_time_breakdown(log: RankLog, ready: _ReadyTimeByOp, in_flight: _InFlightSends) -> RankBreakdown:
     end = log.end or _last_timestamp(log)
-    stall = tuple(_reclassify_in_flight(log.rank, _classify_stalls(log, ready, end), in_flight))
+    stall = tuple(_reclassify_waits_during_sends(log.rank, _classify_stalls(log, ready, end), in_flight))
     waits = [(part.begin, part.end) for part in stall if part.kind == "wait"]
     exposed = [(part.begin, part.end) for part in stall if part.kind == "communication"]
     flights = merge_intervals((ready[op.key][0], op.done if op.done >= 0 else end) for op in log.ops)
@@ -204,8 +206,8 @@ def _break_down_rank(log: RankLog, ready: _ReadyTimeByOp, in_flight: _InFlightSe
         (span.begin, span.end) for span in log.spans if span.task_name == "" and span.name in _COMPRESSION_SPAN_NAMES
     )
     codec = subtract_intervals(spans, merge_intervals([*waits, *exposed]))
-    steps = _break_down_windows(windows, waits, exposed, hidden, comm, codec, log.ops)
-    total = _break_down_windows([(0.0, end)], waits, exposed, hidden, comm, codec, log.ops)[0]
+    steps = _time_breakdown_per_window(windows, waits, exposed, hidden, comm, codec, log.ops)
+    total = _time_breakdown_per_window([(0.0, end)], waits, exposed, hidden, comm, codec, log.ops)[0]
     total = replace(total, bytes_sent=sum(op.nbytes for op in log.ops), messages=sum(op.messages for op in log.ops))
     return RankBreakdown(
         log.rank,
@@ -217,8 +219,8 @@ def _break_down_rank(log: RankLog, ready: _ReadyTimeByOp, in_flight: _InFlightSe
     )
 
 
-def _ready_time(op: CommOp, entries: list[tuple[float, int]]) -> tuple[float, int | None]:
-    """Return `(time, rank)` of the last participant to enter `op` before it completed here."""
+def _last_participant_arrival(op: CommOp, entries: list[tuple[float, int]]) -> tuple[float, int | None]:
+    """Return `(time, rank)` of the last rank to enter a communication operation before it completed locally."""
     if op.done < 0:
         if len(entries) < len(op.peers):
             missing = set(op.peers) - {rank for _, rank in entries}
@@ -231,7 +233,7 @@ def _ready_time(op: CommOp, entries: list[tuple[float, int]]) -> tuple[float, in
 
 
 def _in_flight_sends(logs: Sequence[RankLog], ready: Sequence[_ReadyTimeByOp]) -> dict[int, _InFlightSends]:
-    """Return, per rank, the sorted intervals in which data of its completed sends was in flight."""
+    """Return, per rank, the time intervals in which a send had returned but its data had not yet been received."""
     sends = {op.key: (log.rank, op) for log in logs for op in log.ops if op.kind == "send" and not op.task_name}
     by_rank: dict[int, _InFlightSends] = defaultdict(list)
     for log, ready_times in zip(logs, ready, strict=True):
@@ -244,7 +246,7 @@ def _in_flight_sends(logs: Sequence[RankLog], ready: Sequence[_ReadyTimeByOp]) -
             by_rank[rank] += [
                 (*piece, send) for piece in _clip_sorted_intervals(flights[op.task_name], send.done, op.done)
             ]
-    return {rank: _trim_overlaps(pieces) for rank, pieces in by_rank.items()}
+    return {rank: _trim_overlapping_sends(pieces) for rank, pieces in by_rank.items()}
 
 
 def _transfer_stalls(log: RankLog, task_name: str, ready: _ReadyTimeByOp) -> list[Interval]:
@@ -259,8 +261,8 @@ def _clip_sorted_intervals(intervals: list[Interval], begin: float, end: float) 
     return _clip_intervals(intervals[first : bisect_left(intervals, end, key=itemgetter(0))], begin, end)
 
 
-def _trim_overlaps(pieces: _InFlightSends) -> _InFlightSends:
-    """Sort the intervals and trim each so that it does not overlap earlier ones."""
+def _trim_overlapping_sends(pieces: _InFlightSends) -> _InFlightSends:
+    """Sort the time intervals of in-flight sends and trim their overlaps, so that no time is counted twice."""
     result, covered = [], 0.0
     for begin, end, op in sorted(pieces, key=itemgetter(0, 1)):
         if end > covered:
@@ -269,11 +271,11 @@ def _trim_overlaps(pieces: _InFlightSends) -> _InFlightSends:
     return result
 
 
-def _reclassify_in_flight(rank: int, parts: Sequence[Stall], in_flight: _InFlightSends) -> list[Stall]:
+def _reclassify_waits_during_sends(rank: int, parts: Sequence[Stall], in_flight: _InFlightSends) -> list[Stall]:
     """Reclassify waits as communication where the rank's own sends were still in flight."""
     result: list[Stall] = []
     for part in parts:
-        if part.kind == "communication" or part.reason in _NON_COMM_REASONS:
+        if part.kind == "communication" or part.reason in _NON_COMM_STALL_REASONS:
             result.append(part)
             continue
         first = bisect_right(in_flight, part.begin, key=itemgetter(1))
@@ -289,7 +291,7 @@ def _reclassify_in_flight(rank: int, parts: Sequence[Stall], in_flight: _InFligh
 
 
 def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[Stall]:
-    """Return the main thread's stalls in order, each split at its operation's ready time."""
+    """Split the main thread's blocked time into waiting for peers to arrive and communicating once they have."""
     ops = {op.key: op for op in log.ops}
     background_ops = sorted((op for op in log.ops if op.task_name and op.done >= 0), key=_COMPLETION_TIME_KEY)
     parts: list[Stall] = []
@@ -305,8 +307,8 @@ def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[St
         else:
             reason = blocked.reason or "something else"
             parts.extend(
-                _attribute_to_background(
-                    log.rank, begin, stop, reason, [] if reason in _NON_COMM_REASONS else background_ops, ready
+                _attribute_stall_to_background_comm(
+                    log.rank, begin, stop, reason, [] if reason in _NON_COMM_STALL_REASONS else background_ops, ready
                 )
             )
     return parts
@@ -315,7 +317,7 @@ def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[St
 def _split_stall_into_wait_and_comm(
     rank: int, op: CommOp, begin: float, end: float, ready: float, last: int | None
 ) -> list[Stall]:
-    """Split a stall on `op` into a wait for rank `last` until `ready`, followed by communication."""
+    """Split time blocked on `op` into waiting until the last rank arrives, at time `ready`, and communication after."""
     if last == rank:  # this rank posted last
         ready = begin
     middle = min(max(ready, begin), end)
@@ -328,10 +330,10 @@ def _split_stall_into_wait_and_comm(
     return parts
 
 
-def _attribute_to_background(
+def _attribute_stall_to_background_comm(
     rank: int, begin: float, end: float, reason: str, background_ops: list[CommOp], ready: _ReadyTimeByOp
 ) -> list[Stall]:
-    """Attribute a stall without an operation to the background operations that completed during it.
+    """Attribute time blocked on a queue or task to the background communication that completed meanwhile.
 
     The main thread blocks on a task or queue because that task is communicating, so the latest completion takes
     precedence.
@@ -351,7 +353,7 @@ def _clip_intervals(intervals: list[Interval], begin: float, end: float) -> list
     return [interval for interval in both if interval[0] < interval[1]]
 
 
-def _break_down_windows(
+def _time_breakdown_per_window(
     windows: Sequence[Interval],
     waits: list[Interval],
     exposed: list[Interval],
@@ -381,7 +383,7 @@ def _break_down_windows(
 
 
 def _traffic_per_window(windows: Sequence[Interval], ops: list[CommOp]) -> list[tuple[int, int]]:
-    """Return the `(bytes, messages)` posted in each half-open window."""
+    """Return the `(bytes, messages)` of the communication that a rank started in each time range `[begin, end)`."""
     totals = [[0, 0] for _ in windows]
     index = 0
     for op in sorted(ops, key=_POST_TIME_KEY):

@@ -1,4 +1,4 @@
-"""Merging of a workload's blocks into a chain that a pipeline can split."""
+"""Merging of a model's blocks into a strictly sequential chain, which pipeline parallelism can split anywhere."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def layers_by_block(workload: Workload) -> list[list[int]]:
 
 
 def merge_multi_output_blocks(blocks: Sequence[Block]) -> tuple[Block, ...]:
-    """Merge adjacent blocks until each needs only the previous block's return value."""
+    """Merge adjacent model blocks until each needs only the previous one's output, as pipeline stages require."""
     merged = list[Block]()
     for block in blocks:
         if merged and not merged[-1].has_single_output:
@@ -34,7 +34,7 @@ def merge_multi_output_blocks(blocks: Sequence[Block]) -> tuple[Block, ...]:
 
 
 def merge_tied_blocks(blocks: Sequence[Block]) -> tuple[Block, ...]:
-    """Form a chain without tied parameters by merging tied blocks and all blocks between them."""
+    """Merge model blocks that share weights, and all between them, so that no pipeline split separates tied weights."""
     blocks = merge_multi_output_blocks(blocks)
     last = {name: index for index, block in enumerate(blocks) for name in block.tied_parameters}
     merged, end = list[Block](), -1
@@ -50,7 +50,7 @@ def _merge_blocks(first: Block, second: Block) -> Block:
 
 
 def as_block_chain(workload: Workload, *, allow_tied: bool = False) -> Workload:
-    """Return the workload with blocks merged so that each can run on its own device. Cached.
+    """Return the workload with model blocks merged so that each can be a separate pipeline stage. Cached.
 
     Args:
         allow_tied: Whether blocks may share parameters, with one copy per device.

@@ -199,7 +199,7 @@ class TPPair:
 
 @dataclass(frozen=True, kw_only=True)
 class SequenceParallelBlock:
-    """A block that is position-wise outside its TP pairs, so sequence parallelism can shard it.
+    """A block that treats tokens independently outside its tensor-parallel layers, as sequence parallelism requires.
 
     See `geartrain.perf.capture.sequence_parallel_analysis`.
 

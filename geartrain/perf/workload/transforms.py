@@ -77,7 +77,7 @@ def _matmul_to_tf32(kernel: Kernel) -> Kernel:
 
 
 def _map_kernels(layer: Layer, fn: Callable[[Kernel], Kernel]) -> Layer:
-    """Return the layer with `fn` applied to each kernel. Its totals are unchanged."""
+    """Return the layer with `fn` applied to each kernel, without recomputing the layer's total FLOPs and bytes."""
     return replace(
         layer,
         forward_kernels=tuple(fn(kernel) for kernel in layer.forward_kernels),
@@ -235,7 +235,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
     segments = _recompute_segments(workload.layers, everything=mode == "all")
     if mode not in CHECKPOINTING_MODES:
         segments = _select_recompute_segments(segments, mode, workload.name)
-    if not any(_block_name(workload.layers[segment[0]].name) for segment in segments):
+    if not any(_enclosing_block_name(workload.layers[segment[0]].name) for segment in segments):
         raise ConfigurationError(
             f"{workload.name} has no blocks to checkpoint: no module with a number in its name holds several layers"
         )
@@ -249,7 +249,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
                 segment.stop,
                 freed + sum(layer.activation for layer in segment_layers) - input_bytes(segment_layers[0]),
             )
-    return replace(workload, layers=tuple(layers), memory=_checkpointed_memory(workload, segments))
+    return replace(workload, layers=tuple(layers), memory=_memory_with_activation_checkpointing(workload, segments))
 
 
 def is_checkpointing_mode(text: str) -> bool:
@@ -273,29 +273,33 @@ def _select_recompute_segments(segments: Sequence[range], mode: str, name: str) 
 
 
 def _recompute_segments(layers: Sequence[Layer], everything: bool) -> list[range]:
-    """Return the layer ranges recomputed as units: blocks and, with `everything`, the gaps between."""
+    """Return the layer ranges for activation checkpointing: one per block and, with `everything`, those between
+    blocks.
+    """
     segments: list[range] = []
     start = 0
     for index in range(1, len(layers) + 1):
-        if index < len(layers) and _segment_name(layers[index]) == _segment_name(layers[start]):
+        if index < len(layers) and _recompute_segment_name(layers[index]) == _recompute_segment_name(layers[start]):
             continue
-        if _segment_name(layers[start]) or (everything and _segment_name(layers[start]) is not None):
+        if _recompute_segment_name(layers[start]) or (
+            everything and _recompute_segment_name(layers[start]) is not None
+        ):
             segments.append(range(start, index))
         start = index
     return segments
 
 
-def _segment_name(layer: Layer) -> str | None:
-    """Return a layer's block name, "" outside blocks, or None outside the model (e.g. the loss)."""
-    return _block_name(layer.name) or ("" if _is_model_layer(layer) else None)
+def _recompute_segment_name(layer: Layer) -> str | None:
+    """Return the name of the model block containing a layer, "" if none does, or None outside the model (the loss)."""
+    return _enclosing_block_name(layer.name) or ("" if _is_model_layer(layer) else None)
 
 
 def _is_model_layer(layer: Layer) -> bool:
     return not layer.name.startswith("(") and layer.num_kernels > 0
 
 
-def _block_name(name: str) -> str:
-    """Return a layer name's prefix up to its first numbered ancestor module, or "" if it has none."""
+def _enclosing_block_name(name: str) -> str:
+    """Return the outermost numbered module that contains a layer, e.g. "block3" for "block3.norm1", or ""."""
     parts = name.partition("#")[0].split(".")
     end = next((index for index, part in enumerate(parts) if re.search(r"\d[a-z]?$", part)), len(parts))
     while end + 1 < len(parts) and parts[end + 1].isdigit():
@@ -356,8 +360,8 @@ def input_bytes(layer: Layer) -> float:
     return layer.activation
 
 
-def _checkpointed_memory(workload: Workload, segments: Sequence[range]) -> StepMemory | None:
-    """Return the step's memory when each segment saves only its input.
+def _memory_with_activation_checkpointing(workload: Workload, segments: Sequence[range]) -> StepMemory | None:
+    """Return a step's peak memory under activation checkpointing, where each layer range saves only its input.
 
     A peak that held some fraction of all activations now holds that fraction of the inputs. New peaks arise during
     recomputation: one segment's activations, plus the inputs of earlier segments (largest at the last segment) and the
@@ -371,7 +375,7 @@ def _checkpointed_memory(workload: Workload, segments: Sequence[range]) -> StepM
     inputs = [input_bytes(layers[segment[0]]) for segment in segments]
     total = sum(layer.activation for layer in layers)
     recomputed = max(
-        nbytes + _largest_tensor(layers[index] for index in segment)
+        nbytes + _largest_backward_tensor_bytes(layers[index] for index in segment)
         for nbytes, segment in zip(held, segments, strict=True)
     )
 
@@ -396,7 +400,7 @@ def _checkpointed_memory(workload: Workload, segments: Sequence[range]) -> StepM
     )
 
 
-def _largest_tensor(layers: Iterable[Layer]) -> float:
+def _largest_backward_tensor_bytes(layers: Iterable[Layer]) -> float:
     """Return the bytes per sample of the largest tensor in the backward pass of `layers`."""
     kernels = (kernel for layer in layers for kernel in layer.backward_kernels)
     return max(
@@ -409,7 +413,7 @@ def _map_peak_memory(peak: PeakMemory, fn: Callable[[LinearInBatchSize], LinearI
 
 
 def _tensor_bytes(kernel: Kernel, index: int) -> LinearInBatchSize:
-    """Return the `(fixed, per_sample)` bytes of a kernel's tensor, assuming at most linear growth."""
+    """Return the size of a kernel's `index`-th tensor as `(fixed bytes, bytes per sample in the batch)`."""
     fixed, both = 1, 1
     for start, slope in kernel.shapes[index]:
         fixed, both = fixed * start, both * (start + slope)

@@ -86,10 +86,10 @@ class Compressed(CompressedStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._reject_unused_options()
+        self._reject_options_of_other_codecs()
         self.compression.check(self)
 
-    def _reject_unused_options(self) -> None:
+    def _reject_options_of_other_codecs(self) -> None:
         for key, supported_codecs in (("density", ("top_k", "random_k")), ("levels", ("qsgd",))):
             value = getattr(self, key)
             if value is not None and self.codec not in supported_codecs:
@@ -105,7 +105,7 @@ class Compressed(CompressedStrategy):
 
     @property
     def compression(self) -> CompressionConfig:
-        """The codec, exchange and feedback selected by the options."""
+        """The gradient codec, the collective that exchanges its output, and the error feedback mode."""
         feedback: ErrorFeedbackMode = "error_feedback" if self.error_feedback else "none"
         return CompressionConfig(
             codec=self._build_codec(),

@@ -111,7 +111,7 @@ class PowerSGD(Strategy):
         def bucket_cost(shapes: tuple[torch.Size, ...], dtype: torch.dtype) -> BucketCost:
             if shapes not in cost_by_shapes:
                 key = (self, shapes, dtype)
-                low_rank = _meta_buckets.get_or_compute(
+                low_rank = _meta_device_bucket_cache.get_or_compute(
                     key, lambda: LowRankBucket(*key, torch.device("meta"), torch.Generator())
                 )
                 cost_by_shapes[shapes] = _bucket_cost(low_rank, placement, estimate_time)
@@ -124,7 +124,7 @@ class PowerSGD(Strategy):
 
 @dataclass(frozen=True)
 class _LowRankMatrix:
-    """A compressed tensor: its slice of the gradient bucket, and views of its factors P and Q."""
+    """A gradient matrix approximated as P Q^T: its slice of the bucket, and views of the low-rank factors."""
 
     bucket_slice: slice
     rows: int
@@ -185,7 +185,7 @@ class LowRankBucket:
         self.residual = zeros(sum(n * m for _, n, m, _ in matrices) * strategy.error_feedback)
         self._errors = self.residual.split([n * m for _, n, m, _ in matrices] if strategy.error_feedback else [0])
         self.numel = ends[-1] if ends else 0
-        self._randomize_q()
+        self._randomize_q_factors()
 
     @property
     def has_matrices(self) -> bool:
@@ -193,17 +193,21 @@ class LowRankBucket:
 
     @property
     def p_numel(self) -> int:
-        """The total number of elements in the P factors."""
+        """The total number of elements in the left factors P of this bucket's low-rank approximations P Q^T."""
         return self.p_buffer.numel() - self._dense.numel()
 
-    def _randomize_q(self) -> None:
+    def _randomize_q_factors(self) -> None:
         if self.has_matrices:
             self.q_buffer.normal_(generator=self._shared_rng)
 
     def compute_p(self, flat: Tensor) -> None:
-        """Add the residual to `flat` in place, giving M, and fill `p_buffer` with the vectors and M Q."""
+        """Compute the left low-rank factor P = M Q of each gradient matrix M, from the current right factor Q.
+
+        The error-feedback residual is first added to the bucket `flat` in place. `p_buffer` receives the uncompressed
+        gradients and the P factors, ready for the all-reduce.
+        """
         if not self._strategy.warm_start:
-            self._randomize_q()
+            self._randomize_q_factors()
         if self._vectors:
             torch.cat([flat[span] for span in self._vectors], out=self._dense)
         for k, matrix in enumerate(self._matrices):
@@ -212,14 +216,21 @@ class LowRankBucket:
             torch.mm(matrix.view_in_bucket(flat), matrix.q, out=matrix.p)
 
     def compute_q(self, flat: Tensor) -> None:
-        """Orthonormalize the all-reduced P and fill `q_buffer` with this worker's M^T P."""
+        """Compute the right low-rank factor Q = M^T P of each local gradient matrix M into `q_buffer`.
+
+        The all-reduced left factors P are orthonormalized first.
+        """
         for matrix in self._matrices:
             wide = matrix.p.to(at_least_fp32(matrix.p.dtype))  # QR does not support half precision
             matrix.p.copy_(torch.linalg.qr(wide).Q)
             torch.mm(matrix.view_in_bucket(flat).t(), matrix.p, out=matrix.q)
 
     def reconstruct(self, flat: Tensor, num_workers: int) -> None:
-        """Write the summed vectors and P Q^T into `flat`, and set the residual to M - P Q^T / W."""
+        """Decompress the all-reduced gradients into the bucket `flat`, and keep the error for the next step.
+
+        Each gradient matrix M is replaced by the product P Q^T of its low-rank factors, and its error-feedback residual
+        becomes M - P Q^T / `num_workers`. Uncompressed gradients are replaced by their sums.
+        """
         for k, matrix in enumerate(self._matrices):
             target = matrix.view_in_bucket(flat)
             if self._strategy.error_feedback:
@@ -249,7 +260,7 @@ def _compression_rank(strategy: PowerSGD, shape: torch.Size) -> int:
 
 
 class LowRankExchange(BucketExchange):
-    """Sums gradient buckets across workers in place, by all-reducing first P and then Q."""
+    """Sums gradient buckets across workers in place, by all-reducing their two low-rank factors in turn."""
 
     def __init__(self, strategy: PowerSGD, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
         self._ctx, self._shared_rng = ctx, shared_generator(ctx)
@@ -267,7 +278,7 @@ class LowRankExchange(BucketExchange):
 
     @torch.no_grad()
     def start(self, flat: Tensor) -> None:
-        """Start exchanging the next bucket without blocking."""
+        """Compress the gradient bucket `flat`, and start all-reducing its first low-rank factor asynchronously."""
         bucket, work = self.buckets[len(self._started)], None
         if not bucket.has_matrices:
             work = self._start_all_reduce(flat) if flat.numel() else None
@@ -298,7 +309,7 @@ class LowRankExchange(BucketExchange):
         self._started.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the residuals, the warm-start Q and the state of the shared generator."""
+        """Return the error-feedback residuals, the low-rank factors Q that start the next step, and the RNG state."""
         residuals, q = [bucket.residual for bucket in self.buckets], [bucket.q_buffer for bucket in self.buckets]
         return {"left": residuals, "q": q, "shared": self._shared_rng.get_state()}
 
@@ -309,7 +320,7 @@ class LowRankExchange(BucketExchange):
         self._shared_rng.set_state(state["shared"])
 
 
-_meta_buckets: LRUCache[LowRankBucket] = LRUCache(512)
+_meta_device_bucket_cache: LRUCache[LowRankBucket] = LRUCache(512)
 """Cache of buckets on the meta device, used by the analytical cost model."""
 
 

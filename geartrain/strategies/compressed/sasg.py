@@ -102,7 +102,10 @@ class SASG(Strategy):
         return _SASGHooks(self, ctx, loop)
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        """Redistribute the residuals. All workers then upload, as in the first step."""
+        """Redistribute the error-feedback residuals when resuming with a different number of workers.
+
+        Every worker then sends its gradient in the next step, as at the start of training.
+        """
         return reshard_exchange_state(states, rank, num_workers)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -137,10 +140,10 @@ class _SASGHooks(GradientSyncHooks):
         self._squared_norms = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        uploads = self._age >= self._strategy.delay or self._gradient_has_changed()
+        uploads = self._age >= self._strategy.delay or self._gradient_changed_enough_to_send()
         with torch.no_grad():
             if uploads:
-                self._prepare_upload()
+                self._prepare_gradient_upload()
             self._age += 1
             self._send(uploads)
             with self._ctx.trace.span("decompress"), repeated_region(self, "sum"):
@@ -149,24 +152,27 @@ class _SASGHooks(GradientSyncHooks):
         optimizer_step()
 
     def _sum_latest_gradients(self) -> None:
-        """Fill the buckets with the sum of every worker's most recent message."""
+        """Fill the gradient buckets with the sum of the compressed gradients that each worker sent last."""
         for index, flat in enumerate(self._buckets.flat_buffers):
             flat.zero_()
             for messages in self._messages:
                 payload = Payload(unpack_bytes(messages[index], self._payload_templates[index]))
                 self._codec.add(payload, self._shapes[index], flat)
 
-    def _gradient_has_changed(self) -> bool:
+    def _gradient_changed_enough_to_send(self) -> bool:
         workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
-        pairs = zip(self._buckets.flat_buffers, self._gradients_at_upload_weights(), strict=True)
+        pairs = zip(self._buckets.flat_buffers, self._recompute_gradients_at_old_weights(), strict=True)
         change = workers**2 * _squared_norm(now - before for now, before in pairs)
         return not change <= allowed / workers**2  # written so that NaN also triggers an upload
 
-    def _gradients_at_upload_weights(self) -> list[Tensor]:
-        """Recompute this batch's gradients at the weights of the last upload, one flat tensor per bucket."""
+    def _recompute_gradients_at_old_weights(self) -> list[Tensor]:
+        """Recompute this batch's gradients at the weights that this worker had when it last sent a gradient.
+
+        The result has one flat tensor per bucket. If it is close to the current gradients, sending them can be skipped.
+        """
         gradients = [parameter.grad for parameter in self._parameters]
         saved_buffers = [(buffer, buffer.clone()) for buffer in self._loop.model.buffers()]
-        self._swap_weights()
+        self._swap_current_and_last_upload_weights()
         for parameter in self._parameters:
             parameter.grad = None
         try:
@@ -175,14 +181,14 @@ class _SASGHooks(GradientSyncHooks):
                 torch.cat([_flat_gradient(p) for p in layout.parameters]).mul_(self._weight) for layout in self._layouts
             ]
         finally:
-            self._swap_weights()
+            self._swap_current_and_last_upload_weights()
             for parameter, gradient in zip(self._parameters, gradients, strict=True):
                 parameter.grad = gradient
             with torch.no_grad():
                 for buffer, value in saved_buffers:
                     buffer.copy_(value)
 
-    def _swap_weights(self) -> None:
+    def _swap_current_and_last_upload_weights(self) -> None:
         for index, parameter in enumerate(self._parameters):
             parameter.data, self._upload_weights[index] = self._upload_weights[index], parameter.data
 
@@ -192,8 +198,8 @@ class _SASGHooks(GradientSyncHooks):
         payload, self._residuals[index] = encoded
         return payload.sent
 
-    def _prepare_upload(self) -> None:
-        """Encode the current gradients as this worker's message, and save the current weights."""
+    def _prepare_gradient_upload(self) -> None:
+        """Compress this worker's gradients for sending, and save the weights at which they were computed."""
         for index, flat in enumerate(self._buckets.flat_buffers):
             self._messages[self._ctx.rank][index].copy_(pack_bytes(self._encode(index, flat)))
         for before, now in zip(self._upload_weights, self._parameters, strict=True):
@@ -202,7 +208,7 @@ class _SASGHooks(GradientSyncHooks):
         self._ctx.trace.count("uploads", 1)
 
     def _send(self, uploads: bool) -> None:
-        """All-gather the upload flags, then send each new message to all other workers."""
+        """All-gather which workers have a new compressed gradient, then send each one to all other workers."""
         workers, group, device = range(self._ctx.num_workers), self._ctx.workers, self._ctx.device
         upload_flags = torch.empty(len(workers), dtype=torch.uint8, device=device)
         all_gather_single(upload_flags, torch.full((1,), uploads, dtype=torch.uint8, device=device), group=group)

@@ -60,7 +60,7 @@ class SignSGD(CompressedStrategy):
 
     @property
     def compression(self) -> CompressionConfig:
-        """The sign codec and feedback for `kind`, combined with an all-gather exchange."""
+        """The compression setup: all-gathered gradient signs, with error feedback or a majority vote."""
         uses_majority = self.kind == "majority"
         return CompressionConfig(
             codec=Sign() if uses_majority else ScaledSign(),

@@ -60,7 +60,7 @@ class TernGrad(CompressedStrategy):
 
     @property
     def compression(self) -> CompressionConfig:
-        """The TernGrad codec and the exchange for `scaler`."""
+        """The compression setup: ternary gradients, all-reduced if workers share a scale and all-gathered if not."""
         shared = self.scaler == "shared"
         return CompressionConfig(
             codec=terngrad.SharedTernGradCodec() if shared else terngrad.TernGradCodec(),

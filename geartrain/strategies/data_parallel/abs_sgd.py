@@ -119,7 +119,7 @@ class ABSSGD(Strategy):
         return _ABSSGDWorker(self, ctx, task)
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
-        """Redistribute the unsent gradients of the current round among the new workers."""
+        """Redistribute the accumulated, not yet all-reduced gradients when the number of workers changes."""
         unsent = reshard_residuals(
             [{key: state[key] for key in ("sums", "samples")} for state in states], rank, num_workers
         )
@@ -170,7 +170,7 @@ class ABSSGD(Strategy):
         return (sum(times.forward) + sum(times.backward)) / place.speed(rank)
 
     def _microbatches_until_deadline(self, deadline: float, microbatch_time: float) -> int:
-        """Return the number of micro-batches needed to reach `deadline`, capped at the per-round maximum."""
+        """Return how many micro-batches a worker runs to fill `deadline` seconds, at most `max_microbatches`."""
         return min(self.max_microbatches, math.ceil(deadline / microbatch_time * (1 - 1e-9)))
 
     def _format_samples(self, counts: Sequence[int]) -> str:
@@ -197,7 +197,7 @@ class _GradientAccumulator:
 
     @property
     def count(self) -> Tensor:
-        """The number of samples."""
+        """A one-element view that counts the samples or tokens whose gradients have been accumulated."""
         return self.flats[0][-1:]
 
     def reset(self) -> None:
@@ -210,7 +210,7 @@ class _GradientAccumulator:
             parameter.grad = view
 
     def divide_by_item_count(self) -> None:
-        """Divide the gradient sums by the number of loss items, which may be zero."""
+        """Turn the gradient sums into means over the samples or tokens seen. A count of zero is allowed."""
         count = self.count.clamp(min=torch.finfo(self.count.dtype).tiny)
         for flat in self.flats:
             flat.div_(count.to(flat.dtype))
@@ -236,7 +236,9 @@ class _ABSSGDWorker(Worker):
             raise StrategyError(
                 f"{strategy} counts samples at run time, which a timing-only run cannot; leave target_batch out"
             )
-        self._queues = [self._make_queue(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
+        self._queues = (
+            [self._make_background_all_reduce_queue(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
+        )
 
     def _check_parameter_dtypes(self, parameters: Sequence[nn.Parameter]) -> None:
         half = next((p.dtype for p in parameters if p.element_size() < 4), None)
@@ -246,7 +248,7 @@ class _ABSSGDWorker(Worker):
                 "only to a few hundred; train in float32"
             )
 
-    def _make_queue(self, name: str) -> BackgroundCollectives:
+    def _make_background_all_reduce_queue(self, name: str) -> BackgroundCollectives:
         group = self._ctx.group(range(self._ctx.num_workers))
         assert group is not None, "every worker is in it"
         return BackgroundCollectives(self._ctx, group, _all_reduce, name)
@@ -262,7 +264,7 @@ class _ABSSGDWorker(Worker):
         return StepResult(loss, samples, updates=int(sending), staleness=1.0 if sending else None)
 
     def _start_gradient_all_reduce(self) -> None:
-        """Start all-reducing the previous round's gradients, and accumulate into the other buffer."""
+        """Start all-reducing the previous step's gradients, and switch accumulation to the second gradient buffer."""
         self._accumulating, self._in_flight = self._in_flight, self._accumulating
         self._in_flight.count.fill_(self._items)
         self._accumulating.reset()
@@ -271,7 +273,7 @@ class _ABSSGDWorker(Worker):
             self._queues[0].start(flat)
 
     def _run_microbatches(self, batches: Batches) -> tuple[float | None, int]:
-        """Run micro-batches until the round ends. Return the mean loss and the number of samples."""
+        """Accumulate micro-batches until all workers agree to stop. Return the mean loss and the sample count."""
         strategy, total, count, vote_pending, ended = self._strategy, 0.0, 0, False, False
         self._accumulating.bind_parameter_grads()
         while not ended:
@@ -282,12 +284,12 @@ class _ABSSGDWorker(Worker):
                 total += 0.0 if self._ctx.uses_meta_tensors else loss.item() * items
                 self._items += items
                 count += 1
-            vote_pending, ended = self._poll_round_end(count, vote_pending)
+            vote_pending, ended = self._poll_end_of_accumulation(count, vote_pending)
         self._has_gradients = True
         return None if self._ctx.uses_meta_tensors else total / (self._items or 1), count * strategy.microbatch_size
 
     def _run_microbatch(self, batches: Batches) -> tuple[Tensor, float]:
-        """Accumulate the gradients of one micro-batch and return its mean loss and its number of items."""
+        """Accumulate one micro-batch's gradients. Return its mean loss and its number of samples or tokens."""
         size = self._strategy.microbatch_size
         batch = batches.take(size).to(self._ctx.device)
         with static_graph_region(self._task, self.model, batch):
@@ -298,8 +300,8 @@ class _ABSSGDWorker(Worker):
         self._accumulating.flag_nonfinite(self._nonfinite_flag, detached - detached)
         return detached, items
 
-    def _poll_round_end(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
-        """Advance the vote on ending the round. Return (vote is pending, round has ended).
+    def _poll_end_of_accumulation(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
+        """Poll the workers' vote to stop accumulating gradients. Return (vote is pending, vote has passed).
 
         A worker votes once its all-reduce has finished and it has run enough micro-batches. It keeps computing until
         all workers have voted, or blocks if it has reached its limit. All workers get the same result.

@@ -151,7 +151,10 @@ class AdaScale(Strategy):
         )
 
     def _squared_norm_time(self, workload: Workload, placement: Placement, compute_model: ComputeModel) -> float:
-        """Return the slowest worker's seconds for the squared norms of all micro-batches and their mean."""
+        """Return the seconds per step that the slowest worker spends computing squared gradient norms.
+
+        AdaScale needs the norm of each micro-batch's gradient and that of their mean.
+        """
         sums = self.num_microbatches + 1
         numel, tensors = sums * workload.num_parameters, sums * len(workload.parameters)
         work = OpCost("squares", 2 * numel, numel * workload.element_size, workload.dtype, tensors)
@@ -160,7 +163,7 @@ class AdaScale(Strategy):
 
 @dataclass
 class GainEstimator:
-    """Tracks running gradient statistics, the resulting AdaScale gain, and training progress.
+    """Estimates AdaScale's gain (learning rate multiplier) from running averages of gradient statistics.
 
     Attributes:
         variance: Running average of the gradient variance, sig2.
@@ -180,7 +183,7 @@ class GainEstimator:
         self._rates: list[Any] = []
 
     def update(self, squares: float, mean_square: float, batches: int, scale: float) -> None:
-        """Update the averages and the gain with one step's measurements.
+        """Update the gradient statistics and the gain (learning rate multiplier) from one step's gradient norms.
 
         Non-finite measurements are ignored, because a gradient scaler skips such a step.
 
@@ -194,14 +197,14 @@ class GainEstimator:
             return
         variance = scale / batches * squares / (batches - 1) - scale / (batches - 1) * mean_square
         self.steps += 1
-        decay = self._decay(scale)
+        decay = self._moving_average_decay(scale)
         self.variance = decay * self.variance + (1 - decay) * max(variance, 1e-6)
         self.square = decay * self.square + (1 - decay) * max(mean_square - variance / scale, 0.0)
         if self.steps > 1:
             self.value = (self.variance + self.square) / (self.variance / scale + self.square)
 
-    def _decay(self, scale: float) -> float:
-        """Return the decay factor of the running averages."""
+    def _moving_average_decay(self, scale: float) -> float:
+        """Return the decay factor for the moving averages of the gradient's variance and squared norm."""
         theta = max(1 - scale / 1000, 0.0)
         return min(theta, 1 - 1 / self.steps)
 
@@ -212,7 +215,10 @@ class GainEstimator:
             group["lr"] = group["lr"] * self.value
 
     def restore_learning_rates(self, optimizer: Optimizer) -> None:
-        """Restore the learning rates and advance `progress`, after an optimizer step."""
+        """Undo AdaScale's learning rate scaling after an optimizer step, and add the gain to `progress`.
+
+        `progress` counts the small-batch steps that the training so far is equivalent to.
+        """
         for group, rate in zip(optimizer.param_groups, self._rates, strict=True):
             group["lr"] = rate
         self.progress += self.value
@@ -229,8 +235,8 @@ class _SquaredNormTracker:
     def _add(self, gradient: Tensor) -> None:
         self._sum += gradient.detach().to(self._sum.dtype).square().sum()
 
-    def pop_total(self, factor: float) -> Tensor:
-        """Return the accumulated sum times `factor`, and reset it."""
+    def pop_squared_norm_sum(self, factor: float) -> Tensor:
+        """Return `factor` times the sum of squared gradient norms since the last call, and reset the sum."""
         taken = self._sum * factor
         self._sum.zero_()
         return taken
@@ -241,7 +247,7 @@ class _SquaredNormTracker:
 
 
 class _AdaScaleGainMeter:
-    """Measures the gain from squared gradient norms before and after the all-reduce."""
+    """Measures AdaScale's learning rate multiplier from gradient norms before and after the all-reduce."""
 
     def __init__(
         self, strategy: AdaScale, ctx: Context, parameters: Sequence[nn.Parameter], num_microbatches: int
@@ -257,14 +263,14 @@ class _AdaScaleGainMeter:
         self._total: Tensor | None = None
         self._work: dist.Work | None = None
 
-    def backward_ended(self, factor: float) -> None:
+    def record_squared_grad_norm(self, factor: float) -> None:
         """Record the squared gradient norm of the finished backward pass, scaled by `factor`."""
         if self._squares:
-            squares = self._squares.pop_total(factor)
+            squares = self._squares.pop_squared_norm_sum(factor)
             self._total = squares if self._total is None else self._total + squares
 
     def rescale(self, factor: float) -> None:
-        """Multiply the weights of the backward passes recorded so far by `factor`."""
+        """Multiply this step's recorded squared gradient norms by `factor`, after micro-batches are reweighted."""
         if self._total is not None:
             self._total *= factor
 
@@ -274,7 +280,10 @@ class _AdaScaleGainMeter:
             self._work = dist.all_reduce(self._total, group=self._ctx.workers, async_op=True)
 
     def finish(self, means: Sequence[Tensor]) -> None:
-        """Update the gain from the all-reduced gradients `means`."""
+        """Wait for the all-reduce of the squared gradient norms, and update AdaScale's learning rate multiplier.
+
+        `means` holds the gradients averaged over all workers.
+        """
         if self._total is None:
             return
         square = torch.stack([mean.to(self._total.dtype).square().sum() for mean in means]).sum()
@@ -314,14 +323,14 @@ class _AdaScaleHooks(GradientSyncHooks):
         return self._meter.gain.progress
 
     def after_microbatch(self, weight: float) -> None:
-        self._meter.backward_ended(self._meter.batches / (weight or 1))  # the gradient at hand is w_j g_j
+        self._meter.record_squared_grad_norm(self._meter.batches / (weight or 1))  # the gradient at hand is w_j g_j
 
     def on_gradients_rescaled(self, factor: float) -> None:
         self._meter.rescale(factor)
 
     def after_backward(self) -> None:
         if not self._loop.is_task_loop:
-            self._meter.backward_ended(self._num_microbatches**2 if self._loss_is_averaged else 1)
+            self._meter.record_squared_grad_norm(self._num_microbatches**2 if self._loss_is_averaged else 1)
         self.start_all()
         self._meter.start()
         self.wait_for_all()

@@ -34,7 +34,7 @@ from geartrain.training.core.buckets import BucketLayout, bucket_layouts, traina
 from geartrain.training.core.strategy import Paper
 
 NUM_PROFILED_STEPS = 2
-"""Number of initial steps that are profiled."""
+"""Number of initial training steps that are timed to decide which gradients share an all-reduce."""
 
 _NUM_TIMING_REPEATS = 5
 
@@ -108,7 +108,7 @@ class MGWFBP(Strategy):
         min_seconds, max_seconds = (
             native_collective_cost(placement, "all_reduce", n, size)[0] for n in (size, sum(nbytes))
         )
-        alpha, beta = _fit_alpha_beta(min_seconds, max_seconds, nbytes)
+        alpha, beta = _fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes)
         groups = [[order[j] for j in group] for group in fuse_tensors(ready, nbytes, alpha, beta)]
         return replace(
             grouped_step_cost(workload, placement, compute, groups, True, bucket_cost),
@@ -117,27 +117,30 @@ class MGWFBP(Strategy):
 
 
 def _peak_memory(workload: Workload, samples: int) -> dict[str, int]:
-    """Return the peak memory by category of the first or a later step, whichever is larger.
+    """Return a worker's peak bytes by category, in the first or a later step, whichever needs more.
 
-    The first step has no optimizer state and no groups. It is followed by a probe message as large as the model.
+    The first step has no optimizer state or merged gradient buckets yet, but is followed by a test all-reduce as large
+    as the model.
     """
     first = cost_terms.worker_memory(workload, samples, optimizer=0.0, gradients="moved")
     later = cost_terms.worker_memory(workload, samples, post_backward_temporaries=workload.gradient_bytes)
     return max(first, later, key=lambda kinds: sum(kinds.values()))
 
 
-def _fit_alpha_beta(min_seconds: float, max_seconds: float, nbytes: Sequence[int]) -> tuple[float, float]:
+def _fit_latency_and_time_per_byte(
+    min_seconds: float, max_seconds: float, nbytes: Sequence[int]
+) -> tuple[float, float]:
     """Return the latency and seconds per byte, from the times of the smallest and largest message."""
     return min_seconds, max(0.0, max_seconds - min_seconds) / sum(nbytes)
 
 
 def _running_max(ready_times: Sequence[float]) -> list[float]:
-    """Make ready times monotonic, because a tensor cannot be sent before its predecessors."""
+    """Return the running maximum of gradient-ready times, because gradients are all-reduced in a fixed order."""
     return list(accumulate(ready_times, max))
 
 
 class _GradientFusionProfiler:
-    """Measures gradient-ready times and message costs, and derives the merged groups from them."""
+    """Times the backward pass and test all-reduces, to decide which gradients to merge into one message."""
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
         self._ctx = ctx
@@ -153,22 +156,24 @@ class _GradientFusionProfiler:
         self._ready_times[parameter] = self._ctx.clock.now()
 
     def layouts(self) -> list[BucketLayout]:
-        """Return the bucket layouts of the merged groups, which are the same on all workers."""
+        """Merge gradients into all-reduce buckets based on the measured times. All workers get the same buckets."""
         latest = max(self._ready_times.values(), default=0.0)
         ready_times = [self._ready_times.get(parameter, latest) for parameter in self._order]
         nbytes = [parameter.nbytes for parameter in self._order]
-        costs = self.costs or self._message_costs(sum(nbytes))
+        costs = self.costs or self._time_smallest_and_largest_all_reduce(sum(nbytes))
         numbers = [*costs, *(ready_time - min(ready_times) for ready_time in ready_times)]
         device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
         totals = torch.tensor(numbers, dtype=torch.float64, device=device)
         dist.all_reduce(totals, group=self._ctx.workers)
         min_seconds, max_seconds, *ready = [total / self._ctx.num_workers for total in totals.tolist()]
         self.costs = (min_seconds, max_seconds)
-        groups = fuse_tensors(_running_max(ready), nbytes, *_fit_alpha_beta(min_seconds, max_seconds, nbytes))
+        groups = fuse_tensors(
+            _running_max(ready), nbytes, *_fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes)
+        )
         layouts = [part for group in groups for part in _split_by_dtype_and_device([self._order[k] for k in group])]
         return [*layouts, *(BucketLayout((parameter,), (0, 0)) for parameter in self._empty)]
 
-    def _message_costs(self, nbytes: int) -> tuple[float, float]:
+    def _time_smallest_and_largest_all_reduce(self, nbytes: int) -> tuple[float, float]:
         largest = max(self._order, key=lambda parameter: parameter.nbytes)
         buffer = torch.zeros(nbytes // largest.element_size(), dtype=largest.dtype, device=largest.device)
         return self._time_all_reduce(buffer[:1]), self._time_all_reduce(buffer)
@@ -191,18 +196,22 @@ def _split_by_dtype_and_device(parameters: Sequence[nn.Parameter]) -> list[Bucke
     return [BucketLayout(tuple(kind), (0, sum(p.numel() for p in kind))) for kind in kinds.values()]
 
 
-class _NonEmptyAllReduce(AsyncGradReducer):
+class _SkipEmptyBucketsReducer(AsyncGradReducer):
     def start(self, flat: Tensor) -> None:
         if flat.numel():
             super().start(flat)
 
 
-def _layouts_to_indices(layouts: Sequence[BucketLayout], parameters: Sequence[nn.Parameter]) -> list[list[int]]:
+def _buckets_to_parameter_indices(
+    layouts: Sequence[BucketLayout], parameters: Sequence[nn.Parameter]
+) -> list[list[int]]:
     index = {parameter: k for k, parameter in enumerate(parameters)}
     return [[index[parameter] for parameter in layout.parameters] for layout in layouts]
 
 
-def _layouts_from_indices(groups: Sequence[Sequence[int]], parameters: Sequence[nn.Parameter]) -> list[BucketLayout]:
+def _buckets_from_parameter_indices(
+    groups: Sequence[Sequence[int]], parameters: Sequence[nn.Parameter]
+) -> list[BucketLayout]:
     tensors = [tuple(parameters[k] for k in group) for group in groups]
     return [BucketLayout(group, (0, sum(p.numel() for p in group))) for group in tensors]
 
@@ -215,12 +224,12 @@ class _MGWFBPHooks(StepHooks):
         self._parameters = trainable_parameters(loop.model)
         self._profiler = _GradientFusionProfiler(ctx, self._parameters)
         self._steps, self._merged = 0, False
-        self._set_layouts(bucket_layouts(self._parameters, None), overlap=False)
+        self._set_bucket_layouts(bucket_layouts(self._parameters, None), overlap=False)
 
-    def _set_layouts(self, layouts: Sequence[BucketLayout], *, overlap: bool) -> None:
+    def _set_bucket_layouts(self, layouts: Sequence[BucketLayout], *, overlap: bool) -> None:
         self._layouts, self._merged = list(layouts), overlap
         self._inner = GradientSyncHooks(
-            self._loop, layouts, _NonEmptyAllReduce(self._ctx.workers), self._ctx.workers, overlap=overlap
+            self._loop, layouts, _SkipEmptyBucketsReducer(self._ctx.workers), self._ctx.workers, overlap=overlap
         )
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
@@ -237,17 +246,17 @@ class _MGWFBPHooks(StepHooks):
     def after_step(self) -> None:
         self._steps += 1
         if self._steps <= NUM_PROFILED_STEPS:
-            self._set_layouts(self._profiler.layouts(), overlap=True)
+            self._set_bucket_layouts(self._profiler.layouts(), overlap=True)
             self._profiler.reset()
 
     def state_dict(self) -> dict[str, Any]:
-        groups = _layouts_to_indices(self._layouts, self._parameters) if self._merged else None
+        groups = _buckets_to_parameter_indices(self._layouts, self._parameters) if self._merged else None
         return {"steps": self._steps, "groups": groups, "costs": self._profiler.costs}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._steps, self._profiler.costs = state["steps"], state["costs"]
         if state["groups"] is not None:
-            self._set_layouts(_layouts_from_indices(state["groups"], self._parameters), overlap=True)
+            self._set_bucket_layouts(_buckets_from_parameter_indices(state["groups"], self._parameters), overlap=True)
 
     def close(self) -> None:
         self._inner.close()

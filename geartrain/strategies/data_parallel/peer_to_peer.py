@@ -45,7 +45,10 @@ from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
 
 MAX_PAIRWISE_WORKERS = 1000
-"""Most workers for which each message is estimated separately. A million messages take seconds."""
+"""Largest worker count for which the cost model times the message of each worker pair separately.
+
+The limit keeps predictions fast: estimating a million messages takes seconds.
+"""
 
 _GRADIENT_TAG, _PARAMETER_TAG = 1, 2
 
@@ -105,7 +108,10 @@ class PeerToPeer(Strategy):
         return TaskWorker(ctx, task, self.attach)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        """Return the hooks for kind=broadcast. kind=sharded needs a task to build each shard's optimizer."""
+        """Return step hooks that send the full gradient to every other worker (`kind="broadcast"`).
+
+        `kind="sharded"` cannot use hooks, because it builds a separate optimizer for each parameter shard.
+        """
         layout = shard_layout(loop.model, 1, "even")
         return GradientSyncHooks(loop, [layout], _BroadcastExchange(self, ctx, layout), ctx.workers, overlap=False)
 

@@ -97,7 +97,10 @@ class PipeSGD(Strategy):
 
 
 class _PipeSGDHooks(StepHooks):
-    """Step hooks for PipeSGD. They own the step, since the final update must bypass optimizer hooks."""
+    """Training-step hooks that all-reduce gradients in the background and apply them one step late.
+
+    They call the optimizer themselves, because the extra update at the end of training must bypass optimizer hooks.
+    """
 
     owns_step = True
 
@@ -115,10 +118,10 @@ class _PipeSGDHooks(StepHooks):
         self._next.pack_gradients()
         self._sent.wait()
         self._next.start(self._loop.batch_weight(), self._next.pack_gradients)
-        self._install_gradients()
+        self._set_grads_from_previous_step()
         self._sent, self._next, self._in_flight = self._next, self._sent, True
 
-    def _install_gradients(self) -> None:
+    def _set_grads_from_previous_step(self) -> None:
         """Set `.grad` to the previous step's all-reduced gradients, or to None in the first step."""
         if self._in_flight:
             self._sent.unpack_gradients()
@@ -130,7 +133,7 @@ class _PipeSGDHooks(StepHooks):
         """Wait for the last all-reduce and apply its gradients."""
         if self._in_flight:
             self._sent.wait()
-            self._install_gradients()
+            self._set_grads_from_previous_step()
             self._in_flight = False
             self._loop.clip_gradients()
             self._loop.optimizer.step()

@@ -158,7 +158,7 @@ class DPSGD(Strategy):
         sent = [Traffic()] * placement.num_ranks
         reduce_seconds = grouped_collective_cost("all_reduce", placement, workload, replica_groups, sent)
         broadcast_seconds = grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
-        mixing_seconds, passes, copies = self._mixing_cost(placement, workload, leaders, sent)
+        mixing_seconds, passes, copies = self._model_averaging_cost(placement, workload, leaders, sent)
         consensus_traffic = [Traffic()] * placement.num_ranks
         consensus_seconds = (
             grouped_collective_cost("all_reduce", placement, workload, [leaders], consensus_traffic)
@@ -192,10 +192,13 @@ class DPSGD(Strategy):
             notes=(mixing.describe_mixing(self.graph, len(leaders)), *self._cost_notes()),
         )
 
-    def _mixing_cost(
+    def _model_averaging_cost(
         self, place: Placement, workload: Workload, leaders: Sequence[int], sent: list[Traffic]
     ) -> tuple[float, tuple[int, int], int]:
-        """Return (exchange seconds, (memory passes, kernels) of the averaging, extra model copies)."""
+        """Estimate the cost of averaging models with the neighbouring workers in one step.
+
+        The result is (communication seconds, (passes over the model's memory, kernel launches), extra model copies).
+        """
         if len(leaders) == 1:
             return 0.0, (0, 0), 0
         if self.graph == "uniform":
@@ -216,7 +219,7 @@ class DPSGD(Strategy):
         return notes
 
 
-class _NeighbourMixer:
+class _NeighbourModelAverager:
     """Exchanges models with graph neighbours. The local model is not modified until `combine`."""
 
     def __init__(self, strategy: DPSGD, seed: int, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
@@ -249,7 +252,7 @@ class _NeighbourMixer:
                 flat.add_(other, alpha=weight)
 
 
-class _AllReduceMixer:
+class _AllReduceModelAverager:
     """Averages over all workers by all-reducing a copy, so that the model stays usable meanwhile."""
 
     def __init__(self, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
@@ -272,7 +275,10 @@ class _AllReduceMixer:
 
 
 class _DPSGDHooks(GradientSyncHooks):
-    """Step hooks for D-PSGD. Gradients are summed only within the replica group."""
+    """Training-step hooks for decentralized SGD, which averages models with neighbouring workers.
+
+    Gradients are all-reduced only among workers that share one model replica, such as those of a node.
+    """
 
     owns_step = True
     saved = ("_step",)
@@ -284,11 +290,13 @@ class _DPSGDHooks(GradientSyncHooks):
         super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=False)
         self._overlaps = strategy.order == "combine_then_adapt"
         self._step = 0
-        self._mixer: _NeighbourMixer | _AllReduceMixer | None = None
+        self._mixer: _NeighbourModelAverager | _AllReduceModelAverager | None = None
         if replica_group.is_leader and replica_group.count > 1:
             is_uniform = strategy.graph == "uniform"
             args = (replica_group, self._flats)
-            self._mixer = _AllReduceMixer(*args) if is_uniform else _NeighbourMixer(strategy, ctx.seed, *args)
+            self._mixer = (
+                _AllReduceModelAverager(*args) if is_uniform else _NeighbourModelAverager(strategy, ctx.seed, *args)
+            )
 
     def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
         """Return the model as flat tensors that are sent and modified in place."""
@@ -326,7 +334,10 @@ class _DPSGDHooks(GradientSyncHooks):
             self._replica_group.broadcast(self._flats)
 
     def step_metrics(self) -> Mapping[str, float]:
-        """Return the distance to the mean model, on group leaders and every `consensus_every` steps."""
+        """Return the L2 distance of this replica from the mean of all replicas, every `consensus_every` steps.
+
+        If several workers share a replica, only the first reports it.
+        """
         every, group = self._strategy.consensus_every, self._replica_group.leaders
         if not every or self._step % every or group is None:
             return {}
@@ -336,7 +347,7 @@ class _DPSGDHooks(GradientSyncHooks):
         return {} if self._ctx.uses_meta_tensors else {"consensus_distance": l2_distance(self._flats, center)}
 
     def finish(self) -> None:
-        """Replace the model with the mean of all models."""
+        """At the end of training, replace this worker's model with the mean of all workers' models."""
         tensors = [*self._flats, *float_buffers(self._model)]
         if self._replica_group.leaders is not None and self._replica_group.count > 1:
             with torch.no_grad():
@@ -345,9 +356,10 @@ class _DPSGDHooks(GradientSyncHooks):
 
 
 class _AttachedDPSGDHooks(_DPSGDHooks):
-    """D-PSGD hooks for a user's loop. They send copies, leaving the parameter storage unchanged.
+    """Decentralized SGD hooks for a user-written training loop.
 
-    Such a loop does not announce the start of a step, so the first gradient marks it.
+    They send copies of the parameters, so the model's storage stays as the user allocated it. Such a loop does not
+    signal the start of a step, so the model exchange starts with the first gradient.
     """
 
     sums_gradients = False  # each replica group has its own model

@@ -134,7 +134,7 @@ class Streams(Strategy):
         return replace(cost, notes=(*cost.notes, f"{fraction:.1%} of the data is dropped; {advice}"))
 
     def min_lossless_batch(self, workload: Workload, place: Placement, model: ComputeModel = ROOFLINE) -> int | None:
-        """Return the smallest global batch that is processed as fast as it arrives, or None."""
+        """Return the smallest global batch size at which training keeps up with the data stream, or None."""
         if self.arrival_rate is None:
             return place.num_workers
 
@@ -177,7 +177,7 @@ class Streams(Strategy):
 
 
 class _SampleStream:
-    """Delays each batch until its samples have arrived, and counts the surplus as dropped.
+    """Models data that arrive at a fixed rate: waits for each batch, and counts samples that training misses.
 
     Attributes:
         dropped: Samples dropped during the previous step, over all workers.
@@ -215,7 +215,7 @@ class _ConsensusExchange(BucketExchange):
         self._group, self._num_workers, self._rounds = ctx.workers, ctx.num_workers, rounds
 
     def start(self, flat: Tensor) -> None:
-        """Replace this worker's weighted gradient with its estimate of the global sum."""
+        """Approximate an in-place all-reduce of the gradients `flat` by repeated averaging with neighbours."""
         flat.mul_(self._num_workers)
         weight, buffers = 1 / (len(self._sources) + 1), [torch.empty_like(flat) for _ in self._sources]
         for _ in range(self._rounds):
@@ -283,7 +283,10 @@ class _StreamsHooks(GradientSyncHooks):
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Set the final model (v if accelerated), averaged over the workers if their models differ."""
+        """Set the final weights after training, averaged over the workers if their models differ.
+
+        The accelerated variant uses its running average of the weights instead of the last ones.
+        """
         if self._strategy.accelerated:
             self._flat.set_parameters(self._v)
         if self._models_differ:

@@ -157,7 +157,10 @@ class BatchBalancer:
         return batch
 
     def on_step_end(self) -> None:
-        """Record the step time. Before the first average, it includes no waiting for other workers."""
+        """Record how long the step took, so that local batch sizes can be matched to the workers' speeds.
+
+        Before the first model average, this time includes no waiting for other workers.
+        """
         if self._num_samples is None:
             self._seconds += self._ctx.clock.now() - self._step_start
 

@@ -33,8 +33,12 @@ from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.initial_sync import broadcast_initial_state
 from geartrain.training.core.strategy import Paper
 
-_IMPROVEMENT_RATIO, _PLATEAU_EPOCHS = 0.95, 2
-"""An epoch improves if its loss is below this ratio of the best; this many may fail to in a row."""
+_PLATEAU_LOSS_RATIO, _PLATEAU_PATIENCE_EPOCHS = 0.95, 2
+"""Threshold and patience for detecting a loss plateau, as in `ReduceLROnPlateau`.
+
+An epoch improves if its loss is below the ratio times the best loss. The patience is the number of epochs in a row that
+may fail to improve.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,7 +133,10 @@ class DASO(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Cost:
-        """Estimate a step between warm-up and cool-down. Traffic is averaged over the rotating leaders."""
+        """Estimate the time, traffic and memory of a mean training step, outside warm-up and cool-down.
+
+        A node's workers take turns in the inter-node all-reduce, so its traffic is averaged over them.
+        """
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
         all_reduces = [intra_node_collective_cost(placement, "all_reduce", numel, workload) for numel in numels]
@@ -168,7 +175,10 @@ class DASO(Strategy):
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        """Return equivalences that assume one worker per machine. On one machine DASO is `synchronous`."""
+        """Return the configurations in which DASO trains like another strategy, given one worker per machine.
+
+        On a single machine, DASO is the same as `synchronous`.
+        """
         return (
             Equivalence(DASO(period=1, delay=0), "close", Synchronous(), needs_linear_optimizer=True),
             Equivalence(DASO(delay=0), "equals", LocalSGD()),
@@ -194,10 +204,10 @@ class PlateauSchedule:
     waited: int = 0
 
     def after_epoch(self, loss: float, max_period: int) -> PlateauSchedule:
-        """Return the schedule that follows an epoch with mean loss `loss`."""
-        if loss < _IMPROVEMENT_RATIO * self.best:
+        """Return the model-averaging period and delay for the next epoch, given this epoch's mean `loss`."""
+        if loss < _PLATEAU_LOSS_RATIO * self.best:
             return replace(self, best=loss, waited=0)
-        if self.waited < _PLATEAU_EPOCHS:
+        if self.waited < _PLATEAU_PATIENCE_EPOCHS:
             return replace(self, waited=self.waited + 1)
         if self.period > 1:
             period, delay = self.period // 2, self.delay - 1
@@ -248,7 +258,7 @@ class _DASOHooks(GradientSyncHooks):
         is_blocking = step <= options.warmup or 0 < options.cooldown <= step
         if options.steps_per_epoch and step % options.steps_per_epoch == 0:
             is_blocking = True
-            self._adapt_schedule()
+            self._adapt_averaging_period_to_loss()
         if is_blocking:
             self.finish()
             return
@@ -261,8 +271,8 @@ class _DASOHooks(GradientSyncHooks):
             else:
                 self.finish()
 
-    def _adapt_schedule(self) -> None:
-        """All-reduce the epoch loss, and average more often if it has stopped falling."""
+    def _adapt_averaging_period_to_loss(self) -> None:
+        """All-reduce the epoch's loss, and average models across nodes more often if it has stopped falling."""
         if self._loss is None:
             raise StrategyError(
                 f"{self._strategy} follows the loss, and this loop has told none.\n"

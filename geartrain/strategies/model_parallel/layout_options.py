@@ -12,14 +12,17 @@ from geartrain.perf.layout import ActivationCheckpoint, BlockPlan, MeshAxes
 
 
 def format_list(value: Any) -> str:
-    """Format a sequence as `a+b`, or as "off" if it is empty. Other values are written as in strategy strings."""
+    """Format an option value for a strategy string: sequences as `a+b`, or "off" if empty; booleans in lowercase."""
     if isinstance(value, list | tuple | range):
         return "+".join(map(str, value)) or "off"
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def parse_axes(text: str) -> MeshAxes:
-    """Parse `a+b` or "off". The expert axis is a factor of "dp_shard", so that name includes it."""
+    """Parse device mesh axis names joined by `+`, such as "dp_shard+cp", or "off" for no axes.
+
+    "dp_shard" also selects "ep", because the expert-parallel axis is split off from the sharded data-parallel one.
+    """
     axes = () if text == "off" else tuple(text.split("+"))
     return (*axes, "ep") if "dp_shard" in axes else axes
 
@@ -32,7 +35,10 @@ def parse_rank_order(text: str) -> tuple[int, ...]:
 
 
 def format_overrides(overrides: Mapping[str, Any]) -> str:
-    """Format `{pattern: {field: value}}` or `{pattern: BlockPlan}` as `pattern:field=value:.../pattern:...`."""
+    """Format per-block parallelism overrides as a string like `layers.0:param_shard=off/layers.1:...`.
+
+    `overrides` maps patterns of module names to a `BlockPlan` or to a dict of its fields.
+    """
     items = []
     for pattern, plan in overrides.items():
         if not isinstance(plan, BlockPlan | Mapping):
@@ -43,18 +49,23 @@ def format_overrides(overrides: Mapping[str, Any]) -> str:
 
 
 def parse_overrides(text: str, default: BlockPlan) -> tuple[tuple[str, BlockPlan], ...]:
-    """Parse the output of `format_overrides`. Fields that an override omits are those of `default`."""
+    """Parse per-block parallelism overrides like `layers.0:param_shard=off/...` into (pattern, plan) pairs.
+
+    Fields that an override omits are taken from `default`.
+    """
     overrides = []
     for item in text.split("/"):
         pattern, _, rest = item.partition(":")
         changes = parse_key_values(rest.replace(":", ","), item, StrategyError)
         if not changes:
             raise StrategyError(f"the override {item!r} changes nothing; write it like layers.0:param_shard=off")
-        overrides.append((pattern, replace(default, **{key: _parse_field(key, raw) for key, raw in changes.items()})))
+        overrides.append(
+            (pattern, replace(default, **{key: _parse_block_override_value(key, raw) for key, raw in changes.items()}))
+        )
     return tuple(overrides)
 
 
-def _parse_field(key: str, text: str) -> Any:
+def _parse_block_override_value(key: str, text: str) -> Any:
     defaults = {field.name: field.default for field in fields(BlockPlan)}
     if key not in defaults:
         raise UnknownNameError("field of an override", key, defaults)

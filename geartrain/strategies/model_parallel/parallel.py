@@ -50,7 +50,7 @@ from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
 _MICROBATCHES_PER_STAGE = 4
-"""Default limit, at which a 1F1B pipeline is idle for less than a fifth of a step."""
+"""Default cap on the micro-batches per pipeline stage. It keeps the 1F1B bubble below a fifth of a step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,7 +171,10 @@ class Parallel(Strategy):
             options.update(effect=inner.effect, on_resize="refused", requirements=needs)
 
     def degrees(self, num_workers: int) -> dict[str, int]:
-        """Return the size of each mesh axis. If they do not fit, `StrategyError` lists the nearest that do."""
+        """Return the size of each device mesh axis for `num_workers` ranks.
+
+        If the sizes do not multiply to `num_workers`, raises a `StrategyError` that suggests the nearest valid ones.
+        """
         rest = max(1, num_workers // (self.pp * self.cp * self.tp * (self.dp_shard or 1) * (self.dp_replicate or 1)))
         dp = {"dp_replicate": self.dp_replicate or (rest if self.dp_shard else 1), "dp_shard": self.dp_shard or rest}
         degrees = {"pp": self.pp, **dp, **({"cp": self.cp} if self.cp > 1 else {}), "tp": self.tp}
@@ -179,7 +182,7 @@ class Parallel(Strategy):
         return degrees
 
     def layout(self, num_workers: int) -> ParallelLayout:
-        """Return the layout on `num_workers` ranks. Raises `StrategyError` if there is none."""
+        """Return the device mesh and sharding plan for `num_workers` ranks, or raise `StrategyError` if impossible."""
         return _build_layout(self, num_workers)
 
     def roles(self, num_workers: int) -> Roles:
@@ -196,7 +199,7 @@ class Parallel(Strategy):
     ) -> Parallel:
         layout, resolved = self.layout(placement.num_workers), self
         if workload is not None and workload.tp_pairs and not self.overrides:
-            self._check_tensor_degree(workload, placement.num_workers)
+            self._check_tensor_parallel_degree(workload, placement.num_workers)
         samples = cost_terms.local_batch_sizes(placement, batch, self.data_shard)
         if self.pp > 1 and self.num_microbatches is None:
             count = choose_num_microbatches(self.schedule, self.pp, samples, _MICROBATCHES_PER_STAGE * self.pp)
@@ -213,8 +216,11 @@ class Parallel(Strategy):
         resolved.roles(placement.num_workers)
         return resolved
 
-    def _check_tensor_degree(self, workload: Workload, num_workers: int) -> None:
-        """Reject a `tp` that splits no pair of linear layers or, with sequence parallelism, not all of them."""
+    def _check_tensor_parallel_degree(self, workload: Workload, num_workers: int) -> None:
+        """Reject a tensor-parallel degree that cannot shard any column- and row-parallel pair of linear layers.
+
+        With sequence parallelism, it must be able to shard all such pairs.
+        """
         slices = [pair.num_slices for pair in workload.tp_pairs]
         if self.sequence_parallel or all(count % self.tp for count in slices):
             limit = math.gcd(*slices), f"key/value heads or features of {workload.name}"
@@ -223,15 +229,15 @@ class Parallel(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Cost:
-        if self.framework == "eager" and (equivalent := self._unsharded_equivalent(placement.num_workers)):
+        if self.framework == "eager" and (equivalent := self._equivalent_data_parallel_strategy(placement.num_workers)):
             return equivalent.cost(workload, placement, batch, compute_model)
         layout = self.resolve_options(workload, placement, batch, compute_model).layout(placement.num_workers)
         if self.replicate:
             return composed_cost(self.replicate, workload, layout, placement, batch, compute_model, self.framework)
         return layout_cost(workload, layout, placement, batch, compute_model, self.framework)
 
-    def _unsharded_equivalent(self, num_workers: int) -> Strategy | None:
-        """Return the data-parallel strategy that this layout amounts to, if it splits nothing."""
+    def _equivalent_data_parallel_strategy(self, num_workers: int) -> Strategy | None:
+        """Return the equivalent plain data-parallel strategy if the model is not sharded or split, else None."""
         layout = self.layout(num_workers)
         plain = replace(layout.default, reshard_after_forward=True) == BlockPlan() and self.pp == 1
         if not plain or self.overrides or self.rank_order or self.param_dtype or self.reduce_dtype or self.replicate:
@@ -240,7 +246,7 @@ class Parallel(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         if (self.framework == "eager" or not ctx.uses_meta_tensors) and (
-            equivalent := self._unsharded_equivalent(ctx.num_workers)
+            equivalent := self._equivalent_data_parallel_strategy(ctx.num_workers)
         ):
             return equivalent.bind(ctx, task)
         if ctx.uses_meta_tensors and self.replicate:
@@ -253,7 +259,7 @@ class Parallel(Strategy):
         return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
 
     def check_task(self, task: Task, num_workers: int) -> None:
-        if self._unsharded_equivalent(num_workers) is None and not isinstance(task, WorkloadTask):
+        if self._equivalent_data_parallel_strategy(num_workers) is None and not isinstance(task, WorkloadTask):
             from geartrain.distributed.parallel.apply_layout.model_analysis import preflight
 
             preflight(task, self.layout(num_workers), self.pp * self.virtual_stages)
@@ -275,7 +281,7 @@ class Parallel(Strategy):
 
 
 def check_virtual_stages(schedule: PipelineScheduleName, virtual_stages: int) -> None:
-    """Raise `StrategyError` unless exactly the interleaved schedule has several chunks per stage."""
+    """Raise `StrategyError` unless `virtual_stages` is above 1 for the interleaved schedule and 1 for others."""
     if (virtual_stages > 1) != (schedule == "interleaved"):
         raise StrategyError(
             f"virtual_stages={virtual_stages} does not fit schedule={schedule}: an interleaved schedule has 2 or more "
@@ -316,11 +322,11 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         overlap=CommOverlap(prefetch=options.prefetch),
         rank_order=parse_rank_order(str(options.rank_order)) if options.rank_order else None,
     )
-    _check_combinations(options, layout)
+    _reject_incompatible_options(options, layout)
     return layout
 
 
-def _check_combinations(options: Parallel, layout: ParallelLayout) -> None:
+def _reject_incompatible_options(options: Parallel, layout: ParallelLayout) -> None:
     if layout.split_points and layout.num_chunks != (expected := options.pp * options.virtual_stages):
         raise StrategyError(f"pp x virtual_stages is {expected} chunks; give {expected - 1} split point(s)")
     for plan in layout.plans:

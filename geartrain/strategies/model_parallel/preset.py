@@ -31,7 +31,10 @@ class ParallelPreset(Strategy):
         """Return the options of `Parallel` that this preset fixes or derives from its own."""
 
     def parallel(self, num_workers: int) -> Parallel:
-        """Return the equivalent `Parallel` strategy. A single worker splits nothing, as a baseline for scaling."""
+        """Return the general `Parallel` strategy that this preset is a shorthand for.
+
+        With one worker, the sharding options are dropped, so that the run can serve as a baseline for scaling.
+        """
         expansions: dict[int, Parallel] = vars(self).setdefault("_expansions", {})  # `data_shard` asks for every rank
         if num_workers not in expansions:
             options = {field.name: getattr(self, field.name) for field in fields(Parallel) if hasattr(self, field.name)}

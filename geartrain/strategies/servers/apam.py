@@ -133,7 +133,7 @@ class APAM(AsyncServerStrategy):
 
 
 class AdaptiveUpdate(Stateful):
-    """Applies APAM's update rule to the server's flat parameter tensor."""
+    """Applies AMSGrad, Adam, momentum or SGD updates to the parameter server's flat parameter tensor."""
 
     saved = ("_k", "m", "v", "vhat")
 
@@ -171,7 +171,7 @@ class AdaptiveUpdate(Stateful):
 
 
 class _ScheduledAdaptiveUpdate(Stateful):
-    """Applies `AdaptiveUpdate` with the task's gradient clipping and the shape of its schedule."""
+    """Server optimizer that adds the task's gradient clipping and relative LR schedule to `AdaptiveUpdate`."""
 
     saved = ("_rule", "_task_optimizer")
 

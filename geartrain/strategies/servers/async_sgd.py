@@ -143,7 +143,7 @@ class _StalenessScaledUpdate(Stateful):
         self._optimizer.advance_lr_schedule()
 
     def _lr_factor(self, oldest: int) -> float:
-        """Return the learning rate multiplier alpha_t / alpha_0."""
+        """Return the learning rate multiplier for an update whose stalest gradient is `oldest` updates old."""
         if self._strategy.lr_schedule == "constant":
             return 1.0
         if self._strategy.lr_schedule == "per_update":

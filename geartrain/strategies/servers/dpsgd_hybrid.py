@@ -163,7 +163,10 @@ class _AddDeltaUpdate(Stateful):
 
 
 class _HogwildWorker(Stateful, Worker):
-    """Trains the machine's shared model without locks. Its first worker also talks to the server."""
+    """Trains a model in a machine's shared memory without locks (Hogwild).
+
+    The first worker of each machine also synchronizes that model with the parameter server.
+    """
 
     saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
 

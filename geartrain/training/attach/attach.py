@@ -124,13 +124,16 @@ def attach(
         finally:
             dispatcher.close()
             step_hooks.close()
-            _disable_after_close(step_hooks)
+            _make_closed_hooks_raise(step_hooks)
 
     return _AttachContextManager(block(ctx))
 
 
 class _AttachContextManager(AbstractContextManager[Optimizer]):
-    """Single-use context manager. Warns if it is never entered, since workers would then train independently."""
+    """The single-use context manager that `attach` returns.
+
+    It warns if it is never entered, since the workers would then train without synchronizing.
+    """
 
     def __init__(self, block: AbstractContextManager[Optimizer]) -> None:
         self._block, self._entered = block, False
@@ -156,8 +159,10 @@ class _AttachContextManager(AbstractContextManager[Optimizer]):
             )
 
 
-def _disable_after_close(step_hooks: StepHooks) -> None:
-    """Make the user-facing hook methods raise. After closing they would silently do nothing or hang."""
+def _make_closed_hooks_raise(step_hooks: StepHooks) -> None:
+    """Make the user-facing methods of `step_hooks` raise after `with attach(...)` ends, rather than hang or do
+    nothing.
+    """
 
     def raise_closed(*args: object) -> NoReturn:
         raise StrategyError("the attach block has ended; ask inside the block")

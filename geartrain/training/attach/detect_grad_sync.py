@@ -39,7 +39,7 @@ class ManualGradSyncDetector:
         self._is_done = ctx.num_workers == 1 or ctx.uses_meta_tensors
 
     def on_backward_end(self) -> None:
-        """Record a fingerprint of the gradients as the loop sees them after backward."""
+        """Record a checksum of the gradients, to detect later whether the user's loop all-reduces them itself."""
         if not self._is_done:
             self._fingerprint_after_backward, self._collectives_after_backward = self._fingerprint(), num_collectives()
 

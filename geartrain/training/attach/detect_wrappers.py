@@ -27,9 +27,11 @@ _AUTOGRAD_NODE_MARKER = "geartrain"
 
 def check_model_not_distributed(model: nn.Module) -> None:
     """Raise `StrategyError` if something else already synchronizes the model's gradients or parameters."""
-    wrapper_description = next(_find_inner_wrappers(model), None) or _find_outer_wrapper(model)
+    wrapper_description = next(_find_parallel_wrappers_in_model(model), None) or _find_parallel_wrapper_around_model(
+        model
+    )
     if wrapper_description:
-        raise _double_sync_error(wrapper_description)
+        raise _duplicate_grad_sync_error(wrapper_description)
 
 
 def is_parallel_wrapper(module: nn.Module) -> bool:
@@ -38,11 +40,11 @@ def is_parallel_wrapper(module: nn.Module) -> bool:
 
 
 def wrapped_after_attach_error(module: nn.Module) -> StrategyError:
-    """Return the error for wrapping a model that already has a strategy attached."""
-    return _double_sync_error(f"{type(module).__name__} around a model that is attached")
+    """Return the error for wrapping a model in DDP or FSDP while a strategy already synchronizes it."""
+    return _duplicate_grad_sync_error(f"{type(module).__name__} around a model that is attached")
 
 
-def _double_sync_error(wrapper_description: str) -> StrategyError:
+def _duplicate_grad_sync_error(wrapper_description: str) -> StrategyError:
     return StrategyError(
         f"{wrapper_description} exchanges gradients already, and the strategy would exchange them once more.\n"
         "  give attach the plain model, and call that one in the loop too: leave out DistributedDataParallel, FSDP and "
@@ -68,7 +70,7 @@ def _parallel_wrapper_types() -> tuple[type, ...]:
     return (DistributedDataParallel, DataParallel, *(getattr(fsdp, name) for name in names if hasattr(fsdp, name)))
 
 
-def _find_inner_wrappers(model: nn.Module) -> Iterator[str]:
+def _find_parallel_wrappers_in_model(model: nn.Module) -> Iterator[str]:
     wrappers = _parallel_wrapper_types()
     for name, module in model.named_modules():
         location = f"in the model's part {name!r}" if name else "around the model"
@@ -82,12 +84,12 @@ def _find_inner_wrappers(model: nn.Module) -> Iterator[str]:
 
 
 def _wrapper_name(module: object, classes: tuple[type, ...]) -> str:
-    """Return the wrapper's familiar name, rather than the class that `fully_shard` creates per module."""
+    """Return a parallel wrapper's name for error messages, using "fully_shard" for the classes that it generates."""
     name = next(cls.__name__ for cls in classes if isinstance(module, cls))
     return "fully_shard" if name == "FSDPModule" else name
 
 
-def _find_outer_wrapper(model: nn.Module) -> str | None:
+def _find_parallel_wrapper_around_model(model: nn.Module) -> str | None:
     hooked_param_ids = {id(parameter) for parameter in model.parameters() if _has_live_grad_accumulator(parameter)}
     if not hooked_param_ids:
         return None

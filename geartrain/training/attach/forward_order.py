@@ -93,10 +93,15 @@ class ForwardUseTracker:
             module: module.register_forward_pre_hook(self._forward_pre_hook) for module in self._modules.values()
         }
         self.last_untriggered_group = -1
-        """Highest group index that no module hook requests, or -1. It is needed as soon as it is available."""
+        """Index of the last parameter group that no forward pre-hook covers, or -1 if there is none.
+
+        No callback announces its use, so it must be made ready as early as possible.
+        """
 
     def assign_groups(self, group_of: Mapping[nn.Parameter, int]) -> None:
-        """Set the group index of each parameter."""
+        """Set each parameter's group index, which is passed to the callback just before forward needs that
+        parameter.
+        """
         self._group_of, self._group_by_module, self.last_untriggered_group = group_of, {}, -1
         for parameter, group in group_of.items():
             for module in self._trigger_modules[parameter]:
@@ -105,18 +110,25 @@ class ForwardUseTracker:
                 self.last_untriggered_group = max(group, self.last_untriggered_group)
 
     def was_requested(self, parameter: nn.Parameter) -> bool:
-        """Return whether a module that requests `parameter` has run in this step. Always True in the first step."""
+        """Return whether a forward pre-hook has announced the use of `parameter` in this step.
+
+        Always True in the first step, and for parameters that no hook covers.
+        """
         triggers = self._trigger_modules[parameter]
         return not (self._first_step_done and triggers) or not self._called_modules.isdisjoint(triggers)
 
     def end_step(self, used: Iterable[nn.Parameter]) -> None:
-        """Reset for the next step. After the first step, assign parameters of uncalled modules to their ancestors."""
+        """Clear the record of which modules ran in this step.
+
+        After the first step, each `used` parameter whose own module never runs, like a `ParameterList`, is tracked by
+        the forward hook of the nearest ancestor that does.
+        """
         if not self._first_step_done:
             self._first_step_done = True
-            self._resolve_trigger_modules(used)
+            self._assign_parameters_to_called_ancestors(used)
         self._called_modules.clear()
 
-    def _resolve_trigger_modules(self, used: Iterable[nn.Parameter]) -> None:
+    def _assign_parameters_to_called_ancestors(self, used: Iterable[nn.Parameter]) -> None:
         names = {module: name for name, module in self._modules.items()}
         for parameter in used:
             triggers = self._trigger_modules[parameter]

@@ -21,9 +21,9 @@ from geartrain.training.core.strategy import Strategy
 
 
 def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) -> Context | None:
-    """Return the context of the ranks that hold this rank's shards, or None unless there are sharded replicas.
+    """Return a `Context` of the ranks that hold this rank's FSDP shard in each model replica.
 
-    A replica is the device mesh of the model's parameters. Ranks at the same position of their meshes are peers.
+    Returns None unless the model is sharded over a device mesh of only some workers. Each such mesh is one replica.
     """
     parameters: list[Any] = [parameter for parameter in model.parameters() if parameter.requires_grad]
     meshes = {parameter.device_mesh for parameter in parameters if is_dtensor(parameter)}
@@ -48,7 +48,7 @@ def _is_fully_sharded(parameter: Any, replica_size: int) -> bool:
 
 
 def attach_to_shards(strategy: Strategy, ctx: Context, loop: TrainingLoop) -> StepHooks:
-    """Like `strategy.attach`, but show the strategy this rank's shards in place of the loop's DTensors."""
+    """Attach `strategy` to an FSDP model, presenting this rank's shards to it as ordinary parameters."""
     shards = LocalShards(dict(loop.model.named_parameters()))
     model = shards.as_module(dict(loop.model.named_buffers()), ctx.device)
     local_loop = replace(loop, model=model, optimizer=_ShardOptimizerView(loop.optimizer, shards))
@@ -75,7 +75,7 @@ class _ShardOptimizerView(OptimizerWrapper):
 
 
 class _ParamGroupView(MutableMapping[str, Any]):
-    """A parameter group that lists other parameters. Its hyperparameters are those of the original."""
+    """View of an optimizer parameter group that replaces "params" by local shards and shares all hyperparameters."""
 
     def __init__(self, group: dict[str, Any], parameters: list[Tensor]) -> None:
         self._group, self._parameters = group, parameters

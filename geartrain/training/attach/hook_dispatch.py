@@ -43,7 +43,7 @@ class HookDispatcher:
 
     def __init__(self, loop: TrainingLoop, ctx: Context) -> None:
         self._loop, self._ctx = loop, ctx
-        optimizer = OptimizerWrapper(loop.optimizer, self._step_from_strategy)
+        optimizer = OptimizerWrapper(loop.optimizer, self._step_underlying_optimizer)
         self.strategy_loop = replace(loop, optimizer=optimizer, recompute_gradients=self._recompute_gradients)
         self._parameters = trainable_parameters(loop.model)
         self._names = {id(p): name for name, p in loop.model.named_parameters() if p.requires_grad}
@@ -81,7 +81,7 @@ class HookDispatcher:
             self._handles.append(optimizer.register_step_pre_hook(self._before_step))
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
         self._mark_step("begin")
-        return OptimizerWrapper(optimizer, self._step_from_loop) if step_hooks.owns_step else None
+        return OptimizerWrapper(optimizer, self._handle_user_optimizer_step) if step_hooks.owns_step else None
 
     def _mark_step(self, phase: Literal["begin", "end"], **values: float) -> None:
         if self._marks_steps:
@@ -163,7 +163,7 @@ class HookDispatcher:
             self._num_collectives = num_collectives()
 
     def _enter_step(self, *, has_closure: bool) -> None:
-        self._check_parameters()
+        self._check_trainable_parameters_unchanged()
         # Some loops step once before the first backward for the sake of an LR scheduler. That is not a training step
         # unless gradients exist: `torch.autograd.grad` produces them without firing a hook.
         self._has_run_backward = self._has_run_backward or any(
@@ -179,7 +179,7 @@ class HookDispatcher:
         if self._has_run_backward or has_closure:
             self.step_hooks.before_step()
 
-    def _check_parameters(self) -> None:
+    def _check_trainable_parameters_unchanged(self) -> None:
         parameters = {id(p): p for p in self._loop.model.parameters()}
         trained = {key for key, parameter in parameters.items() if parameter.requires_grad}
         if trained != self._names.keys():
@@ -217,7 +217,7 @@ class HookDispatcher:
 
     # --- strategy-controlled steps ---
 
-    def _step_from_loop(self, closure: Callable[[], Any] | None) -> Any:
+    def _handle_user_optimizer_step(self, closure: Callable[[], Any] | None) -> Any:
         """Implement `step()` of the optimizer wrapper that `attach` yields when the strategy controls the step."""
         if not self._handles:
             raise self._make_run_error(
@@ -230,7 +230,7 @@ class HookDispatcher:
                 loss = closure()
         self._enter_step(has_closure=False)
         self._closure = closure
-        self.step_hooks.step(self._step_from_strategy)
+        self.step_hooks.step(self._step_underlying_optimizer)
         self._closure = None
         self._leave_step()
         return loss
@@ -250,7 +250,7 @@ class HookDispatcher:
         finally:
             self._is_recomputing = False
 
-    def _step_from_strategy(self, closure: Callable[[], Any] | None = None) -> Any:
+    def _step_underlying_optimizer(self, closure: Callable[[], Any] | None = None) -> Any:
         previous, self._in_strategy_step = self._in_strategy_step, True
         try:
             return self._loop.optimizer.step(*([] if closure is None else [closure]))

@@ -78,4 +78,4 @@ class AttachedLoopRegistry:
 
 
 ATTACHED_LOOPS = AttachedLoopRegistry()
-"""The process-wide registry. Simulated ranks are threads, so they share it."""
+"""Process-wide registry of the training loops with an attached strategy. Simulated ranks, as threads, share it."""

@@ -1,4 +1,7 @@
-"""Barriers between the phases of saving. They use the control log, so they add no traffic and survive lost workers."""
+"""Barriers between the phases of saving a checkpoint.
+
+They use a shared log instead of collectives, so they add no network traffic and still work after a worker fails.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ class SaveBarrier:
         self.live_ranks = set(range(ctx.world_size))
 
     def arrive(self, phase: str, steps: int, value: Any = None, *, services: bool = False) -> dict[int, Any]:
-        """Post a JSON `value`, wait for all live workers (and services, if set), and return their values by rank."""
+        """Wait until all live workers reach this `phase` of saving a checkpoint, and return each rank's JSON `value`.
+
+        `steps` identifies the checkpoint. With `services`, also wait for non-training ranks such as parameter servers.
+        """
         self._control_log.post([phase, steps, self._ctx.rank, value])
         while not self._all_arrived(phase, steps, services):
             self._read_control_log()

@@ -40,7 +40,7 @@ _CONSTANT_OPCODES: dict[str, Callable[[], Any]] = {
     "NEWTRUE": lambda: True,
     "NEWFALSE": lambda: False,
 }
-_NUM_OPERANDS = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3, "APPEND": 1, "SETITEM": 2}
+_NUM_OPERANDS_BY_PICKLE_OPCODE = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3, "APPEND": 1, "SETITEM": 2}
 
 
 class _PickleParser:
@@ -77,12 +77,14 @@ class _PickleParser:
             self._fill_container(opcode)
         elif opcode in ("STACK_GLOBAL", "REDUCE", "NEWOBJ", "BUILD"):
             second = stack.pop()
-            stack.append(_describe_object(opcode, stack.pop(), second))
+            stack.append(_pickled_object_as_plain_data(opcode, stack.pop(), second))
         else:
             raise ValueError(f"{DCP_METADATA_FILE} uses the pickle opcode {opcode}, which is not allowed")
 
     def _fill_container(self, opcode: str) -> None:
-        start = -_NUM_OPERANDS[opcode] if opcode in _NUM_OPERANDS else self._marks.pop()
+        start = (
+            -_NUM_OPERANDS_BY_PICKLE_OPCODE[opcode] if opcode in _NUM_OPERANDS_BY_PICKLE_OPCODE else self._marks.pop()
+        )
         items = self._stack[start:]
         del self._stack[start:]
         if opcode.startswith("TUPLE"):
@@ -91,7 +93,7 @@ class _PickleParser:
             self._stack[-1].extend(items if opcode.startswith("APPEND") else zip(items[::2], items[1::2], strict=True))
 
 
-def _describe_object(opcode: str, first: Any, second: Any) -> Any:
+def _pickled_object_as_plain_data(opcode: str, first: Any, second: Any) -> Any:
     if opcode == "STACK_GLOBAL":
         name = ".".join((first, second))
         if name not in METADATA_PICKLE_GLOBALS and name not in _DTYPES:
@@ -110,7 +112,7 @@ _Shape = Annotated[list[Annotated[int, Field(ge=0, lt=2**62)]], Field(max_length
 
 
 @dataclass
-class _ChunkSchema:
+class _TensorChunkSchema:
     offsets: _Shape
     sizes: _Shape
 
@@ -121,17 +123,17 @@ class _EntrySchema:
 
     properties: dict[str, str] | None = None
     size: _Shape | None = None
-    chunks: list[_ChunkSchema] | None = None
+    chunks: list[_TensorChunkSchema] | None = None
 
 
 @dataclass
-class _IndexSchema:
+class _MetadataIndexSchema:
     fqn: str
     offset: _Shape | None = None
 
 
 @dataclass
-class _LocationSchema:
+class _ShardFileLocationSchema:
     relative_path: Annotated[str, Field(pattern=r"^\w+\.distcp$")]
     offset: NonNegativeInt
     length: NonNegativeInt
@@ -141,7 +143,7 @@ class _LocationSchema:
 class _MetadataSchema:
     state_dict_metadata: list[tuple[str, _EntrySchema]]
     planner_data: list[tuple[str, tuple[str | int, ...]]]
-    storage_data: list[tuple[_IndexSchema, _LocationSchema]]
+    storage_data: list[tuple[_MetadataIndexSchema, _ShardFileLocationSchema]]
 
 
 def read_dcp_metadata(folder: Path) -> Metadata:

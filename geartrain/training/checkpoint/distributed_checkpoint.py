@@ -39,8 +39,8 @@ from geartrain.training.checkpoint.dcp_metadata import check_complete, read_dcp_
 from geartrain.training.checkpoint.files import STAGING_DIR, rank_folder
 from geartrain.training.checkpoint.serialization import SharedTensor, read_state, report_invalid_state, write_state
 
-_STRUCTURE_DIR = "structure"
-_DIGEST_CHUNK = 2**20  # elements
+_STATE_DICT_STRUCTURE_DIR = "structure"
+_HASH_CHUNK_NUMEL = 2**20  # elements
 
 
 def _model_and_optimizer_entries(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -86,10 +86,10 @@ def _num_shards(tensor: Tensor) -> int:
 
 
 def _digest(tensor: Tensor) -> str:
-    """Return a hash of the values. They pass through a buffer, because `numpy()` makes a storage non-resizable."""
+    """Return the SHA-256 of a tensor. It is hashed from a copy, because `numpy()` makes a storage non-resizable."""
     digest = hashlib.sha256(f"{tensor.dtype}{tensor.shape}".encode())
-    buffer = torch.empty(min(tensor.numel(), _DIGEST_CHUNK), dtype=tensor.dtype, device="cpu")
-    for chunk in tensor.reshape(-1).split(_DIGEST_CHUNK):
+    buffer = torch.empty(min(tensor.numel(), _HASH_CHUNK_NUMEL), dtype=tensor.dtype, device="cpu")
+    for chunk in tensor.reshape(-1).split(_HASH_CHUNK_NUMEL):
         digest.update(buffer[: len(chunk)].copy_(chunk).view(torch.uint8).numpy().data)
     return digest.hexdigest()
 
@@ -113,7 +113,9 @@ class DistributedCheckpointWriter:
         return rank_folder(self._folder / STAGING_DIR, rank)
 
     def announce_shards(self) -> None:
-        """Publish which shards this worker has."""
+        """Write a list of this worker's tensor shards to the checkpoint folder, so that duplicates are saved
+        only once.
+        """
         structure = _map_tensors(_model_and_optimizer_entries(self._state), self._record_shard)
         write_state(self._staging_folder(self._rank), {"shards": self._shards, "structure": structure})
 
@@ -126,10 +128,15 @@ class DistributedCheckpointWriter:
         return SharedTensor()
 
     def write(self, workers: Sequence[int]) -> dict[str, Any]:
-        """Write the shards that no lower rank has, and return the state with placeholders for the shared tensors."""
+        """Write this worker's model and optimizer shards, skipping those that a lower rank also holds.
+
+        Returns the worker's state with `SharedTensor` placeholders for these tensors.
+        """
         stored: dict[str, str] = {}
         for rank in (rank for rank in workers if rank < self._rank):
-            for key, (offsets, digest) in _read_staged(read_state, self._staging_folder(rank))["shards"].items():
+            for key, (offsets, digest) in _read_from_staging_folder(read_state, self._staging_folder(rank))[
+                "shards"
+            ].items():
                 if key in self._shards and self._shards[key][0] == offsets:
                     stored.setdefault(key, digest)
         owned = self._shards.keys() - stored.keys()
@@ -142,17 +149,19 @@ class DistributedCheckpointWriter:
         )
 
     def data_files(self) -> list[Path]:
-        """Return the files that `write` created, which `merge` moves to the checkpoint folder."""
+        """Return the paths of the `.distcp` shard files that this worker has written to its staging folder."""
         return sorted(self._staging_folder(self._rank).glob("*.distcp"))
 
     def merge(self, workers: Sequence[int]) -> None:
         """Combine the parts of all workers into one checkpoint."""
         parts = [self._staging_folder(rank) for rank in workers]
-        structure = _merge_structures([_read_staged(read_state, part)["structure"] for part in parts])
-        write_state(self._folder / _STRUCTURE_DIR, structure)
+        structure = _merge_state_dict_structures(
+            [_read_from_staging_folder(read_state, part)["structure"] for part in parts]
+        )
+        write_state(self._folder / _STATE_DICT_STRUCTURE_DIR, structure)
         parts.append(self._folder / STAGING_DIR / "values")
         _write_rank_shards(parts[-1], max(workers) + 1, _map_tensors(structure, lambda *_: None), lambda _: True)
-        metadata = _merge_metadata([_read_staged(read_dcp_metadata, part) for part in parts])
+        metadata = _merge_metadata([_read_from_staging_folder(read_dcp_metadata, part) for part in parts])
         with report_write_errors(self._folder):
             for file in [file for part in parts for file in part.glob("*.distcp")]:
                 file.rename(self._folder / file.name)
@@ -162,8 +171,8 @@ class DistributedCheckpointWriter:
             shutil.rmtree(self._folder / STAGING_DIR)
 
 
-def _read_staged(read: Callable[[Path], Any], folder: Path) -> Any:
-    """Read what a worker has just written. If that fails, the run's output is at fault and not the user's request."""
+def _read_from_staging_folder(read: Callable[[Path], Any], folder: Path) -> Any:
+    """Read a worker's part of a checkpoint being saved. A failure is an `OutputError`, not a configuration error."""
     try:
         return read(folder)
     except ConfigurationError as error:
@@ -204,7 +213,7 @@ def _merge_metadata(parts: Sequence[Metadata]) -> Metadata:
     return merged
 
 
-def _merge_structures(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def _merge_state_dict_structures(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the union of the workers' model and optimizer entries. The lowest rank's value takes precedence."""
     model: dict[str, Any] = {}
     state: dict[str, Any] = {}
@@ -218,7 +227,9 @@ def _merge_structures(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _merge_param_groups(merged: list[dict[str, Any]], groups: Sequence[dict[str, Any]]) -> None:
-    """Add the parameters of another pipeline stage to the groups that have the same hyperparameters."""
+    """Merge one pipeline stage's optimizer parameter `groups` into `merged`, joining those with equal
+    hyperparameters.
+    """
 
     def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in group.items() if key not in ("params", "param_names")}
@@ -236,12 +247,15 @@ def _merge_param_groups(merged: list[dict[str, Any]], groups: Sequence[dict[str,
 
 
 def read_state_dict_structure(folder: Path) -> dict[str, Any]:
-    """Return the model and optimizer entries of all workers, with placeholders for their tensors."""
-    return read_state(folder / _STRUCTURE_DIR)
+    """Read a checkpoint's model and optimizer state dicts without loading tensors, which appear as placeholders."""
+    return read_state(folder / _STATE_DICT_STRUCTURE_DIR)
 
 
 def select_parameters(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a saved worker `state` with the model and optimizer entries that a worker of another layout needs."""
+    """Replace the model and optimizer entries of a saved `state` by the checkpoint's for the names in `template`.
+
+    This lets a worker resume under a different parallel layout, in which it holds other parameters.
+    """
     structure = read_state_dict_structure(folder)
     optimizer = structure["optimizer"]
     groups = [

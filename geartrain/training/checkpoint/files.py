@@ -96,7 +96,10 @@ class CheckpointMetadata:
             )
 
     def verify_checksums(self, position: int | None = None) -> None:
-        """Raise `ConfigurationError` for the first corrupt state file of `ranks[position]`, or of any rank."""
+        """Raise `ConfigurationError` if a checkpoint file does not match its checksum.
+
+        If `position` is given, only the files of rank `ranks[position]` are checked.
+        """
         check_no_symlinks(self.path)
         prefix = "" if position is None else f"{self.state_folder(position).name}/"
         for name, checksum in self.state.items():
@@ -226,7 +229,10 @@ def _read_log_segment(metadata: CheckpointMetadata, path: Path) -> LogSegment:
 def _read_valid_log_segments(
     metadata: CheckpointMetadata, steps: Sequence[int], num_ranks: int
 ) -> tuple[list[Sequence[LogSegment]], str | None]:
-    """Return the log segments of all ranks after the last corrupt one, and a message naming that one."""
+    """Read the training logs saved with each checkpoint, going back in time until one is corrupt.
+
+    Returns the readable segments, oldest first, and a message about the corrupt one or None.
+    """
     logs = metadata.path.parent / LOG_DIR
     segments: list[Sequence[LogSegment]] = []
     for step in steps:

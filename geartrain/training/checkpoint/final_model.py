@@ -82,13 +82,13 @@ def save_model(task: Task, model: nn.Module, folder: Path) -> None:
                 with (folder / "model.pt").open("wb") as file:  # safetensors stores only dense tensors
                     torch.save(model.state_dict(), file)
             else:
-                save_file(_independent_tensors(model), folder / "model.safetensors", metadata={"format": "pt"})
+                save_file(_untied_state_dict(model), folder / "model.safetensors", metadata={"format": "pt"})
         except SafetensorError as error:
             raise OSError(str(error)) from error
         task.save_assets(folder)
 
 
-def _independent_tensors(model: nn.Module) -> dict[str, Tensor]:
+def _untied_state_dict(model: nn.Module) -> dict[str, Tensor]:
     """Return the `state_dict` with a copy of tied weights under each name, so that it loads with `strict=True`."""
     tensors, storages = {}, set()
     for name, value in model.state_dict().items():
@@ -99,7 +99,7 @@ def _independent_tensors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def export_final_model(task: Task, seed: int, run_folder: Path) -> None:
-    """Convert the final weights in `run_folder` to a model folder next to them."""
+    """Convert the sharded final weights in `run_folder` to an ordinary saved model in its `model` subfolder."""
     with report_invalid_state(run_folder / WEIGHTS_DIR):
         model = build_trained_model(task, seed, read_final_weights(run_folder / WEIGHTS_DIR))
     with staged_folder(run_folder / MODEL_DIR) as folder:

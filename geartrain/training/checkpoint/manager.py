@@ -198,7 +198,7 @@ class CheckpointManager:
         from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
 
         checkpoint = temp_checkpoint_path(self._config.folder, steps)
-        with uncharged(), _remove_on_failure(checkpoint, self._ctx.rank):
+        with uncharged(), _remove_partial_checkpoint_on_failure(checkpoint, self._ctx.rank):
             self._barrier.arrive("ready", steps)
             rank_state = state()
             writer = DistributedCheckpointWriter(
@@ -233,7 +233,9 @@ class CheckpointManager:
         with uncharged():
             while True:
                 steps = self._barrier.wait_for_workers("ready", after=steps)
-                with _remove_on_failure(temp_checkpoint_path(self._config.folder, steps), self._ctx.rank):
+                with _remove_partial_checkpoint_on_failure(
+                    temp_checkpoint_path(self._config.folder, steps), self._ctx.rank
+                ):
                     self._write_rank_files(steps, {"service": service.state_dict()})
 
     def _write_rank_files(
@@ -292,7 +294,7 @@ def read_rank_state(metadata: CheckpointMetadata, position: int, template: Mappi
 
 
 @contextmanager
-def _remove_on_failure(checkpoint: Path, rank: int) -> Iterator[None]:
+def _remove_partial_checkpoint_on_failure(checkpoint: Path, rank: int) -> Iterator[None]:
     """Delete this rank's part of `checkpoint` if writing fails, to free space on a full disk."""
     try:
         yield

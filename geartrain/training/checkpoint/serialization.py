@@ -23,7 +23,7 @@ from geartrain.common.tagged_json import dump_tagged_json, load_tagged_json
 STATE_FILE, TENSOR_FILE = "state.json", "state.safetensors"
 
 MAX_INDEX_BYTES = 2**30
-"""Size limit for the files of a checkpoint that hold no tensors."""
+"""Largest accepted size in bytes of a checkpoint's JSON state or DCP metadata file."""
 
 
 @dataclass(frozen=True)

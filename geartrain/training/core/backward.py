@@ -18,7 +18,7 @@ from geartrain.training.task.definition import Task
 
 
 def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "") -> AbstractContextManager[None]:
-    """Return a context manager that marks forward and backward as identical in every step.
+    """Return a context in which the simulator may trace forward and backward once and reuse their cost.
 
     Has no effect unless `Task.static_graph` is set.
 
@@ -29,7 +29,9 @@ def static_graph_region(task: Task, model: nn.Module, batch: Batch, tag: str = "
 
 
 def step_optimizer(task: Task, optimizer: Optimizer) -> None:
-    """Call `optimizer.step()`, marked as repeating for the simulator if the task has a static graph."""
+    """Call `optimizer.step()`. If the task has a static graph, the simulator may reuse an earlier step's traced
+    cost.
+    """
     if not task.static_graph:
         optimizer.step()
         return

@@ -13,7 +13,7 @@ from geartrain.common.errors import RunError
 from geartrain.training.core.context import Context
 
 WEIGHT_SUM_TOLERANCE = 1e-6
-"""Allowed deviation of the summed batch weights from 1, to cover float32 rounding."""
+"""Tolerance for float32 rounding when checking that the workers' fractions of the global batch sum to 1."""
 
 
 class BatchWeights:
@@ -37,7 +37,7 @@ class BatchWeights:
         return self._cached_weight
 
     def check(self, step: int) -> None:
-        """Clear the cached weight, and raise `RunError` on all workers if the weights do not sum to 1."""
+        """Raise `RunError` on all workers unless their fractions of the global batch sum to 1. Call once per step."""
         local_weight, self._cached_weight = self(), None
         if self._ctx.uses_meta_tensors:
             return
@@ -64,7 +64,7 @@ class BatchWeights:
 
 
 def _float_or_nan(value: Any) -> float:
-    """Convert `value` to a float, or to NaN if that fails, so that the check fails on all workers."""
+    """Convert a user's batch weight to a float, or to NaN if it is invalid, so that all workers reject it together."""
     try:
         return float(value)
     except (TypeError, ValueError):

@@ -74,15 +74,15 @@ def trainable_parameters(model: nn.Module) -> list[nn.Parameter]:
 
 
 def find_nonfinite_flag_param(model: nn.Module) -> nn.Parameter:
-    """Return the last non-empty trainable parameter, which is used to signal a non-finite loss.
+    """Return the parameter whose gradient is set to NaN to tell all workers that one had a non-finite loss.
 
-    This traverses the model, so cache the result.
+    It is the last non-empty trainable parameter. This traverses the model, so cache the result.
     """
     return [parameter for parameter in trainable_parameters(model) if parameter.numel()][-1]
 
 
 def is_gradient_unused(gradient: Tensor) -> bool:
-    """Return whether no rank contributed to `gradient`, which is a part of a reduced bucket."""
+    """Return whether a reduced gradient is all negative zeros, which marks a parameter that no rank used."""
     if gradient.is_meta or gradient.is_complex():
         return False
     with uncharged():
@@ -129,7 +129,7 @@ def assign_buckets(sizes: Sequence[int], keys: Sequence[Hashable], limit: int | 
 
 
 def bucket_layouts(parameters: Sequence[nn.Parameter], limit: int | None) -> list[BucketLayout]:
-    """Return one layout per bucket, closing each at `limit` bytes; see `assign_buckets`."""
+    """Group `parameters` into gradient buckets, starting a new one after `limit` bytes; see `assign_buckets`."""
     assignment = assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], limit)
     groups = [tuple(parameters[index] for index in indices) for indices in assignment]
     return [BucketLayout(group, (0, sum(p.numel() for p in group))) for group in groups]
@@ -217,7 +217,10 @@ class GradientBuckets:
         self.reset_pending()
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
-        """Add the scalar `value` to the first element of `parameter.grad` in the next backward pass."""
+        """Signal a non-finite loss to the other workers through the next gradient of `parameter`.
+
+        `value` is NaN if the loss is not finite, and 0 otherwise. It is merged into the gradient's first element.
+        """
         self._nonfinite_signal = (parameter, value)
 
     def reset_pending(self) -> None:

@@ -15,14 +15,14 @@ import torch.distributed as dist
 from geartrain.perf.trace.rank_log import RankLog
 
 ControlEntry = list[Any]
-"""A control log entry: a list of JSON values, the first of which is the entry type."""
+"""A message in the log through which ranks coordinate: a list of JSON values that starts with the message type."""
 
 MEMBERSHIP_CHANGE = "change"
 """Entry type posted by the engine when nodes join or leave. All workers then save after the same step and exit."""
 
 PROGRESS_LOG_NAME, MEMBERSHIP_LOG_NAME, CHECKPOINT_LOG_NAME = "progress", "members", "checkpoint"
 CONTROL_LOG_NAMES = (PROGRESS_LOG_NAME, MEMBERSHIP_LOG_NAME, CHECKPOINT_LOG_NAME)
-"""Names of the control logs in which the engine reports lost workers."""
+"""Names of the shared logs through which ranks coordinate. A worker's failure is announced in each of them."""
 
 WORKER_LOST = "lost"
 """Entry type posted by the engine as `[WORKER_LOST, rank]` when the run continues without that worker."""
@@ -60,7 +60,7 @@ class ControlPlane(ABC):
 
     @abstractmethod
     def open_control_log(self, name: str) -> ControlLog:
-        """Return a new handle to the named control log, positioned at its start."""
+        """Open the append-only message log `name` that all ranks share, to be read from its first entry."""
 
     @abstractmethod
     def random_state(self) -> dict[str, Any]:
@@ -79,7 +79,7 @@ class ControlPlane(ABC):
 
     @abstractmethod
     def current_rank_log(self) -> RankLog:
-        """Return this rank's log so far. Its lists may be shared with the engine."""
+        """Return the record of this rank's activity so far. Its lists may be the engine's own rather than copies."""
 
     def link_bytes(self) -> dict[str, float]:
         """Return the bytes sent over each link so far. Empty if the engine does not model links."""

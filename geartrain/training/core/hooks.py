@@ -95,14 +95,16 @@ class StepHooks(Stateful):
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
         """Return the ranks whose gradients make up one update, or None if each worker applies its own.
 
-        They share item counts and the loss scale. `TaskWorker` calls this once, on all workers.
+        These ranks share the float16 loss scale and the item count, such as tokens, that normalizes the loss.
+        `TaskWorker` calls this once, on all workers.
         """
         return ctx.workers if self.sums_gradients else None
 
     def flag_nonfinite(self, parameter: nn.Parameter, value: Tensor) -> None:
-        """Add the scalar `value` to the first element of `parameter.grad` in the next backward pass.
+        """Signal a non-finite loss to all workers through the first element of the next gradient of `parameter`.
 
-        This lets all workers detect a non-finite loss in the same step. Only called if `sums_gradients` is set.
+        `value` is the scalar to add to it: NaN if the loss is not finite, and 0 otherwise. Only called if
+        `sums_gradients` is set.
         """
         return
 
@@ -130,7 +132,10 @@ class StepHooks(Stateful):
         return
 
     def on_gradients_rescaled(self, factor: float) -> None:
-        """Called by `TaskWorker` when the step's item count has changed the earlier micro-batches' weights."""
+        """Called after the gradients accumulated from earlier micro-batches were multiplied by `factor`.
+
+        `TaskWorker` makes this correction once it knows how many items, such as tokens, the step's loss averages over.
+        """
         return
 
     def observe(self, loss: Tensor) -> None:
@@ -196,7 +201,7 @@ class BucketExchange:
         return
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state carried between steps.
+        """Return the state to checkpoint, such as the error feedback of gradient compression.
 
         "left" holds this worker's gradient residuals and "own" its RNG state. All other entries must be identical on
         all workers.

@@ -104,7 +104,7 @@ def check_same_weights(model: nn.Module, ctx: Context) -> None:
 
 
 def check_same_digest(digest: str, ctx: Context) -> None:
-    """Like `check_same_weights`, for a digest of the weights."""
+    """Raise `StrategyError` unless all workers pass the same hash of their initial weights. Call on all workers."""
     control_log = ctx.control_plane.open_control_log("weights at the start")
     control_log.post([ctx.rank, digest])
     digests_by_worker: dict[int, list[str]] = {worker: [] for worker in range(ctx.num_workers)}

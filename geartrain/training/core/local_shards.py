@@ -34,10 +34,10 @@ def set_local_grad(parameter: Tensor, shard: Tensor | None) -> None:
 
 
 class LocalShards:
-    """Ordinary parameters that share memory with this rank's shards of the given ones.
+    """Plain `nn.Parameter` views that share memory with this rank's shards of DTensor parameters.
 
     Attributes:
-        local: The stand-in of each parameter. One that is not a DTensor stands for itself.
+        local: Maps each parameter to its view, or to itself if it is not a DTensor.
     """
 
     def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
@@ -47,7 +47,9 @@ class LocalShards:
         }
 
     def refresh_views(self) -> None:
-        """Point the plain-tensor views at the current DTensor shards, which `fully_shard` may move, and gradients."""
+        """Re-point the plain-tensor views at the DTensors' local data and gradients, which `fully_shard` may
+        reallocate.
+        """
         for parameter, local in self.local.items():
             if local is not parameter:
                 local.data = local_tensor(parameter)

@@ -29,9 +29,9 @@ _ELEMENTWISE_OPTIMIZERS = frozenset(
     {"ASGD", "Adadelta", "Adagrad", "Adam", "Adamax", "AdamW", "NAdam", "RAdam", "RMSprop", "Rprop", "SGD"}
 )
 _PER_TENSOR_OPTIMIZERS = frozenset({"Adafactor", "Muon", "SparseAdam"})
-_NUM_TRIAL_STEPS = 3
+_NUM_TRIAL_OPTIMIZER_STEPS = 3
 
-_ERROR_MESSAGES = {
+_UNSHARDABLE_OPTIMIZER_MESSAGES = {
     "model": "updates a copy of the parameters, and {} cannot be moved to other tensors",
     "tensor": "updates tensors on different ranks, but {} needs all of them together",
     "element": "updates slices of tensors, but {} does not update element by element",
@@ -40,7 +40,10 @@ _ERROR_MESSAGES = {
 
 
 def require_scope(optimizer: Optimizer, scope: OptimizerScope, what: str) -> None:
-    """Raise `StrategyError` for strategy `what` if splitting parameters by `scope` changes the optimizer's update."""
+    """Raise `StrategyError` if sharding `optimizer` at granularity `scope`, such as by tensor, changes its update.
+
+    `what` names the strategy in the error message.
+    """
     if has_step_hooks(optimizer):
         raise StrategyError(
             f"{what} cannot run the optimizer's step hooks, which expect the model's own parameters.\n"
@@ -49,12 +52,12 @@ def require_scope(optimizer: Optimizer, scope: OptimizerScope, what: str) -> Non
     if not supports_scope(optimizer, scope):
         alternative = ", or parameter_server:partition=tensors" if supports_scope(optimizer, "tensor") else ""
         raise StrategyError(
-            f"{what} {_ERROR_MESSAGES[scope].format(type(optimizer).__name__)}.\n  use ddp{alternative}"
+            f"{what} {_UNSHARDABLE_OPTIMIZER_MESSAGES[scope].format(type(optimizer).__name__)}.\n  use ddp{alternative}"
         )
 
 
 def supports_scope(optimizer: Optimizer, scope: OptimizerScope) -> bool:
-    """Return whether `optimizer` is correct when used with `scope`.
+    """Return whether `optimizer` gives the same update when sharded at granularity `scope`, such as by element.
 
     PyTorch's optimizers are known. Any other is run for a few steps on small tensors, both split and unsplit.
     """
@@ -78,7 +81,9 @@ def _split_update_matches_unsplit(optimizer: Optimizer, group: dict[str, Any], s
     shapes = [((), (130,), (130, 128))[ndim] for ndim in sorted({min(p.dim(), 2) for p in group["params"]})] * 2
     device = group["params"][0].device
     # Each tensor stacks the initial value and the gradient of each step.
-    inputs = [torch.randn(1 + _NUM_TRIAL_STEPS, *shape, device=device) * (k + 1) for k, shape in enumerate(shapes)]
+    inputs = [
+        torch.randn(1 + _NUM_TRIAL_OPTIMIZER_STEPS, *shape, device=device) * (k + 1) for k, shape in enumerate(shapes)
+    ]
     if scope == "element":
         splits = [[part] for x in inputs for part in x.view(len(x), -1).tensor_split([3], dim=1) if part.numel()]
     else:
@@ -96,12 +101,15 @@ def _split_update_matches_unsplit(optimizer: Optimizer, group: dict[str, Any], s
 def _run_trial_update(
     optimizer: Optimizer, group: dict[str, Any], inputs: Sequence[Tensor], *, one_by_one: bool
 ) -> Tensor:
-    """Return the flat change that a fresh copy of `optimizer` makes to the tensors described by `inputs`."""
+    """Run a fresh copy of `optimizer` for a few steps on test tensors, and return the flattened parameter change.
+
+    Each of `inputs` stacks a parameter's initial value and its gradient for every step.
+    """
     parameters = [torch.nn.Parameter(x[0].clone()) for x in inputs]
     clone = _copy_without_state(optimizer)
     # A warmup schedule may have set the learning rate to zero.
     clone.param_groups = [{**group, "params": parameters, **({} if group.get("lr") is None else {"lr": 0.1})}]
-    for step in range(_NUM_TRIAL_STEPS):
+    for step in range(_NUM_TRIAL_OPTIMIZER_STEPS):
         for parameter, values in zip(parameters, inputs, strict=True):
             parameter.grad = values[1 + step].clone()
             if one_by_one or parameter is parameters[-1]:

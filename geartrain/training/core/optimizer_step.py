@@ -71,12 +71,17 @@ class OptimizerStep:
 
     @property
     def lr_factor(self) -> float:
-        """The first parameter group's learning rate, relative to its value without a schedule or a scale."""
+        """The current learning rate of the first parameter group divided by its base rate, before scheduling or
+        scaling.
+        """
         group = self.optimizer.param_groups[0]
         return float(group["lr"] / group.get("max_lr", group["initial_lr"])) if self.scheduler else self._lr_scale
 
     def replace_parameters(self, replacements: Mapping[nn.Parameter, Sequence[nn.Parameter]]) -> None:
-        """Train `replacements[p]` with the hyperparameters of each `p`, and stop training all other parameters."""
+        """Replace each optimizer parameter `p` by the tensors `replacements[p]`, such as its shards, in the same group.
+
+        Parameters that are not in `replacements` are removed from the optimizer.
+        """
         for group in self.optimizer.param_groups:
             originals = group["params"]
             if "param_names" in group:
@@ -181,7 +186,10 @@ def reason_update_needs_all_gradients(task: Task, optimizer: Optimizer | None = 
 
 
 def lost_overlap_notes(task: Task, lost: str) -> tuple[str, ...]:
-    """Return a note that ends in `lost` if the update must wait for all gradients."""
+    """Return a note for the user if the optimizer step must wait for all gradients, as with clipping, or else `()`.
+
+    `lost` describes the overlap of communication and compute that this prevents.
+    """
     reason = reason_update_needs_all_gradients(task)
     return (f"{reason} needs all gradients, so {lost}; the analytical model ignores this",) if reason else ()
 
@@ -192,7 +200,7 @@ def _local_gradients(parameters: Iterable[Any]) -> list[Tensor]:
 
 
 def _sharding_groups(parameter: Any) -> tuple[dist.ProcessGroup, ...]:
-    """Return the process groups that shard a DTensor. Importing that class would slow down startup."""
+    """Return the process groups across which a DTensor parameter is sharded, or `()` for a plain tensor."""
     placements = enumerate(getattr(parameter, "placements", ()))
     return tuple(parameter.device_mesh.get_group(dim) for dim, placement in placements if not placement.is_replicate())
 

@@ -45,7 +45,10 @@ def replica_context(ctx: Context, peers: Sequence[Sequence[int]]) -> Context:
 
 
 class _ReplicaContext:
-    """Renumbers ranks and groups, and forwards the clock, queues and tasks to the parent context."""
+    """A `Context` whose world consists only of the ranks that hold the same shard in each model replica.
+
+    Ranks and process groups are renumbered. The clock, queues and background tasks are those of the parent context.
+    """
 
     def __init__(self, parent: Context, peers: Sequence[Sequence[int]]) -> None:
         self._parent, self._peers = parent, peers

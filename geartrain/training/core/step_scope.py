@@ -1,4 +1,4 @@
-"""The environment in which a worker runs the training steps of a task."""
+"""Per-step RNG seeding and synchronized batch norm around a worker's training steps."""
 
 from __future__ import annotations
 

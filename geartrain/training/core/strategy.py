@@ -175,7 +175,9 @@ class Strategy(ABC):
 
     @property
     def optimizer_scope(self) -> OptimizerScope | None:
-        """How the strategy splits the optimizer's work, or None if it steps the model's own optimizer."""
+        """The granularity at which the strategy shards the optimizer, such as by tensor, or None if it uses it
+        as is.
+        """
         return None
 
     def check_task(self, task: Task, num_workers: int) -> None:

@@ -40,6 +40,6 @@ def format_option_value(value: Any, option_type: OptionType) -> str:
 
 
 def unnest_options(text: str) -> str:
-    """Turn a nested strategy's `name:a=1:b=2` back into `name:a=1,b=2`."""
+    """Convert `name:a=1:b=2`, the syntax of a strategy given as another's option, to the usual `name:a=1,b=2`."""
     head, equals, rest = text.partition("=")
     return head + equals + rest.replace(":", ",")

@@ -50,11 +50,11 @@ Count = Annotated[int, Range(1)]
 RankCount = Annotated[int, Range(1, MAX_RANKS)]
 """A number of processes or nodes, at least 1."""
 Positive = Annotated[float, Range(above=0)]
-"""A number above 0."""
+"""Type of a float option that must be greater than 0."""
 Momentum = Annotated[float, Range(0, below=1)]
 """The decay factor of a moving average, in [0, 1)."""
 Proportion = Annotated[float, Range(above=0, max=1)]
-"""A fraction in (0, 1]."""
+"""Type of a float option that must be a fraction in (0, 1]."""
 Size = Annotated[int, "size", Range(1)]
 """A size of at least 1 byte. In strategy strings it is written with a unit, e.g. `25MiB`."""
 
@@ -107,7 +107,9 @@ class OptionType:
 
     @property
     def max_magnitude(self) -> float:
-        """The largest magnitude of a number, whatever `range` allows."""
+        """The hard limit on the absolute value of a numeric option, which applies in addition to its declared
+        `range`.
+        """
         return MAX_INT_OPTION if self.type is int and not self.is_size else MAX_FLOAT_OPTION
 
     def _format_validation_error(self, error_type: str, value: Any) -> str:

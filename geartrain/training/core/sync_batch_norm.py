@@ -62,7 +62,9 @@ class SyncBatchNormMode(TorchFunctionMode):
         eps: float,
     ) -> Tensor:
         values = inputs.movedim(1, -1).to(torch.promote_types(inputs.dtype, torch.float32))
-        mean, variance, count = (moment.to(values.dtype) for moment in self._global_moments(values.flatten(0, -2)))
+        mean, variance, count = (
+            moment.to(values.dtype) for moment in self._all_reduce_batch_statistics(values.flatten(0, -2))
+        )
         if running_mean is not None and running_var is not None:
             with torch.no_grad():
                 running_mean.lerp_(mean.to(running_mean.dtype), momentum)
@@ -72,7 +74,7 @@ class SyncBatchNormMode(TorchFunctionMode):
         outputs = outputs if bias is None else outputs + bias
         return torch.empty_like(inputs).copy_(outputs.movedim(-1, 1))  # not a view, which FSDP hooks cannot handle
 
-    def _global_moments(self, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    def _all_reduce_batch_statistics(self, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return each channel's mean, biased variance and count over all ranks' `(values, channels)` tensors."""
         # In float64, because E[x^2] - E[x]^2 cancels.
         variance, mean = (moment.double() for moment in torch.var_mean(rows, dim=0, correction=0))

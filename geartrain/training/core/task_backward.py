@@ -70,14 +70,20 @@ class TaskBackward(Stateful):
             self.on_rescale(estimate / self._items_per_sample)
 
     def backward(self, loss: BatchLoss, batch: Batch, weight: float) -> float:
-        """Accumulate the gradient of `weight * loss.mean`, corrected for the item count. Return the weight used."""
+        """Backpropagate `weight * loss.mean`, and return the weight that was actually applied.
+
+        If the loss averages over items such as tokens, the weight is adjusted so that every item counts equally across
+        micro-batches and ranks.
+        """
         if loss.items is not None:
             weight *= loss.items / batch.num_samples / self._items_per_sample
         weighted_backward(loss.mean, weight * self.scaler.scale if self.scaler else weight)
         return weight
 
     def _unscale(self, gradient: Tensor) -> Tensor:
-        """Undo the loss scale. An overflowed gradient becomes zero, so that it cannot poison a strategy's state."""
+        """Divide a gradient by the float16 loss scale, or zero it on overflow to keep infinities out of a strategy's
+        state.
+        """
         assert self.scaler is not None, "the hook is only registered with a scaler"
         self._finite_flags.append(gradient.isfinite().all())
         return torch.where(self._finite_flags[-1], gradient / self.scaler.scale, 0)

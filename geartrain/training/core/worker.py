@@ -110,7 +110,7 @@ class Worker(ABC):
         return
 
     def prepare_evaluation(self) -> None:
-        """Send the weights to the evaluating worker. Called on all workers at the same point."""
+        """Make the full weights available to the rank that runs evaluation. Called on all workers at the same point."""
         self.gather_full_model()
 
     def evaluation_model(self) -> AbstractContextManager[nn.Module]:

@@ -13,7 +13,7 @@ from torch import nn
 from geartrain.common.errors import TaskError
 
 
-def _is_function(value: Any, num_args: int) -> bool:
+def _is_function_with_arity(value: Any, num_args: int) -> bool:
     if not callable(value) or isinstance(value, nn.Module):
         return False
     if isinstance(value, type) and issubclass(value, torch.optim.Optimizer):  # takes parameters, not a model
@@ -32,23 +32,26 @@ def _is_string_collection(value: Any) -> bool:
 
 
 _ValidationRule = tuple[Callable[[Any], bool], str]
-_BOOLEAN_RULE: _ValidationRule = (lambda v: isinstance(v, bool), "True or False")
+_BOOLEAN_ARGUMENT_RULE: _ValidationRule = (lambda v: isinstance(v, bool), "True or False")
 _REQUIRED_ARGUMENT_RULES: dict[str, _ValidationRule] = {
-    "model": (lambda v: _is_function(v, 0), "a function that returns a new model, like lambda: copy.deepcopy(model)"),
-    "loss": (lambda v: _is_function(v, 2), "a function (model, batch) -> mean loss"),
-    "optimizer": (lambda v: _is_function(v, 1), "a function like lambda model: AdamW(model.parameters())"),
+    "model": (
+        lambda v: _is_function_with_arity(v, 0),
+        "a function that returns a new model, like lambda: copy.deepcopy(model)",
+    ),
+    "loss": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> mean loss"),
+    "optimizer": (lambda v: _is_function_with_arity(v, 1), "a function like lambda model: AdamW(model.parameters())"),
     "loader_workers": (lambda v: type(v) is int and v >= 0, "an integer of 0 or more"),
     "eval_batch_size": (lambda v: type(v) is int and v >= 1, "an integer of 1 or more"),
     "lower_is_better": (_is_string_collection, "a list of metric names"),
-    "shuffle": _BOOLEAN_RULE,
-    "sync_batch_norm": _BOOLEAN_RULE,
-    "static_graph": _BOOLEAN_RULE,
+    "shuffle": _BOOLEAN_ARGUMENT_RULE,
+    "sync_batch_norm": _BOOLEAN_ARGUMENT_RULE,
+    "static_graph": _BOOLEAN_ARGUMENT_RULE,
 }
 _OPTIONAL_ARGUMENT_RULES: dict[str, _ValidationRule] = {
-    "metrics": (lambda v: _is_function(v, 2), "a function (model, batch) -> {name: value}"),
-    "lr_scheduler": (lambda v: _is_function(v, 1), "a function (optimizer) -> LRScheduler"),
+    "metrics": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> {name: value}"),
+    "lr_scheduler": (lambda v: _is_function_with_arity(v, 1), "a function (optimizer) -> LRScheduler"),
     "collate_fn": (callable, "a function (list of samples) -> batch"),
-    "split_batch": (lambda v: _is_function(v, 3), "a function (batch, start, stop) -> batch"),
+    "split_batch": (lambda v: _is_function_with_arity(v, 3), "a function (batch, start, stop) -> batch"),
     "max_grad_norm": (lambda v: isinstance(v, int | float) and v is not True and v > 0, "a positive number, or None"),
     "autocast": (lambda v: v in (torch.bfloat16, torch.float16), "torch.bfloat16, torch.float16 or None"),
     "split_points": (_is_string_collection, "a list of submodule names"),

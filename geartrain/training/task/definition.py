@@ -32,9 +32,9 @@ from geartrain.training.task.sharded_batches import ShardedBatches
 _T = TypeVar("_T")
 
 LossOutput = Tensor | tuple[Tensor, Tensor | float]
-"""A mean loss, or a mean loss and the number of items that it averages."""
+"""Return type of a loss function: the mean loss, optionally with the number of items, like tokens, it averages."""
 
-_METHODS_BY_ARGUMENT = {
+_TASK_METHOD_BY_CONSTRUCTOR_ARGUMENT = {
     "model": "build_model",
     "optimizer": "build_optimizer",
     "lr_scheduler": "build_scheduler",
@@ -43,12 +43,14 @@ _METHODS_BY_ARGUMENT = {
 }
 
 _BUILT_MODULES: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
-"""The live modules that tasks have built, by id."""
+"""Weak references, by id, to the modules built so far, to detect a model function that returns one twice."""
 
 
 @dataclass(frozen=True)
 class _TaskParts:
-    """The functions and data of a task. A subclass that overrides the methods of `Task` may have none."""
+    """The functions and datasets passed to `Task`. They may be None in a subclass that overrides the methods
+    instead.
+    """
 
     model: Callable[[], nn.Module] | None = None
     loss: Callable[[Any, Any], LossOutput] | None = None
@@ -160,9 +162,12 @@ class Task(Cloudpickled):
         )
 
     def __init_subclass__(cls) -> None:
-        """Reject methods named like the constructor's arguments if nothing can pass them on."""
+        """Reject a subclass method like `loss` or `model` that would never be called.
+
+        These are the names of constructor arguments. The methods to override are `batch_loss`, `build_model` and so on.
+        """
         members = vars(cls)
-        for argument, method in _METHODS_BY_ARGUMENT.items():
+        for argument, method in _TASK_METHOD_BY_CONSTRUCTOR_ARGUMENT.items():
             if inspect.isfunction(members.get(argument)) and not members.keys() & {"__init__", "__post_init__", method}:
                 raise TaskError(
                     f"{cls.__name__}.{argument} would never be called; use Task({argument}=...), or override {method}"
@@ -204,7 +209,7 @@ class Task(Cloudpickled):
         return scheduler
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
-        """Call the loss function. Strategies use `compute_loss` instead."""
+        """Return the raw result of the user's loss function. `compute_loss` adds autocast and the batch's weight."""
         return self._require_argument("loss", self._parts.loss)(model, _copy_batch_containers(batch))
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
@@ -215,7 +220,7 @@ class Task(Cloudpickled):
             return BatchLoss.from_output(self.batch_loss(model, batch), batch)
 
     def autocast_context(self, device: torch.device) -> AbstractContextManager[Any]:
-        """Return the context in which forward passes on `device` must run."""
+        """Return the task's `torch.autocast` context for `device`, or a no-op context without mixed precision."""
         if self.autocast is None or device.type == "meta":
             return nullcontext()
         # The cache of cast weights would go stale where a strategy updates or gathers weights during forward.

@@ -46,7 +46,7 @@ class BatchLoss:
         if count is None:
             return cls(mean, batch.weight)
         items = float(batch.num_samples) if mean.is_meta else _item_count(count)
-        return cls(mean if items else _zero_loss(mean), batch.weight * items / batch.num_samples, items)
+        return cls(mean if items else _zero_loss_for_empty_batch(mean), batch.weight * items / batch.num_samples, items)
 
     def detach(self) -> BatchLoss:
         """Return this loss without its autograd graph."""
@@ -80,8 +80,8 @@ def _item_count(count: Any) -> float:
     return float(number)
 
 
-def _zero_loss(mean: Tensor) -> Tensor:
-    """Replace a mean over no items, usually 0/0, by 0.
+def _zero_loss_for_empty_batch(mean: Tensor) -> Tensor:
+    """Turn the NaN mean loss of a batch with nothing to average, such as only padding, into a differentiable zero.
 
     Backward must still run, because it triggers communication. A zero weight would leave the gradients NaN, so they
     are cleared wherever they arise.

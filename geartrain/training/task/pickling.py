@@ -36,7 +36,10 @@ class Cloudpickled:
 
 
 class _UserCodePickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Records the files loaded as "FILE.py:NAME" that it refers to, which other processes cannot import by name."""
+    """Pickler that records the user scripts that define the pickled code, so that other processes can load them.
+
+    Such scripts are given by path, as in "FILE.py:NAME", and cannot be imported by module name.
+    """
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)

@@ -15,8 +15,8 @@ from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
 
-_MAX_TRIAL_PARAMETERS = 200_000_000  # a forward pass of a larger model takes too long on the CPU
-_TRIAL_SAMPLES = 2  # batch norm needs more than one
+_MAX_PARAMETERS_FOR_TRIAL_RUN = 200_000_000  # a forward pass of a larger model takes too long on the CPU
+_TRIAL_BATCH_SIZE = 2  # batch norm needs more than one
 _IGNORE_INDEX = -100
 
 UNCOUNTED_LABELS_NOTE = (
@@ -38,13 +38,13 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         TaskError: If a function fails or returns the wrong kind of value. The message names the argument.
     """
     with fork_rng(seed):
-        with _attribute_errors_to_argument("train_data"):
+        with _report_errors_for_task_argument("train_data"):
             batches = task.batches(0, 1, batch, seed)
         if type(task) is not Task and type(task).__module__.startswith("geartrain."):
             return ()
-        with _attribute_errors_to_argument("train_data or collate_fn"):
-            first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_SAMPLES))
-        with _attribute_errors_to_argument("model"):
+        with _report_errors_for_task_argument("train_data or collate_fn"):
+            first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_BATCH_SIZE))
+        with _report_errors_for_task_argument("model"):
             model = _build_trial_model(task, seed)
         if model is None:
             return ()
@@ -52,11 +52,11 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         if torch.cuda.is_available() or _is_too_large_for_trial(model):
             return ()
         counts_items = _check_forward(task, model, example)
-    return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_uneven_labels(first_batch) else ()
+    return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_varying_ignored_label_counts(first_batch) else ()
 
 
 @contextmanager
-def _attribute_errors_to_argument(argument: str) -> Iterator[None]:
+def _report_errors_for_task_argument(argument: str) -> Iterator[None]:
     try:
         yield
     except GeartrainError:
@@ -67,11 +67,11 @@ def _attribute_errors_to_argument(argument: str) -> Iterator[None]:
 
 
 def _is_too_large_for_trial(model: nn.Module) -> bool:
-    return sum(parameter.numel() for parameter in model.parameters()) > _MAX_TRIAL_PARAMETERS
+    return sum(parameter.numel() for parameter in model.parameters()) > _MAX_PARAMETERS_FOR_TRIAL_RUN
 
 
 def _build_trial_model(task: Task, seed: int) -> nn.Module | None:
-    """Return the task's model, or None if a build on the meta device shows that it is large."""
+    """Build the task's model for a trial run on the CPU, or return None if a meta build shows that it is too large."""
     try:
         with torch.device("meta"):
             if _is_too_large_for_trial(task.build_model(seed)):
@@ -85,31 +85,33 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
     parameters = set(model.parameters())
     if not any(parameter.requires_grad for parameter in parameters):
         raise TaskError("model returned a module without trainable parameters; set requires_grad on at least one")
-    with _attribute_errors_to_argument("optimizer"):
+    with _report_errors_for_task_argument("optimizer"):
         optimizer = task.build_optimizer(model)
     if not all(parameters.issuperset(group["params"]) for group in optimizer.param_groups):
         raise TaskError("optimizer holds tensors that are not parameters of the model it was given; use its argument")
-    with _attribute_errors_to_argument("lr_scheduler"):
+    with _report_errors_for_task_argument("lr_scheduler"):
         scheduler = task.build_scheduler(optimizer)
     if scheduler is not None and scheduler.optimizer is not optimizer:
         raise TaskError("lr_scheduler schedules another optimizer than the one it was given; use its argument")
 
 
 def _check_forward(task: Task, model: nn.Module, example: Batch) -> bool:
-    """Compute the loss and the metrics once, and return whether the loss counts its items."""
-    with _attribute_errors_to_argument("loss"), torch.enable_grad():
+    """Try the task's loss, backward and metrics once, and return whether the loss also reports an item (token)
+    count.
+    """
+    with _report_errors_for_task_argument("loss"), torch.enable_grad():
         loss = task.compute_loss(model, example)
         if loss.mean.requires_grad:
             loss.mean.backward()
     if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
         raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
-    with _attribute_errors_to_argument("eval_data or metrics"), torch.no_grad():
+    with _report_errors_for_task_argument("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):
             task.evaluate_batch(model.eval(), batch)
     return loss.items is not None
 
 
-def _has_uneven_labels(batch: Batch) -> bool:
+def _has_varying_ignored_label_counts(batch: Batch) -> bool:
     """Return whether the samples have different numbers of labels that cross entropy ignores."""
     return any(
         len((tensor == _IGNORE_INDEX).reshape(len(tensor), -1).sum(1).unique()) > 1

@@ -48,7 +48,7 @@ class ShardedBatches(Batches):
             )
         self.source = source
         self._rank, self._num_workers, self._batch, self._seed = rank, num_workers, batch, seed
-        self._reader = (_IterableReader if source.size is None else _IndexedReader)(source, batch, seed)
+        self._reader = (_IterableDatasetReader if source.size is None else _MapStyleDatasetReader)(source, batch, seed)
         self._shard = shard_range(batch, num_workers, rank)
         self._next_batch, self._next_sample = 0, 0
         self._use_loader_workers = False
@@ -61,7 +61,9 @@ class ShardedBatches(Batches):
 
     @contextmanager
     def prefetching(self) -> Iterator[None]:
-        """Load global batches in the source's loader worker processes, if any. The batches are the same."""
+        """Within this context, prefetch batches in `DataLoader` worker processes, if configured. The data is
+        unchanged.
+        """
         self._use_loader_workers = self.source.loader_workers > 0
         try:
             yield
@@ -153,7 +155,7 @@ class _BatchReader(Cloudpickled, Dataset[Any]):
 
     @contextmanager
     def isolated_rng(self, stream: int, position: str) -> Iterator[None]:
-        """Give the user's loading code its own random numbers, and do not count it as device time."""
+        """Run the user's data loading code with separately seeded RNGs, and exclude it from simulated compute time."""
         if self._source.is_plain_tensors and not self._source.split_batch:
             yield
             return
@@ -161,15 +163,17 @@ class _BatchReader(Cloudpickled, Dataset[Any]):
             yield
 
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
-        """Return the samples `shard` of global batch `index`."""
+        """Load and collate the samples at positions `shard` within the `index`-th global batch."""
         raise NotImplementedError
 
     def read_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
-        """Return the samples at `positions` of a worker's local stream."""
+        """Load and collate the samples at `positions` in one worker's own shard of the dataset, counting across
+        epochs.
+        """
         raise NotImplementedError
 
 
-class _IndexedReader(_BatchReader):
+class _MapStyleDatasetReader(_BatchReader):
     """Reads a map-style dataset."""
 
     def __init__(self, source: DataSource, batch: int, seed: int) -> None:
@@ -200,7 +204,7 @@ class _IndexedReader(_BatchReader):
         return self._orders[epoch]
 
 
-class _IterableReader(_BatchReader):
+class _IterableDatasetReader(_BatchReader):
     """Reads an iterable dataset. Every worker iterates over all samples, and seeks by reading from the start."""
 
     def __init__(self, source: DataSource, batch: int, seed: int) -> None:

@@ -20,7 +20,7 @@ _SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.add
 def apply_activation_checkpointing(
     model: nn.Module, blocks: Sequence[str], layout: ParallelLayout, changed_buffers: Sequence[str]
 ) -> None:
-    """Checkpoint the blocks whose plan asks for it.
+    """Enable activation checkpointing on the model blocks for which `layout` requests it.
 
     The default plan applies to the layers in a `ModuleList` or `Sequential`, or to all blocks if there are none.
     """
@@ -43,7 +43,7 @@ def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: 
             if selective
             else (nullcontext(), nullcontext())
         )
-        return first, _Recomputation(block, state, again)
+        return first, _RecomputationContext(block, state, again)
 
     @functools.wraps(forward)
     def run(*args: Any, **kwargs: Any) -> Any:
@@ -53,8 +53,11 @@ def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: 
     return run
 
 
-class _Recomputation(AbstractContextManager[None]):
-    """Keeps a recomputed pass from updating running statistics again. Zero-bubble schedules enter it repeatedly."""
+class _RecomputationContext(AbstractContextManager[None]):
+    """Context that keeps activation recomputation from updating buffers, such as batch-norm statistics, twice.
+
+    It is reusable, because zero-bubble pipeline schedules recompute more than once.
+    """
 
     def __init__(self, block: nn.Module, state: Sequence[str], inner: AbstractContextManager[Any]) -> None:
         self._block, self._inner = block, inner

@@ -19,13 +19,16 @@ from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 
 ActivationRef = tuple[int, int]
-"""The position of a block call, and the index of a tensor among its outputs or `INTERNAL_TENSOR_INDEX`."""
+"""Identifies an activation as `(index of the block call in the forward pass, index among its outputs)`.
+
+The second index is `INTERNAL_TENSOR_INDEX` if the block did not return the tensor.
+"""
 
 INTERNAL_TENSOR_INDEX = -1
-"""Marks a tensor that a block computed but did not return."""
+"""Output index that stands for a tensor that a model block computed but did not return, like an auxiliary loss."""
 
 Dependency = ActivationRef | str
-"""An activation, or the name of a parameter."""
+"""Something that a model block or the loss reads: an earlier activation, or a parameter given by name."""
 
 
 @dataclass
@@ -97,7 +100,10 @@ def intercept_blocks(model: nn.Module, names: Sequence[str], handler: Callable[.
 
 @contextmanager
 def preserved_counters(model: nn.Module) -> Iterator[None]:
-    """Restore a module's buffers on exit. Yields a list that then holds the names of those that changed."""
+    """Undo changes to the modules' numeric Python attributes, such as step counters, on exit.
+
+    A module in which anything else was reassigned too, such as a cache along with its length, is left as it is.
+    """
 
     def members(module: nn.Module) -> dict[str, Any]:
         return {**vars(module), **dict(module.named_buffers(recurse=False))}
@@ -113,7 +119,7 @@ def preserved_counters(model: nn.Module) -> Iterator[None]:
 
 
 def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Tensor]) -> ForwardTrace:
-    """Run `loss()` once and return its data flow. The model is left unchanged."""
+    """Run `loss()` once and record the order of block calls and what each reads. The model is left unchanged."""
     tracker = _DependencyTracker(model)
     with (
         preserved_counters(model),

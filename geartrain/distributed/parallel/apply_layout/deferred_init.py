@@ -33,7 +33,7 @@ from geartrain.distributed.parallel.apply_layout.tensor_paging import (
 from geartrain.perf.capture.memory_tracker import tensors_in
 
 _OVERWRITING_OPS = {"uniform_", "normal_", "fill_", "zero_", "copy_"}
-_MAX_REPLAY_DEPTH = 48
+_MAX_REPLAYED_OP_CHAIN_LENGTH = 48
 """Longest operator chain replayed to recompute an initial weight. Tensors with longer ones stay in memory."""
 
 
@@ -53,7 +53,7 @@ class DeferredModel:
         self._build = build
         self._eager_weights: dict[str, nn.Parameter] | None = None
         recorder = _InitRecorder()
-        with _single_threaded_loading(), recorder.active():
+        with _single_threaded_pretrained_loading(), recorder.active():
             self._extract_parameters(build(), recorder)
         if recorder.mismatches:
             recorder = _InitRecorder()
@@ -66,7 +66,7 @@ class DeferredModel:
         with recorder.paused():
             checksums = [_tensor_checksum(buffer) for buffer in model.buffers() if is_plain_tensor(buffer)]
             for name in slots.aliases:
-                _check_replaceable(name, slots[name])
+                _check_parameter_shardable(name, slots[name])
                 value = recorder.lazy_tensor_reference(slots[name])
                 if isinstance(value, _RecordedView):
                     recorder.record_checksum(slots[name].untyped_storage())
@@ -92,11 +92,11 @@ class DeferredModel:
         return self._build()
 
     def release(self) -> None:
-        """Free everything that was kept to load parameters."""
+        """Free the recorded initialization and cached weights once no more parameters need to be loaded."""
         self.loaders, self._eager_weights = {}, None
 
 
-def _check_replaceable(name: str, parameter: nn.Parameter) -> None:
+def _check_parameter_shardable(name: str, parameter: nn.Parameter) -> None:
     if has_gradient_hooks(parameter):
         raise StrategyError(f"the parameter {name} has a gradient hook, which sharding would drop.\n  use ddp")
     if not is_plain_tensor(parameter) or parameter.is_meta:
@@ -107,8 +107,8 @@ def _check_replaceable(name: str, parameter: nn.Parameter) -> None:
 
 
 @contextmanager
-def _single_threaded_loading() -> Iterator[None]:
-    """Make `from_pretrained` convert weights in the calling thread, the only one that is recorded."""
+def _single_threaded_pretrained_loading() -> Iterator[None]:
+    """Make Hugging Face's `from_pretrained` load weights in this thread, since other threads' ops are not recorded."""
     name = "HF_DEACTIVATE_ASYNC_LOAD"
     was_set = name in os.environ
     os.environ.setdefault(name, "1")
@@ -130,7 +130,7 @@ def _tensor_checksum(tensor: Tensor) -> int:
 
 @dataclass(frozen=True)
 class _RecordedView:
-    """A tensor, as a view of the storage that `source` produces."""
+    """Describes a tensor without holding its memory: its dtype, geometry and the op that recomputes its storage."""
 
     source: _RecordedOp
     dtype: torch.dtype
@@ -191,18 +191,18 @@ class _RecordedOp:
                     generator, state = self._rng
                     restore.callback(generator.set_state, generator.get_state())
                     generator.set_state(state)
-                done[self] = _run_deterministic(self._func, args, kwargs).untyped_storage()
+                done[self] = _run_op_zeroing_uninitialized_memory(self._func, args, kwargs).untyped_storage()
         return done[self]
 
 
-def _run_deterministic(func: Any, args: Any, kwargs: Any) -> Any:
+def _run_op_zeroing_uninitialized_memory(func: Any, args: Any, kwargs: Any) -> Any:
     """Run an operator, zeroing the memory that `empty` and its variants leave undefined."""
     result = func(*args, **kwargs)
     return result.zero_() if "empty" in func.__name__ and not result.is_meta else result
 
 
 class _InitRecorder(StoragePager):
-    """Pages the large CPU tensors that operators create, restoring them by running those operators again."""
+    """Records the operators that initialize a model, so that large CPU tensors can be freed and later recomputed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -211,7 +211,7 @@ class _InitRecorder(StoragePager):
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Inspect tensors without recording, and without restoring them just to look at their storage."""
+        """Suspend the recording of operators. Accessing the storage of a freed tensor then does not recompute it."""
         self._recording = False
         yield
         self._recording = True
@@ -221,7 +221,7 @@ class _InitRecorder(StoragePager):
             super().before_direct_access(value, escapes=escapes)
 
     def lazy_tensor_reference(self, tensor: Tensor) -> Tensor | _RecordedView:
-        """Return a stand-in for the current value of `tensor` that keeps no paged memory alive."""
+        """Return a recipe for recomputing `tensor`, so that its memory can be freed, or its value if there is none."""
         source = self.sources.get(tensor.untyped_storage())
         if isinstance(source, _RecordedOp):
             return _RecordedView(source, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
@@ -233,14 +233,14 @@ class _InitRecorder(StoragePager):
             return super().run_operator(func, args, kwargs)
         inputs = storages_in((args, kwargs))
         if mutated and func.overloadpacket.__name__ in _OVERWRITING_OPS and inputs.count(inputs[0]) == 1:
-            self._forget_history(args[0])
+            self._drop_recorded_ops_before_overwrite(args[0])
         self.page_in(inputs)
         arguments = _map_arguments((args, kwargs), Tensor, self.lazy_tensor_reference)
         op = _RecordedOp(func, arguments, self.mismatches, in_place=bool(mutated))
-        result = _run_deterministic(func, args, kwargs)
+        result = _run_op_zeroing_uninitialized_memory(func, args, kwargs)
         if (
             not (isinstance(result, Tensor) and result.is_cpu and is_plain_tensor(result))
-            or op.depth > _MAX_REPLAY_DEPTH
+            or op.depth > _MAX_REPLAYED_OP_CHAIN_LENGTH
         ):
             self.pin(storages_in(mutated))
             return result
@@ -258,8 +258,10 @@ class _InitRecorder(StoragePager):
         writes_first = len(mutated) == 1 and isinstance(mutated[0], Tensor) and mutated[0] is args[0]
         return not mutated or (writes_first and args[0].untyped_storage() in self.sources)
 
-    def _forget_history(self, tensor: Tensor) -> None:
-        """Avoid recomputing a storage if all of it is about to be overwritten through `tensor`."""
+    def _drop_recorded_ops_before_overwrite(self, tensor: Tensor) -> None:
+        """Drop the recorded ops behind `tensor` if its whole storage is about to be overwritten, to avoid replaying
+        them.
+        """
         storage = tensor.untyped_storage()
         source = self.sources[storage]
         if isinstance(source, _RecordedOp) and tensor.is_contiguous() and tensor.nbytes == source.nbytes:
@@ -269,7 +271,7 @@ class _InitRecorder(StoragePager):
                 storage.resize_(tensor.nbytes)
 
     def record_checksum(self, storage: UntypedStorage) -> None:
-        """Record the checksum of a paged storage, unless it has already been freed."""
+        """Save the checksum of a storage that is still in memory, to verify its recomputed contents later."""
         source = self.sources[storage]
         if isinstance(source, _RecordedOp) and storage.nbytes():
             source.checksum = _checksum(storage.data_ptr(), storage.nbytes())

@@ -55,12 +55,16 @@ class ReductionQueue:
             for task in () if self._background else ("reduce-scatter", "replicas"):
                 self._background[task] = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, task)
             works, arrived = [work], self._ctx.queue()
-            self._run_in_background("reduce-scatter", partial(self._hand_over, works, finish, arrived))
+            self._run_in_background(
+                "reduce-scatter", partial(self._await_reduce_scatter_and_enqueue_finish, works, finish, arrived)
+            )
             self._in_flight.append(arrived.get)
         else:
             self._in_flight.extend((work.wait, finish))
 
-    def _hand_over(self, works: list[Any], finish: Callable[[], None], arrived: Queue) -> None:
+    def _await_reduce_scatter_and_enqueue_finish(
+        self, works: list[Any], finish: Callable[[], None], arrived: Queue
+    ) -> None:
         works.pop().wait()  # popped, because it keeps the unsharded gradients alive
         self._run_in_background("replicas", finish)
         arrived.put(None)
@@ -86,7 +90,10 @@ class ReductionQueue:
 
 
 class _TwoLevelCollective:
-    """A collective over `plan.optim_shard`, split into the `inner` axes and the remaining outer ones."""
+    """Base class for FSDP collectives that run in two levels, such as within nodes and across nodes.
+
+    Of the mesh axes that shard the optimizer state, `inner` forms one level and the rest form the other.
+    """
 
     def __init__(self, mesh: LayoutMesh, plan: BlockPlan, inner: MeshAxes, outer_purpose: str) -> None:
         self._axes, self._offload, self._sizes = plan.optim_shard, plan.cpu_offload, dict(mesh.layout.mesh)
@@ -99,14 +106,14 @@ class _TwoLevelCollective:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def _reorder_rank_slices(self, flat: Tensor, source: MeshAxes, target: MeshAxes) -> Tensor:
-        """Reorder the per-rank slices of `flat` from one order of the axes to another."""
+        """Reorder the per-rank slices of `flat` from the mesh-axis order `source` to the order `target`."""
         if source == target:
             return flat
         return flat.view(*(self._sizes[axis] for axis in source), -1).permute(*map(source.index, target), -1).flatten()
 
 
 class UnitAllGather(_TwoLevelCollective):
-    """The custom all-gather of an FSDP unit."""
+    """Asynchronous, optionally two-level replacement for the parameter all-gather of one `fully_shard` module."""
 
     def __init__(self, mesh: LayoutMesh, plan: BlockPlan) -> None:
         super().__init__(mesh, plan, plan.param_shard, "")
@@ -126,7 +133,7 @@ class UnitAllGather(_TwoLevelCollective):
         )
 
     def end_step(self) -> None:
-        """Drop the parameters that the optimizer is about to make stale."""
+        """Drop the cached, partly gathered parameters, which the optimizer step is about to make stale."""
         self._param_shard = None
 
 
@@ -205,7 +212,7 @@ class ReplicatedGradients:
         self._ready = set[Tensor]()
 
     def add(self, parameters: Sequence[nn.Parameter], group: dist.ProcessGroup, *, overlap: bool) -> None:
-        """Add a bucket. All ranks start the buckets in the reverse order of these calls."""
+        """Register `parameters` as one gradient bucket. Buckets are all-reduced in reverse order of registration."""
         self._buckets.insert(0, (parameters, group, overlap))
         for parameter in parameters if overlap else ():
             parameter.register_post_accumulate_grad_hook(self._on_gradient)

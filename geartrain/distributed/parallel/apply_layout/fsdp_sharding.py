@@ -39,7 +39,7 @@ TORCH_DTYPES: Mapping[FloatDtype | None, torch.dtype | None] = {
 
 
 class LossModule(nn.Module):
-    """The FSDP root. It encloses the whole loss function, which may use the model in any way."""
+    """Root module for FSDP whose forward runs the user's loss function, so that any use of the model is inside it."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -71,7 +71,10 @@ class ShardingUnit:
 
 
 def compute_dtypes(model: nn.Module, layout: ParallelLayout) -> dict[str, torch.dtype]:
-    """Return the parameters that mixed precision casts. Batch norm must keep the dtype of its running statistics."""
+    """Return the compute dtype of each parameter that mixed precision casts, by name.
+
+    Scalars are left out, and so is batch norm, which must keep the dtype of its running statistics.
+    """
     dtype = TORCH_DTYPES[layout.precision.param_dtype]
     return {
         name: dtype
@@ -84,13 +87,13 @@ def compute_dtypes(model: nn.Module, layout: ParallelLayout) -> dict[str, torch.
 def assign_fsdp_units(
     model: nn.Module, trace: ForwardTrace, layout: ParallelLayout, experts: Mapping[str, MeshAxes], unsynced: MeshAxes
 ) -> list[ShardingUnit]:
-    """Return the units of the whole model: first those outside any block, then the others in execution order.
+    """Group all parameters into FSDP units: first those outside any block, then the others in execution order.
 
     Args:
         experts: Expert-parallel axes, by parameter name.
         unsynced: Axes over which gradients are not summed.
     """
-    calls, cast = _self_contained_blocks(model, trace, layout), compute_dtypes(model, layout)
+    calls, cast = _blocks_usable_as_fsdp_units(model, trace, layout), compute_dtypes(model, layout)
     expert_modules = {name.rpartition(".")[0] for name in experts}
     units, kinds = dict[object, ShardingUnit](), dict[tuple[str | None, str], object]()
     for name, parameter in model.named_parameters():
@@ -107,14 +110,14 @@ def assign_fsdp_units(
             or (parameter.requires_grad and kinds.setdefault((module, "dtype"), parameter.dtype) != parameter.dtype)
         ):
             module, plan = None, BlockPlan()
-        plan = _restrict_sharding(plan, summed, pipelined=layout.pp > 1)
+        plan = _restrict_sharding_to_axes(plan, summed, pipelined=layout.pp > 1)
         unit = ShardingUnit(module, plan, split, exclude_axes(summed, plan.optim_shard), calls.get(module or ""))
         units.setdefault((module, split, summed), unit).parameter_names.append(name)
     order = {name: position for position, name in enumerate(calls)}
     return sorted(units.values(), key=lambda unit: order.get(enclosing_module(unit.module or "", calls), -1))
 
 
-def _self_contained_blocks(model: nn.Module, trace: ForwardTrace, layout: ParallelLayout) -> dict[str, BlockCall]:
+def _blocks_usable_as_fsdp_units(model: nn.Module, trace: ForwardTrace, layout: ParallelLayout) -> dict[str, BlockCall]:
     """Return the blocks that can be FSDP units: they run once, and their parameters are used nowhere else."""
     counts = Counter(call.name for call in trace.calls)
     shapes = {name: parameter.shape for name, parameter in model.named_parameters()}
@@ -123,8 +126,12 @@ def _self_contained_blocks(model: nn.Module, trace: ForwardTrace, layout: Parall
     return {c.name: c for c in trace.calls if c.name in large and counts[c.name] == 1 and not c.mutates_input}
 
 
-def _restrict_sharding(plan: BlockPlan, axes: MeshAxes, *, pipelined: bool) -> BlockPlan:
-    """Shard only over `axes`. A pipeline keeps parameters and gradients unsharded for all its micro-batches."""
+def _restrict_sharding_to_axes(plan: BlockPlan, axes: MeshAxes, *, pipelined: bool) -> BlockPlan:
+    """Return `plan` with its sharding limited to the mesh axes `axes`.
+
+    If `pipelined`, only the optimizer state is sharded, because parameters and gradients stay whole across
+    micro-batches.
+    """
     return replace(
         plan,
         param_shard=tuple(axis for axis in plan.param_shard if axis in axes and not pipelined),
@@ -166,7 +173,7 @@ class ShardedModel:
         self.order_checksum = 0
         self.split_names = {name for name in loaders if isinstance(slots[name], DTensor)}
         for unit in sorted(units, key=lambda unit: -len(unit.module or "")):  # `fully_shard` goes bottom-up
-            self._materialize(
+            self._load_and_shard_unit(
                 replace(unit, parameter_names=[name for name in unit.parameter_names if name in loaders]), loaders
             )
         if self._sharded and not isinstance(root, fsdp.FSDPModule):
@@ -182,12 +189,12 @@ class ShardedModel:
             if unit.traced_block_call and unit.module in modules
         ]
         self._set_prefetch([module for module, _ in blocks])
-        self._call_order = _FixedCallOrder(blocks, mesh.ctx.device)
+        self._call_order = _BlockOrderEnforcer(blocks, mesh.ctx.device)
 
     def _uses_fsdp(self, unit: ShardingUnit) -> bool:
         return unit.module is not None and bool(unit.plan.optim_shard or unit.plan.cpu_offload or self._param_dtype)
 
-    def _materialize(self, unit: ShardingUnit, loaders: Mapping[str, WeightLoader]) -> None:
+    def _load_and_shard_unit(self, unit: ShardingUnit, loaders: Mapping[str, WeightLoader]) -> None:
         if not self._uses_fsdp(unit):
             for name in unit.parameter_names:
                 self._load_parameter_shard(name, loaders[name](), None)
@@ -204,7 +211,7 @@ class ShardedModel:
         reduce.parameters = [self._slots[name] for name in unit.parameter_names]
         module.set_custom_all_gather(gather)
         module.set_custom_reduce_scatter(reduce)
-        reduce_missing_grads_as_zeros(module, partial(self._before_reduction, unit))
+        reduce_missing_grads_as_zeros(module, partial(self._record_unit_reduction, unit))
         self._sharded.append((module, unit))
         self._gathers.append(gather)
 
@@ -223,11 +230,13 @@ class ShardedModel:
         own, plan = {self._slots[name] for name in unit.parameter_names}, unit.plan
         master_dtype = next((parameter.dtype for parameter in own if parameter.requires_grad), None)
         offload = plan.cpu_offload and self._mesh.ctx.device.type != "cpu"
-        module.register_forward_hook(_clone_views)
+        module.register_forward_hook(_clone_view_outputs)
         fsdp.fully_shard(
             module,
             mesh=mesh,
-            reshard_after_forward=bool(unit.module and plan.reshard_after_forward and self._reshards_within_step(plan)),
+            reshard_after_forward=bool(
+                unit.module and plan.reshard_after_forward and self._frees_parameters_between_uses(plan)
+            ),
             mp_policy=fsdp.MixedPrecisionPolicy(
                 self._param_dtype, self._param_dtype and master_dtype, cast_forward_inputs=False
             ),
@@ -240,7 +249,7 @@ class ShardedModel:
             self._slots[name] = self._slots[name]  # restores custom attributes
         return module
 
-    def _reshards_within_step(self, plan: BlockPlan) -> bool:
+    def _frees_parameters_between_uses(self, plan: BlockPlan) -> bool:
         """Return whether a unit's parameters are freed between uses within a step."""
         return bool(plan.param_shard) or (plan.cpu_offload and not plan.optim_shard and self._mesh.layout.pp == 1)
 
@@ -259,7 +268,7 @@ class ShardedModel:
         if gradient is not None:
             self._used.add(parameter)
 
-    def _before_reduction(self, unit: ShardingUnit, used: Sequence[Tensor]) -> None:
+    def _record_unit_reduction(self, unit: ShardingUnit, used: Sequence[Tensor]) -> None:
         self._used.update(used)
         self.order_checksum = zlib.crc32(str(unit.module).encode(), self.order_checksum)
 
@@ -274,21 +283,21 @@ class ShardedModel:
             block.set_modules_to_backward_prefetch(blocks[max(0, position - depth) : position][::-1])
 
     def prepare_backward(self, *, is_last: bool) -> None:
-        """Set which gradients the next backward passes reduce, and which parameters they free."""
+        """Configure FSDP's gradient sync and resharding for a micro-batch. `is_last` marks the last one of the step."""
         self._queue.is_last_backward = is_last
         if self._sharded:
             self._root.set_is_last_backward(is_last or self._mesh.layout.pp == 1)
         for module, unit in self._sharded:
             module.set_requires_gradient_sync(is_last or bool(unit.plan.grad_shard), recurse=False)
-            module.set_reshard_after_backward(is_last or self._reshards_within_step(unit.plan), recurse=False)
+            module.set_reshard_after_backward(is_last or self._frees_parameters_between_uses(unit.plan), recurse=False)
 
     def forward(self, loss: Callable[[], Tensor]) -> Tensor:
-        """Return `loss()`, gathering parameters as it needs them."""
+        """Run the loss function under the FSDP root module, which all-gathers parameters as they are needed."""
         result: Tensor = self._root(partial(self._call_order.run, loss))
         return result
 
     def finish_gradients(self) -> set[Tensor]:
-        """Complete the reductions within this stage, and return the parameters that this rank used."""
+        """Complete this pipeline stage's gradient reductions, and return the parameters that got a local gradient."""
         if not self._queue.is_last_backward:
             self.prepare_backward(is_last=True)
             if self._sharded:
@@ -305,14 +314,14 @@ class ShardedModel:
         self._queue.close()
 
 
-def _clone_views(module: nn.Module, args: Any, output: Any) -> Any:
+def _clone_view_outputs(module: nn.Module, args: Any, output: Any) -> Any:
     """Copy outputs that are views: modifying one in place would drop the hook that gathers parameters for backward."""
     if not any(tensor.requires_grad and is_view(tensor) for tensor in tensors_in(output)):
         return None
     return map_tensors(output, lambda tensor: tensor.clone() if is_view(tensor) else tensor)
 
 
-class _FixedCallOrder:
+class _BlockOrderEnforcer:
     """Keeps the collectives of all ranks aligned when some of them skip a block, as with LayerDrop.
 
     A skipped block is still gathered and reduced in its turn, around a stand-in that adds zero to the loss.
@@ -323,20 +332,21 @@ class _FixedCallOrder:
         self._remaining: deque[tuple[Any, BlockCall]] | None = None
         self._zeros: list[Tensor] = []
         for module, call in blocks:
-            module.register_forward_pre_hook(partial(self._before_block, call), prepend=True)
+            module.register_forward_pre_hook(partial(self._block_forward_pre_hook, call), prepend=True)
             module.skip_forward = partial(self._dummy_block_output, call)
             fsdp.register_fsdp_forward_method(module, "skip_forward")
 
     def run(self, loss: Callable[[], Tensor]) -> Tensor:
+        """Return `loss()`, also issuing the FSDP collectives of the blocks that its forward pass skips."""
         self._remaining = deque(self._blocks)
         try:
             value = loss()
-            self._skip_to_block(None)
+            self._run_collectives_of_skipped_blocks(None)
             return sum(self._zeros, value)
         finally:
             self._remaining, self._zeros = None, []
 
-    def _before_block(self, call: BlockCall, module: nn.Module, args: Any) -> None:
+    def _block_forward_pre_hook(self, call: BlockCall, module: nn.Module, args: Any) -> None:
         if self._remaining is None:
             return  # recomputation, or a pipeline, which checks the order itself
         if not any(call is expected for _, expected in self._remaining):
@@ -344,9 +354,9 @@ class _FixedCallOrder:
                 f"the block {call.name} ran again or out of order, unlike for the first batch, so ranks would gather "
                 "different parameters.\n  move the varying control flow into one block, or use ddp"
             )
-        self._skip_to_block(call)
+        self._run_collectives_of_skipped_blocks(call)
 
-    def _skip_to_block(self, target: BlockCall | None) -> None:
+    def _run_collectives_of_skipped_blocks(self, target: BlockCall | None) -> None:
         while self._remaining:
             module, call = self._remaining.popleft()
             if call is target:

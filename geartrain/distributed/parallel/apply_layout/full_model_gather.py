@@ -39,7 +39,7 @@ def gather_full_tensor(tensor: Any, device: torch.device) -> Tensor:
 
 
 class FullModel:
-    """Provides the unsplit model with the current weights."""
+    """Reassembles the unsharded model from the current shards of all ranks, in memory or on disk."""
 
     def __init__(self, task: Task, analysis: ModelAnalysis, mesh: LayoutMesh) -> None:
         self._task, self._analysis, self._mesh, self._ctx = task, analysis, mesh, mesh.ctx
@@ -62,7 +62,7 @@ class FullModel:
 
     @uncharged()
     def gather(self) -> nn.Module:
-        """Return an ordinary model on every rank. All ranks must call this."""
+        """Gather all shards and return an unsharded copy of the model on every rank. All ranks must call this."""
         model = self._task.build_model(self._ctx.seed).to(self._ctx.device)
         tensors = dict((*model.named_parameters(), *model.named_buffers()))
         for name, full in self._gather_tensors():
@@ -90,13 +90,16 @@ class FullModel:
 
     @contextmanager
     def disk_backed_model(self) -> Iterator[nn.Module]:
-        """Yield an ordinary model that reads the spilled weights as it uses them, so it need not fit in memory."""
+        """Yield an unsharded model that loads weights on demand from the file that `spill_to_disk` wrote.
+
+        The model therefore need not fit in memory.
+        """
         assert self._meta_model is not None, "the weights were spilled"
         with self._files, paged_parameters(self._meta_model, self._loaders, self._ctx.device):
             yield self._meta_model
 
     def close(self) -> None:
-        """Delete the temporary file."""
+        """Delete the temporary file that holds the gathered weights."""
         self._files.close()
 
 

@@ -26,7 +26,10 @@ class LayoutMesh:
         self._meshes: dict[tuple[MeshAxes, ...], DeviceMesh] = {}
 
     def group(self, axes: MeshAxes, purpose: str = "") -> dist.ProcessGroup:
-        """Return the group along `axes`. Collectives whose relative order may vary need different purposes."""
+        """Return this rank's process group along the mesh axes `axes`.
+
+        Each `purpose` label gets a separate group, for collectives that ranks may issue in different relative orders.
+        """
         if (axes, purpose) not in self._groups:
             rows = self.layout.groups(axes)
             is_everyone = not purpose and rows == (tuple(range(self.ctx.num_workers)),)

@@ -30,7 +30,7 @@ from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.rng import fork_rng
 
 _VERIFICATION_BATCH_SIZE = 2
-_MAX_PREFLIGHT_PARAMETERS = 200_000_000
+_MAX_PARAMETERS_FOR_CPU_VALIDATION = 200_000_000
 
 
 def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredModel:
@@ -43,7 +43,7 @@ def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredMod
 
 
 def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
-    """Raise `StrategyError` unless `optimizer` is correct on the part of the model that a rank holds."""
+    """Raise `StrategyError` if `optimizer` needs whole tensors or the whole model, but `layout` splits them."""
     if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
         require_scope(optimizer, "element", "a sharded layout")
     else:
@@ -54,7 +54,7 @@ def preflight(task: Task, layout: ParallelLayout, num_chunks: int) -> None:
     """Validate a parallel layout before the workers start, unless the model is too large for the CPU."""
     device = torch.device("cpu")
     deferred = build_meta_model(task, 0, device)
-    if sum(map(Tensor.numel, deferred.model.parameters())) > _MAX_PREFLIGHT_PARAMETERS:
+    if sum(map(Tensor.numel, deferred.model.parameters())) > _MAX_PARAMETERS_FOR_CPU_VALIDATION:
         return
     with paged_parameters(deferred.model, deferred.loaders, device):
         check_optimizer(task.build_optimizer(deferred.model), layout)
@@ -95,26 +95,26 @@ class ModelAnalysis:
         cast_inputs = _CastInputs(self._param_dtype)
         if self._param_dtype:
             model.register_forward_pre_hook(cast_inputs, with_kwargs=True)
-        drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward)
+        drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward_inside_loss_function)
         with paged_parameters(model, deferred.loaders, device, self._dtypes), fork_rng(0), drop_activations:
-            self.trace = trace_forward(model, self.blocks, self._verification_loss)
+            self.trace = trace_forward(model, self.blocks, self._example_batch_loss)
         if layout.pp > 1 and not layout.split_points:
             layout = replace(layout, split_points=self._split_by_parameter_count(num_chunks))
         self.layout = layout
         self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points) if layout.pp > 1 else None
-        self._check_changed_parameters()
+        self._reject_in_place_parameter_updates()
         cast_inputs.dtype = None  # Splits are verified in full precision.
         self.split_plan = plan_splits(task, model, layout, device)
         cast_inputs.dtype = self._param_dtype
-        self._check_reads_from_blocks()
+        self._reject_outside_use_of_block_internals()
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
-        """Return the task's loss in the layout's precision."""
+        """Compute the task's loss on `batch`, under autocast if the layout uses 16-bit parameters."""
         is_half = self._param_dtype in (torch.bfloat16, torch.float16)
         with torch.autocast(self._device.type, self._param_dtype, cache_enabled=False) if is_half else nullcontext():
             return self._task.compute_loss(model, batch)
 
-    def _verification_loss(self) -> Tensor:
+    def _example_batch_loss(self) -> Tensor:
         return self.compute_loss(self.model, self._batch.map(torch.clone)).mean
 
     def stages_holding_tensor(self, name: str) -> list[int]:
@@ -132,13 +132,13 @@ class ModelAnalysis:
             verify_partition(
                 self.model,
                 self.partition,
-                self._verification_loss,
+                self._example_batch_loss,
                 self._device,
                 dtype,
                 zero_bubble=self.layout.schedule == "zero_bubble",
             )
 
-    def _check_changed_parameters(self) -> None:
+    def _reject_in_place_parameter_updates(self) -> None:
         for name in sorted(self.trace.changed_parameters):
             plan = self.layout.plan_for(name)
             if plan.optim_shard or plan.cpu_offload or self._param_dtype or len(self.stages_holding_tensor(name)) > 1:
@@ -147,8 +147,11 @@ class ModelAnalysis:
                     "layout it sees only a copy.\n  compute a modified tensor instead, or use an unsharded layout"
                 )
 
-    def _check_reads_from_blocks(self) -> None:
-        """Reject reads that bypass a block's redistribution: they give the right loss but wrong gradients."""
+    def _reject_outside_use_of_block_internals(self) -> None:
+        """Raise `StrategyError` if outside code uses the weights or inner activations of a differently sharded block.
+
+        Such uses bypass the collectives at the block's boundary, which gives the right loss but wrong gradients.
+        """
         for name in sorted(self.trace.outside_blocks):
             if self.layout.plan_for(name).tensor != self.layout.default.tensor:
                 raise StrategyError(f"{name} is also used outside its block.\n  give it the default tensor axes")
@@ -166,7 +169,7 @@ class ModelAnalysis:
                 )
 
     def _split_by_parameter_count(self, num_chunks: int) -> tuple[str, ...]:
-        """Balance the chunks by parameter count, for models whose compute time is unknown."""
+        """Return pipeline split points that balance the parameter counts, for models whose compute time is unknown."""
         blocks = {call.name: self.model.get_submodule(call.name) for call in self.trace.calls}
         sizes = {name: size for name, block in blocks.items() if (size := sum(map(Tensor.numel, block.parameters())))}
         return tuple(list(sizes)[start] for start in accumulate(balance_chunks(list(sizes.values()), num_chunks)[:-1]))
@@ -180,7 +183,7 @@ class _CastInputs:
         return map_tensors((args, kwargs), lambda t: t.to(dtype=self.dtype) if t.is_floating_point() else t)
 
 
-def _reject_backward(_: None) -> NoReturn:
+def _reject_backward_inside_loss_function(_: None) -> NoReturn:
     raise StrategyError("the loss function computes gradients itself, which a sharded model cannot do.\n  use ddp")
 
 

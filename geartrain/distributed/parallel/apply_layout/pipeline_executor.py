@@ -72,7 +72,7 @@ class PipelineExecutor:
         self._seed = 0
 
     def run(self, microbatches: Sequence[Batch]) -> None:
-        """Accumulate the gradients of all micro-batches."""
+        """Run the pipeline schedule's forward and backward passes on `microbatches`, accumulating gradients."""
         self._microbatches, self._seed = microbatches, draw_seed()
         distinct = {batch.shapes: batch for batch in microbatches}.values()
         sizes = [
@@ -147,11 +147,16 @@ class PipelineExecutor:
         if chunk + 1 == self._partition.num_chunks:
             return (outputs[0].double(),)
         return tuple(
-            map(_pack_activation, outputs, self._meta_chunk_inputs(chunk + 1, batch), self._buffer_sizes[chunk + 1])
+            map(
+                _flatten_and_pad_activation,
+                outputs,
+                self._meta_chunk_inputs(chunk + 1, batch),
+                self._buffer_sizes[chunk + 1],
+            )
         )
 
 
-def _pack_activation(tensor: Tensor, expected: Tensor, size: int) -> Tensor:
+def _flatten_and_pad_activation(tensor: Tensor, expected: Tensor, size: int) -> Tensor:
     if (tensor.shape, tensor.dtype) != (expected.shape, expected.dtype):
         raise StrategyError(
             f"a pipeline stage returned {tuple(tensor.shape)} {tensor.dtype}, but the next one expects "

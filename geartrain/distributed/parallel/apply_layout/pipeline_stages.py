@@ -37,10 +37,10 @@ from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.training.task.rng import fork_rng, seed_rng
 
 _TOLERANCE = {torch.float64: 1e-6, torch.float32: 1e-3}
-"""Largest relative error in verification. Lower precisions use 0.05."""
+"""Allowed relative error between the pipelined and the unsplit model's loss and gradients. 0.05 for other dtypes."""
 
 
-def _split_error(reason: str) -> StrategyError:
+def _pipeline_split_error(reason: str) -> StrategyError:
     return StrategyError(
         f"the model cannot be split into pipeline stages: {reason}.\n  give other split_points, or use fsdp"
     )
@@ -65,10 +65,12 @@ class StagePartition:
         names = [call.name for call in self.calls]
         self.starts = [0, *(names.index(point) if point in names else -1 for point in split_points), len(names)]
         if self.starts != sorted(set(self.starts)):
-            raise _split_error(f"split_points={'+'.join(split_points)} must be, in order, among {', '.join(names[1:])}")
+            raise _pipeline_split_error(
+                f"split_points={'+'.join(split_points)} must be, in order, among {', '.join(names[1:])}"
+            )
         self.num_chunks = len(split_points) + 1
         inputs = [set[ActivationRef]() for _ in self.starts]
-        users = self._enclosing_chunks(model)
+        users = self._chunks_by_tensor_name(model)
         for position, reads in enumerate([*(call.dependencies for call in self.calls), trace.loss_dependencies]):
             for read in reads:
                 if isinstance(read, str):
@@ -80,16 +82,18 @@ class StagePartition:
         self.chunks_of = {name: sorted(chunks) or [0] for name, chunks in users.items()}
         for name in trace.changed_buffers:
             if len(users[name]) != 1:
-                raise _split_error(f"the buffer {name} changes in training and does not belong to a single stage")
+                raise _pipeline_split_error(
+                    f"the buffer {name} changes in training and does not belong to a single stage"
+                )
         for point, activations in zip(split_points, self.inputs[1:], strict=False):
             if not activations:
-                raise _split_error(f"nothing that is computed before {point} is used after it")
+                raise _pipeline_split_error(f"nothing that is computed before {point} is used after it")
             if leaks := [names[position] for position, index in activations if index == INTERNAL_TENSOR_INDEX]:
-                raise _split_error(
+                raise _pipeline_split_error(
                     f"a later stage uses a tensor that {leaks[0]} does not return, e.g. an auxiliary loss"
                 )
 
-    def _enclosing_chunks(self, model: nn.Module) -> dict[str, set[int]]:
+    def _chunks_by_tensor_name(self, model: nn.Module) -> dict[str, set[int]]:
         names = {id(tensor): name for name, tensor in (*model.named_parameters(), *model.named_buffers())}
         chunks = {name: set[int]() for name in names.values()}
         for position, call in enumerate(self.calls):
@@ -99,13 +103,17 @@ class StagePartition:
         return chunks
 
     def chunk_at(self, position: int) -> int:
-        """Return the chunk that makes the block call at `position`. The loss belongs to the last one."""
+        """Return the pipeline chunk that runs the `position`-th block call of forward. The loss is in the last
+        chunk.
+        """
         return min(bisect_right(self.starts, position), self.num_chunks) - 1
 
     def expect_call(self, position: int, name: str) -> BlockCall:
-        """Return the call at `position`. Raises `StrategyError` if it is not one of block `name`."""
+        """Return the traced forward pass's `position`-th block call. Raise `StrategyError` if it is not to block
+        `name`.
+        """
         if position >= len(self.calls) or self.calls[position].name != name:
-            raise _split_error(f"the order of its blocks varies between batches, at {name}")
+            raise _pipeline_split_error(f"the order of its blocks varies between batches, at {name}")
         return self.calls[position]
 
 
@@ -130,7 +138,7 @@ def draw_seed() -> int:
 
 
 class ChunkRunner:
-    """Runs one model chunk at a time.
+    """Runs the forward pass of one pipeline chunk by calling the whole model and skipping other chunks' blocks.
 
     Attributes:
         recomputed: Blocks that ran outside a pass, because the model recomputed them in backward.
@@ -150,7 +158,7 @@ class ChunkRunner:
     def run(
         self, chunk: int, loss: Callable[[], Tensor], received: Sequence[Tensor], templates: Sequence[Any], seed: int
     ) -> list[Tensor]:
-        """Return the inputs of the next chunk, or the loss for the last chunk.
+        """Run one pipeline chunk forward and return the next chunk's inputs, or the loss for the last chunk.
 
         Args:
             loss: Runs the whole model on one micro-batch.
@@ -167,7 +175,7 @@ class ChunkRunner:
             with fork_rng(seed):
                 value = loss()
             if state.block_call_index != starts[-1]:
-                raise _split_error("the number of blocks that it runs varies between batches")
+                raise _pipeline_split_error("the number of blocks that it runs varies between batches")
             return [value]
         except _EndOfChunk:
             return [activations[key] for key in state.required_activations]
@@ -211,7 +219,7 @@ class ChunkRunner:
 
 
 def placeholder(like: Tensor, device: torch.device, value: float = math.nan) -> Tensor:
-    """Return a tensor shaped like `like` that occupies one element: `value`, or 0 for integer dtypes."""
+    """Return a scalar expanded to the shape of `like`, to save memory. It holds `value`, or 0 for integer dtypes."""
     return torch.full((), value if like.is_floating_point() else 0, dtype=like.dtype, device=device).expand(like.shape)
 
 
@@ -226,14 +234,14 @@ class BlockShapeInference:
         try:
             self._model = copy_detached(model, zeros)
         except (RuntimeError, TypeError) as error:
-            raise _split_error(f"it cannot be copied ({error})") from error
+            raise _pipeline_split_error(f"it cannot be copied ({error})") from error
         for module in self._model.modules():
             if hasattr(module, "running_mean"):
                 module.eval()  # synchronized batch norm would communicate
         self._partition, self._device = partition, device
 
     def __call__(self, loss: Callable[[nn.Module], object]) -> list[Any]:
-        """Return the outputs of the block calls before the last chunk, as meta tensors."""
+        """Return meta tensors shaped like the outputs of every block that runs before the last pipeline chunk."""
         templates = list[Any]()
         blocks = intercept_blocks(self._model, self._partition.blocks, partial(self._call_block, templates))
         with uncharged(), fork_rng(0), torch.no_grad(), blocks, suppress(_EndOfChunk):
@@ -284,7 +292,7 @@ def verify_partition(
             except StrategyError:
                 raise
             except Exception as error:
-                raise _split_error(f"a stage fails{hint} with {type(error).__name__}: {error}") from error
+                raise _pipeline_split_error(f"a stage fails{hint} with {type(error).__name__}: {error}") from error
     norms = {name: float(value.detach().norm()) for name, value in expected.items()}
     if not math.isfinite(scale := sum(norms.values())):
         return  # training reports the non-finite loss
@@ -293,12 +301,12 @@ def verify_partition(
             float((actual[name] - expected[name]).detach().norm()) if name in actual and name in norms else math.nan
         )
         if not distance <= _TOLERANCE.get(dtype, 0.05) * (norms.get(name, 0.0) + 1e-4 * scale):
-            raise _split_error(f"{name} differs from that of the unsplit model{hint}")
+            raise _pipeline_split_error(f"{name} differs from that of the unsplit model{hint}")
 
 
 @contextmanager
 def _gradient_projections(model: nn.Module) -> Iterator[dict[str, Tensor]]:
-    """Collect a fixed linear projection of each gradient, so that gradients need not be kept."""
+    """Replace each parameter gradient by a small fixed projection, to compare gradients without storing them."""
     sketches = dict[str, Tensor]()
 
     def record(name: str, parameter: Tensor) -> None:
@@ -318,7 +326,10 @@ def _gradient_projections(model: nn.Module) -> Iterator[dict[str, Tensor]]:
 def _run_chunks(
     runner: ChunkRunner, partition: StagePartition, loss: Callable[[], Tensor], two_part_model: nn.Module | None
 ) -> Tensor:
-    """Run the chunks as a pipeline does and return the loss. With `two_part_model`, backward is split in two."""
+    """Run forward and backward through all pipeline chunks in this process, and return the loss.
+
+    If `two_part_model` is given, input and weight gradients are computed separately, as in a zero-bubble schedule.
+    """
     templates = [call.output for call in partition.calls]
     inputs, outputs = [list[Tensor]()], list[list[Tensor]]()
     for chunk in range(partition.num_chunks):
@@ -335,5 +346,5 @@ def _run_chunks(
             torch.autograd.backward(roots, grads)
         own = partition.calls[partition.starts[chunk] : partition.starts[chunk + 1]]
         if foreign := runner.recomputed - {call.name for call in own}:
-            raise _split_error(f"an activation checkpoint around {min(foreign)} spans two stages")
+            raise _pipeline_split_error(f"an activation checkpoint around {min(foreign)} spans two stages")
     return outputs[-1][0].detach()

@@ -34,7 +34,7 @@ class ShardOptimizerStep(OptimizerStep):
         super().__init__(task, model, norm_group=norm_group, norm_exclude=norm_exclude)
         self._held, self.shards = parameters, LocalShards(parameters)
         local, state = self.shards.local, self.optimizer.state
-        state.update({shard: _local_values(state[p]) for p, shard in local.items() if p in state})
+        state.update({shard: _dtensors_to_local(state[p]) for p, shard in local.items() if p in state})
         self.replace_parameters({parameter: [shard] for parameter, shard in local.items()})
         self._named_parameters = {name: local[parameter] for name, parameter in parameters.items()}
         # The gradient norm needs the placements.
@@ -62,8 +62,8 @@ class ShardOptimizerStep(OptimizerStep):
         return placed_like(value, self._held[name]) if is_shard else value
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict({**state, "state": {name: _local_values(v) for name, v in state["state"].items()}})
+        super().load_state_dict({**state, "state": {name: _dtensors_to_local(v) for name, v in state["state"].items()}})
 
 
-def _local_values(values: Mapping[str, Any]) -> dict[str, Any]:
+def _dtensors_to_local(values: Mapping[str, Any]) -> dict[str, Any]:
     return {key: local_tensor(value) if is_dtensor(value) else value for key, value in values.items()}

@@ -28,7 +28,7 @@ MIN_PAGED_BYTES = 2**14
 
 _MIN_RESIDENT_STORAGES = 4
 # Tensor methods that reach memory without an operator. Those in the second set keep a pointer, or write.
-_DIRECT_READ_METHODS = {"tolist", "untyped_storage", "__deepcopy__", "__repr__", "__format__"}
+_TENSOR_METHODS_READING_RAW_MEMORY = {"tolist", "untyped_storage", "__deepcopy__", "__repr__", "__format__"}
 _POINTER_EXPOSING_METHODS = {"numpy", "data_ptr", "storage", "apply_", "map_", "map2_", "share_memory_"}
 _POINTER_EXPOSING_METHODS |= {"__array__", "__dlpack__", "__reduce_ex__"}
 
@@ -67,7 +67,7 @@ class StoragePager(DispatchMode):
     def active(self) -> Iterator[None]:
         """Enable tensor paging in this thread. Live storages are restored on exit, as using a freed one would crash."""
         try:
-            with _DirectAccessGuard(self), self:
+            with _PageInOnRawMemoryAccess(self), self:
                 yield
         finally:
             if not all(storage.nbytes() for storage in self.sources):
@@ -88,13 +88,17 @@ class StoragePager(DispatchMode):
             self._busy = False
 
     def run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Run an operator with its inputs in memory."""
+        """Reload any input tensors that were paged out, then run the operator."""
         self.page_in(storages_in((args, kwargs)))
         self.pin(storages_in(mutated_arguments(func, args, kwargs)))
         return func(*args, **kwargs)
 
     def before_direct_access(self, value: Any, *, escapes: bool = False) -> None:
-        """Restore the tensors in `value`, for good if a pointer to their memory `escapes`."""
+        """Reload the paged-out tensors in `value` before code reads their memory without an operator, like `tolist`.
+
+        `escapes` means that the code keeps a pointer to the memory, like `numpy`, so these tensors are never paged out
+        again.
+        """
         if not self._busy:
             self._busy = True
             try:
@@ -103,7 +107,7 @@ class StoragePager(DispatchMode):
                 self._busy = False
 
     def page_in(self, storages: Iterable[UntypedStorage]) -> None:
-        """Restore those of `storages` that were freed, and mark all as recently used."""
+        """Reload those of `storages` that were paged out of memory, and mark all as recently used."""
         for storage in filter(self.sources.__contains__, storages):
             if not storage.nbytes():
                 with without_dispatch_modes(), torch.no_grad():
@@ -114,24 +118,24 @@ class StoragePager(DispatchMode):
             self._resident[storage] = storage.nbytes()
 
     def pin(self, storages: Iterable[UntypedStorage]) -> None:
-        """Restore `storages` and stop paging them."""
+        """Load `storages` into memory and never page them out again."""
         for storage in filter(self.sources.__contains__, storages):
             self.page_in([storage])
             del self.sources[storage], self._resident[storage]
 
     def evict(self, storage: UntypedStorage) -> None:
-        """Free a resident storage."""
+        """Free the memory of `storage`. Its contents are reloaded when an operator next uses it."""
         del self._resident[storage]
         storage.resize_(0)
 
 
-class _DirectAccessGuard(TorchFunctionMode):
+class _PageInOnRawMemoryAccess(TorchFunctionMode):
     def __init__(self, pager: StoragePager) -> None:
         self._pager = pager
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(func, "__name__", "")
-        if name in _DIRECT_READ_METHODS or name in _POINTER_EXPOSING_METHODS:
+        if name in _TENSOR_METHODS_READING_RAW_MEMORY or name in _POINTER_EXPOSING_METHODS:
             self._pager.before_direct_access(args, escapes=name in _POINTER_EXPOSING_METHODS)
         return func(*args, **(kwargs or {}))
 

@@ -50,7 +50,7 @@ _ParameterGroups = list[tuple[dist.ProcessGroup, list[nn.Parameter]]]
 
 @dataclass(frozen=True)
 class _StepTotals:
-    """Sums over the ranks whose gradients are added up.
+    """Loss statistics of one training step, summed over the ranks that reduce their gradients together.
 
     Attributes:
         loss, weight, items: As in `BatchLoss`.
@@ -163,7 +163,9 @@ class ParallelWorker(Worker):
         return ShardHooks(hooks, loop, shards)
 
     def _duplicate_shard_groups(self) -> _ParameterGroups:
-        """Return the parameters of which several ranks of one replica hold the same shard."""
+        """Return `(process group, parameters)` for shards that several ranks within one model replica hold
+        copies of.
+        """
         groups = dict[dist.ProcessGroup, list[nn.Parameter]]()
         for unit in self._units:
             for is_split in (False, True):

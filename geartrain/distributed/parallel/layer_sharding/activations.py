@@ -94,7 +94,7 @@ class ActivationSplit(ModuleSplit):
 
 
 def check_sequence_length(length: int, ranks: int, feature: str, minimum: int = 1) -> None:
-    """Raise `StrategyError` unless `ranks` ranks can each take an equal part of at least `minimum` positions."""
+    """Raise `StrategyError` unless a sequence splits evenly over `ranks` ranks, with at least `minimum` tokens each."""
     if length % ranks or length < minimum * ranks:
         raise StrategyError(
             f"{feature} cannot split a sequence of {length} positions evenly across {ranks} ranks; "
@@ -103,7 +103,7 @@ def check_sequence_length(length: int, ranks: int, feature: str, minimum: int = 
 
 
 class SequenceParallelSplit(ActivationSplit):
-    """Shards the hidden state `(batch, seq_len, hidden_size)` along the sequence, around a block's TP pairs."""
+    """Shards hidden states `(batch, seq_len, hidden_size)` by position outside a block's tensor-parallel layers."""
 
     def _redistribute_input(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
         check_sequence_length(hidden.shape[1], group.size, "sequence parallelism")
@@ -128,7 +128,7 @@ class ContextParallelSplit(ActivationSplit):
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
         def attend_globally(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-            with _KeyValueExchange(group):
+            with _AllGatherKeyValueMode(group):
                 return forward(*args, **kwargs)
 
         wrap_forward(module, attend_globally)
@@ -168,7 +168,7 @@ def calls_attention(module: nn.Module, args: Any, kwargs: Any) -> bool:
     return any(called)
 
 
-class _KeyValueExchange(TorchFunctionMode):
+class _AllGatherKeyValueMode(TorchFunctionMode):
     """Makes `scaled_dot_product_attention` attend from this rank's queries to the keys of all ranks."""
 
     def __init__(self, group: ModelParallelGroup) -> None:
@@ -221,12 +221,15 @@ class BatchScatter(ActivationSplit):
 
 
 class BatchGather(ActivationSplit):
-    """Gives a tensor-parallel block the batches of ranks that are data-parallel elsewhere."""
+    """All-gathers the batch so that one block can run tensor-parallel over ranks that are otherwise data-parallel."""
 
     def _dropout_rng_context(
         self, group: ModelParallelGroup, hidden: Tensor, inputs: Any
     ) -> AbstractContextManager[None]:
-        """Agree on a seed, and check in the same message that the inputs can be concatenated."""
+        """Return a context in which all ranks draw the same dropout masks.
+
+        The all-gather that shares the seed also checks that the ranks' inputs have equal shapes.
+        """
         shapes = [tuple(tensor.shape) for tensor in tensors_in(inputs)]
         header = torch.tensor([[zlib.crc32(repr(shapes).encode()) >> 1, draw_seed()]], dtype=torch.int32)
         checksums, seeds = group.all_gather(header.to(hidden.device), 0).T.tolist()

@@ -39,10 +39,12 @@ def count_experts(module: nn.Module) -> int:
 
 
 class _AllToAllDispatcher:
-    """Sends rows to the ranks that own their bins, and the results back. No row is dropped.
+    """Sends tokens by all-to-all to the ranks that hold their experts or embedding rows, and the results back.
+
+    No token is dropped.
 
     Args:
-        bins: Bin of each row, `(rows,)`. Each rank owns `bins_per_rank` consecutive bins.
+        bins: Expert or table shard of each token, `(tokens,)`. Each rank owns `bins_per_rank` consecutive ones.
     """
 
     def __init__(self, group: ModelParallelGroup, bins: Tensor, bins_per_rank: int) -> None:
@@ -60,12 +62,14 @@ class _AllToAllDispatcher:
         return torch.repeat_interleave(self._incoming.flatten()) % self._incoming.shape[1]
 
     def send_back(self, results: Tensor) -> Tensor:
-        """Return the results for this rank's own rows, in their original order."""
+        """Send expert or embedding outputs to their source ranks, and return this rank's in its original token
+        order.
+        """
         return self._group.differentiable_all_to_all(results, self._receive, self._send)[self.order.argsort()]
 
 
 class ExpertSplit(ModuleSplit):
-    """Gives each rank an equal number of the experts in a stack; see `count_experts`."""
+    """Shards a mixture-of-experts layer evenly by expert. `count_experts` describes the supported modules."""
 
     gradients = "mean"
 

@@ -1,4 +1,4 @@
-"""Turns a `ParallelLayout` into verified splits of a model's modules."""
+"""Chooses how to shard each module for tensor, context and expert parallelism, and verifies it numerically."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from geartrain.perf.workload.spec import TPPair
 from geartrain.training.task.definition import BatchLoss, Task
 
 VERIFICATION_BATCH_SIZE = 2
-"""Number of samples in the batch that splits are verified on."""
+"""Number of samples in the batch on which sharded modules are compared with their unsharded originals."""
 
 _PARALLELISM_NAMES: dict[type[ModuleSplit], str] = {
     ContextParallelSplit: "context parallelism",
@@ -107,7 +107,9 @@ class _SplitPlanner:
         self._aliases = dict[Tensor, list[str]]()
         for name, parameter in self._model.named_parameters(remove_duplicate=False):
             self._aliases.setdefault(parameter, []).append(name)
-        self._blocks = [part for name in block_names(self._model) for part in self._modules_with_uniform_plan(name)]
+        self._blocks = [
+            part for name in block_names(self._model) for part in self._submodules_with_uniform_parallelism(name)
+        ]
 
     def plan(self) -> SplitPlan:
         pairs, experts, vocabulary = self._tp_pairs_by_block(), list(self._expert_splits()), self._vocabulary_splits()
@@ -116,9 +118,9 @@ class _SplitPlanner:
         )
         for split in experts:
             self._verify_split_or_raise(split)
-        tensor = [*self._tensor_splits(pairs), *self._verify_vocab_splits(vocabulary)]
+        tensor = [*self._tensor_parallel_splits(pairs), *self._verify_vocab_splits(vocabulary)]
         self._check_tensor_parallelism(tensor)
-        splits = [*experts, *tensor, *self._context_splits(), *self._batch_splits()]
+        splits = [*experts, *tensor, *self._context_parallel_splits(), *self._batch_redistribution_splits()]
         self._check_sequence_lengths(splits)
         expert_params = {
             name: split.axes
@@ -127,21 +129,23 @@ class _SplitPlanner:
         }
         return SplitPlan(self._verify_whole_model(splits), tuple(self._notes), expert_params)
 
-    def _modules_with_uniform_plan(self, name: str) -> Iterator[str]:
-        """Yield the outermost called modules within `name` whose parameters all share the module's plan."""
+    def _submodules_with_uniform_parallelism(self, name: str) -> Iterator[str]:
+        """Yield the largest modules within `name` that run in forward and have one parallel configuration
+        throughout.
+        """
         module = self._model.get_submodule(name)
-        if self._probe.calls[name] and self._have_same_block_plan(name, *dict(module.named_parameters(name))):
+        if self._probe.calls[name] and self._have_same_parallelism(name, *dict(module.named_parameters(name))):
             yield name
         else:
             for child, _ in module.named_children():
-                yield from self._modules_with_uniform_plan(f"{name}.{child}")
+                yield from self._submodules_with_uniform_parallelism(f"{name}.{child}")
 
-    def _have_same_block_plan(self, *names: str) -> bool:
+    def _have_same_parallelism(self, *names: str) -> bool:
         plans = map(self._layout.plan_for, names)
         return len({(plan.tensor, plan.context, plan.sequence_parallel) for plan in plans}) == 1
 
     def _add_user_note(self, names: Iterable[str], remark: str) -> None:
-        """Add a note, writing the indices of repeated blocks as `*` so that they share one."""
+        """Record a remark for the user about the modules `names`. Repeated layers share one, as in `layers.*.mlp`."""
         patterns = list(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name, count=1) for name in names))
         parents = ["", *(name.rpartition(".")[0] for name in patterns[:-1])]
         listed = (name.removeprefix(f"{parent}.") for name, parent in zip(patterns, parents, strict=True))
@@ -172,22 +176,26 @@ class _SplitPlanner:
         return pairs
 
     def _enclosing_block(self, pair: TPPair) -> str | None:
-        """Return the module to verify `pair` in: its block or, if it spans blocks, their common caller."""
+        """Return the name of the module in which a column/row-parallel layer pair is sharded and verified.
+
+        This is the pair's block or, if it spans blocks, their common parent. None means that the pair cannot be
+        sharded.
+        """
         names = (*pair.columns, *pair.rows)
         owner = common_parent_module(self._probe, names)
         if block := next((block for block in self._blocks if _module_contains(block, owner)), None):
             return block
-        if self._layout.pp == 1 and list(self._modules_with_uniform_plan(owner) if owner else ()) == [owner]:
+        if self._layout.pp == 1 and list(self._submodules_with_uniform_parallelism(owner) if owner else ()) == [owner]:
             self._blocks = [*(block for block in self._blocks if not _module_contains(owner, block)), owner]
             return owner
         order = list(self._probe.calls)
         between = order[min(map(order.index, names)) + 1 : max(map(order.index, names)) + 1]
-        if set(between).isdisjoint(self._layout.split_points) and self._have_same_block_plan("", owner, *names):
+        if set(between).isdisjoint(self._layout.split_points) and self._have_same_parallelism("", owner, *names):
             return owner
         self._add_user_note(names, "left unsplit, because these layers are on different stages or have different plans")
         return None
 
-    def _tensor_splits(self, pairs: dict[str, list[TPPair]]) -> Iterator[ModuleSplit]:
+    def _tensor_parallel_splits(self, pairs: dict[str, list[TPPair]]) -> Iterator[ModuleSplit]:
         searched = dict[object, TensorParallelSplit]()
         for block, block_pairs in pairs.items():
             plan = self._layout.plan_for(block)
@@ -237,7 +245,10 @@ class _SplitPlanner:
             )
 
     def _vocabulary_splits(self) -> list[ModuleSplit]:
-        """Propose to shard the last linear layer that has an output per row of an embedding, and that embedding."""
+        """Propose to shard the token embedding and the LM head by vocabulary.
+
+        The head is the last linear layer, provided that it has one output per row of an embedding.
+        """
         if not any(plan.vocab_parallel for plan in self._layout.plans):
             return []
         axes, called = self._layout.default.tensor, list(self._probe.calls)
@@ -304,15 +315,13 @@ class _SplitPlanner:
                 self._add_user_note([name], f"left unsplit, because {problem} evenly")
 
     def _num_embedding_rows(self, module: nn.Module) -> int:
-        """Return the number of rows of an embedding table that `EmbeddingTableSplit` supports, and 0 for
-        other modules.
-        """
+        """Return the number of rows if `module` is an embedding table that can be sharded by rows, and 0 otherwise."""
         if not (type(module) is nn.Embedding or type(module) is nn.EmbeddingBag):
             return 0
         special = module.sparse or module.max_norm or module.scale_grad_by_freq
         return 0 if special or len(self._aliases[module.weight]) > 1 else module.num_embeddings
 
-    def _context_splits(self) -> list[ModuleSplit]:
+    def _context_parallel_splits(self) -> list[ModuleSplit]:
         default = self._layout.default.context
         if any(exclude_axes(plan.context, default) for plan in self._layout.plans):
             raise StrategyError("an override can only use context axes of the default plan; add them there")
@@ -335,7 +344,7 @@ class _SplitPlanner:
             )
         return splits
 
-    def _batch_splits(self) -> Iterator[ModuleSplit]:
+    def _batch_redistribution_splits(self) -> Iterator[ModuleSplit]:
         default = self._layout.default.tensor
         for names in self._aliases.values():
             choices = {self._layout.plan_for(name).tensor for name in names}
@@ -373,7 +382,7 @@ class _SplitPlanner:
                 )
 
     def _split_for_verification(self, split: ModuleSplit) -> tuple[ModuleSplit, int]:
-        """Return the split to verify in place of `split`, and the number of ranks to verify it with."""
+        """Return an equivalent sharding that is cheap to check on the example batch, and the number of ranks to use."""
         if isinstance(split, BatchGather | BatchScatter):  # Both are right if the block treats samples independently.
             return BatchScatter(**asdict(split)), VERIFICATION_BATCH_SIZE
         size = self._layout.size(split.axes)
@@ -381,7 +390,10 @@ class _SplitPlanner:
         return split, 2 if isinstance(split, ExpertSplit | EmbeddingTableSplit) and size % 2 == 0 else size
 
     def _verify_split_or_raise(self, split: ModuleSplit) -> ModuleSplit:
-        """Return `split` once a module of its kind has passed verification, or raise `StrategyError`."""
+        """Return `split` if the sharded module matches the original numerically, or raise `StrategyError`.
+
+        Structurally identical modules are checked only once.
+        """
         checked, size = self._split_for_verification(replace(split, module=self._probe.kinds[split.module]))
         if checked not in self._verified:
             with _mismatch_as_strategy_error(_PARALLELISM_NAMES[type(checked)], split.module):
@@ -392,7 +404,10 @@ class _SplitPlanner:
         return split
 
     def _verify_whole_model(self, splits: list[ModuleSplit]) -> tuple[ModuleSplit, ...]:
-        """Verify the whole model, keeping activations distributed between blocks unless other code reads them."""
+        """Check that `splits` preserve the model's loss, and return them without needless gathers between blocks.
+
+        The gathers stay if code outside the blocks reads the hidden states.
+        """
         chained = _drop_redundant_redistributions(splits, self._probe.producers, self._layout.split_points)
         try:
             self._verify_loss(chained)
@@ -429,7 +444,7 @@ class _SplitPlanner:
 def _drop_redundant_redistributions(
     splits: Sequence[ModuleSplit], producers: dict[str, str], split_points: Sequence[str]
 ) -> list[ModuleSplit]:
-    """Drop the redistribution between consecutive blocks of one stage that distribute their activations alike."""
+    """Remove the gather and scatter between consecutive blocks of a pipeline stage that shard activations alike."""
     forms = dict[str, dict[type, MeshAxes]]()
     for split in splits:
         if isinstance(split, ActivationSplit):

@@ -1,4 +1,4 @@
-"""Runs all ranks of a split in one process, so that it can be verified before any worker starts."""
+"""Runs model-parallel ranks as threads of one process, to verify a sharding before any worker starts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run_ranks(size: int, device: torch.device, run: Callable[[ModelParallelGroup
         Exception: The error of a failing rank, or `RuntimeError` if the ranks issue different collectives.
     """
     barrier, turn, messages = threading.Barrier(size), threading.Lock(), [None] * size
-    groups = [_ThreadSplitGroup(rank, barrier, turn, messages, device) for rank in range(size)]
+    groups = [_ThreadedModelParallelGroup(rank, barrier, turn, messages, device) for rank in range(size)]
     with ThreadPoolExecutor(size) as pool:
         futures = [pool.submit(group.run, run) for group in groups]
     for error in (future.exception() for future in futures):
@@ -32,8 +32,8 @@ def run_ranks(size: int, device: torch.device, run: Callable[[ModelParallelGroup
     return [future.result() for future in futures]
 
 
-class _ThreadSplitGroup(ModelParallelGroup):
-    """A rank that is a thread. Only the holder of `turn` runs, which lets each rank have its own RNG state."""
+class _ThreadedModelParallelGroup(ModelParallelGroup):
+    """Model-parallel group whose ranks are threads. They run one at a time, so each can have its own RNG state."""
 
     def __init__(
         self, rank: int, barrier: threading.Barrier, turn: threading.Lock, messages: list[Any], device: torch.device

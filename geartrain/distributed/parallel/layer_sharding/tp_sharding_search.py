@@ -17,7 +17,7 @@ _HIDDEN_SIZE_ATTR_PATTERN = re.compile(r"(embed|inner|attn)_dim|(hidden|all_head
 
 
 def common_parent_module(probe: VerificationModel, names: Sequence[str]) -> str:
-    """Return the innermost module that contains all of `names` and is itself called."""
+    """Return the innermost module that contains all modules `names` and has its own forward called."""
     path = names[0]
     while path and not (probe.calls[path] and all(name.startswith(f"{path}.") for name in names)):
         path = path.rpartition(".")[0]
@@ -66,7 +66,10 @@ def verify_tp_split(probe: VerificationModel, split: TensorParallelSplit, size: 
 
 
 def _candidate_shardings(probe: VerificationModel, block: str, pair: TPPair, size: int) -> Iterator[LinearPair]:
-    """Yield ways to shard `pair`, cheapest first. Attribute names are only guesses; verification decides."""
+    """Yield candidate tensor-parallel shardings of a column/row-parallel layer pair, cheapest first.
+
+    Attributes to divide by the group size, like `num_heads`, are guessed by name, so each candidate must be verified.
+    """
 
     def relative(name: str) -> str:
         return name.removeprefix(block).removeprefix(".")

@@ -18,12 +18,15 @@ from torch import Tensor, nn
 from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.perf.capture.memory_tracker import tensors_in
 
-_NUM_STORAGE_OFFSETS, _STORAGE_OFFSET_STRIDE = 61, 16
-"""Parameters of equal shape start at this many different offsets of one storage, this many elements apart."""
+_NUM_SHARED_WEIGHT_OFFSETS, _SHARED_WEIGHT_OFFSET_STRIDE = 61, 16
+"""Count and spacing, in elements, of the offsets at which equally shaped random weights view one storage.
+
+Sharing the storage saves memory, and the offsets give the weights different values.
+"""
 
 
 def upcast_to_fp32(tensor: Tensor) -> Tensor:
-    """Return a 16-bit floating-point tensor as float32, in which rounding is easy to tell from a wrong split."""
+    """Cast a 16-bit float tensor to float32, so that rounding errors are not mistaken for sharding errors."""
     return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
 
 
@@ -39,11 +42,15 @@ def copy_with_random_weights(model: nn.Module, device: torch.device) -> nn.Modul
             key = shape, dtype = parameter.shape, torch.promote_types(parameter.dtype, torch.float32)
             if key not in storages:
                 storage = torch.empty(
-                    shape.numel() + _NUM_STORAGE_OFFSETS * _STORAGE_OFFSET_STRIDE, dtype=dtype, device=device
+                    shape.numel() + _NUM_SHARED_WEIGHT_OFFSETS * _SHARED_WEIGHT_OFFSET_STRIDE,
+                    dtype=dtype,
+                    device=device,
                 )
                 fan_in = max(math.prod(shape[1:]) if len(shape) != 3 else shape[2], 1)
                 storages[key] = storage.normal_(0, fan_in**-0.5) if len(shape) > 1 else storage.uniform_(0.2, 1.0)
-            values = storages[key].narrow(0, index % _NUM_STORAGE_OFFSETS * _STORAGE_OFFSET_STRIDE, shape.numel())
+            values = storages[key].narrow(
+                0, index % _NUM_SHARED_WEIGHT_OFFSETS * _SHARED_WEIGHT_OFFSET_STRIDE, shape.numel()
+            )
             replacements[id(parameter)] = nn.Parameter(values.view(shape))
     for buffer in model.buffers():
         values = torch.rand(buffer.shape, device=device).to(buffer.dtype) if buffer.is_meta else buffer
@@ -65,7 +72,7 @@ class _DetachOnCopy(torch.overrides.TorchFunctionMode):
 
 
 def copy_detached(value: Any, replacements: dict[int, Any]) -> Any:
-    """Deep-copy `value`, with `replacements` by id. It may hold activations, such as a stored auxiliary loss."""
+    """Deep-copy `value`, detaching tensors from autograd. `replacements` maps object ids to their substitutes."""
     with _DetachOnCopy():
         return copy.deepcopy(value, replacements)
 
@@ -104,17 +111,17 @@ class VerificationModel:
         self._arguments, self._first_by_structure = dict[str, Any](), dict[str, str]()
         self._last_output: tuple[str, Callable[[], Tensor | None]] = "", lambda: None
         self._initial_buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
-        drawing = self._run_and_find_random_types()
+        drawing = self._find_module_types_using_rng()
         self.random = bool(drawing)
         for module in self.model.modules():
             module.training = type(module) not in drawing
-        if drawing and self._run_and_find_random_types():  # e.g. a module that follows its parent's mode
+        if drawing and self._find_module_types_using_rng():  # e.g. a module that follows its parent's mode
             for module in self.model.modules():
                 module.training = hasattr(module, "running_mean")
-            self._run_and_find_random_types()
+            self._find_module_types_using_rng()
 
     @torch.no_grad()
-    def _run_and_find_random_types(self) -> set[type]:
+    def _find_module_types_using_rng(self) -> set[type]:
         """Run the model, count `calls`, and return the types of the modules whose own code draws random numbers."""
         drawing, state, stack = set[type](), self.rng_state(), list[type]([object])
 
@@ -160,7 +167,7 @@ class VerificationModel:
         return torch.cat([torch.get_rng_state(), *on_device])
 
     def record_module_inputs(self, names: Collection[str]) -> None:
-        """Run the model once and keep the arguments of one module of each kind among `names`."""
+        """Run the model and record the forward arguments of the modules `names`, once per distinct module structure."""
         # Autograd shows which inputs need gradients. There is no backward pass, so nothing needs to be saved.
         discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: torch.empty(0))
         with discard, preserved_buffers(self.model), self._forward_pre_hooks(names, self._record_call) as hooks:

@@ -26,7 +26,7 @@ from geartrain.perf.capture.memory_tracker import tensors_in
 T = TypeVar("T")
 
 _RELATIVE_TOLERANCE = 2e-3
-"""Allowed error of a tensor, relative to its norm. Rounding gives about 1e-6, and a wrong split about 1."""
+"""Allowed relative error of a sharded module's results. Rounding gives about 1e-6, and wrong sharding about 1."""
 _GRADIENT_NOISE_FLOOR = 1e-6
 """Allowed error relative to the block's largest gradient, for gradients that are zero up to rounding."""
 _LOSS_TOLERANCE = 1e-4
@@ -45,7 +45,7 @@ class SplitMismatchError(Exception):
 
 
 @dataclass(frozen=True)
-class _BlockResult:
+class _BlockOutputsAndGradients:
     outputs: list[Tensor]
     input_gradients: list[Tensor]
     gradients: dict[str, Tensor]
@@ -59,18 +59,20 @@ def verify_block(probe: VerificationModel, splits: Sequence[ModuleSplit], size: 
         SplitMismatchError: If they differ from those of the unsplit module.
     """
     for block in probe.module_states(splits[0].module):
-        _compare_block(probe, block, splits, size)
+        _compare_sharded_block_with_original(probe, block, splits, size)
 
 
-def _compare_block(probe: VerificationModel, block: nn.Module, splits: Sequence[ModuleSplit], size: int) -> None:
+def _compare_sharded_block_with_original(
+    probe: VerificationModel, block: nn.Module, splits: Sequence[ModuleSplit], size: int
+) -> None:
     name, convention = splits[0].module, splits[0].gradients
     relative = [replace(split, module="") for split in splits]
 
-    def run(module: nn.Module) -> _BlockResult:
+    def run(module: nn.Module) -> _BlockOutputsAndGradients:
         return _forward_backward(module, probe.recorded_arguments(name))
 
-    (expected,) = _run_split(probe, block, (), 1, run)
-    ranks = _run_split(probe, block, relative, size, run)
+    (expected,) = _run_sharded_module_on_threads(probe, block, (), 1, run)
+    ranks = _run_sharded_module_on_threads(probe, block, relative, size, run)
     for rank in ranks:
         if len(rank.outputs) != len(expected.outputs) or not all(map(_tensors_close, rank.outputs, expected.outputs)):
             raise SplitMismatchError("its output changes")
@@ -84,7 +86,9 @@ def _compare_block(probe: VerificationModel, block: nn.Module, splits: Sequence[
     _compare_parameter_gradients(ranks, expected, convention)
 
 
-def _compare_parameter_gradients(ranks: list[_BlockResult], expected: _BlockResult, convention: str) -> None:
+def _compare_parameter_gradients(
+    ranks: list[_BlockOutputsAndGradients], expected: _BlockOutputsAndGradients, convention: str
+) -> None:
     floor = _GRADIENT_NOISE_FLOOR * max((_norm(gradient) for gradient in expected.gradients.values()), default=0.0)
     partial = []
     for name, gradient in expected.gradients.items():
@@ -110,7 +114,7 @@ def verify_loss(probe: VerificationModel, splits: Sequence[ModuleSplit], size: i
     def run(model: nn.Module) -> tuple[float, float]:
         return probe.loss(model).item(), probe.loss(model.train()).item() if probe.random else 0.0
 
-    losses, with_dropout = zip(*_run_split(probe, probe.model, splits, size, run), strict=True)
+    losses, with_dropout = zip(*_run_sharded_module_on_threads(probe, probe.model, splits, size, run), strict=True)
     if not math.isclose(losses[0], probe.reference_loss, rel_tol=_LOSS_TOLERANCE, abs_tol=1e-7):
         raise SplitMismatchError(f"the loss changes from {probe.reference_loss:.6g} to {losses[0]:.6g}")
     # Ranks repeat the same arithmetic, so even a small auxiliary loss shows. GPU kernels may be nondeterministic.
@@ -124,16 +128,19 @@ def verify_loss(probe: VerificationModel, splits: Sequence[ModuleSplit], size: i
 
 
 def _verify_training_loss(probe: VerificationModel, splits: Sequence[ModuleSplit], size: int) -> None:
-    """Cover the training-only code of modules that call dropout themselves, which the probe keeps in eval mode."""
+    """Compare the sharded and the unsharded loss in training mode, with dropout disabled.
+
+    The other checks keep modules that call dropout in eval mode, and so miss their training-only code.
+    """
 
     def run(model: nn.Module) -> tuple[float, bool]:
         before = probe.rng_state()
         with torch.no_grad(), _WithoutDropout():
             return probe.loss(model.train()).item(), torch.equal(before, probe.rng_state())
 
-    ((expected, is_deterministic),) = _run_split(probe, probe.model, (), 1, run)
+    ((expected, is_deterministic),) = _run_sharded_module_on_threads(probe, probe.model, (), 1, run)
     if is_deterministic:
-        actual, _ = _run_split(probe, probe.model, splits, size, run)[0]
+        actual, _ = _run_sharded_module_on_threads(probe, probe.model, splits, size, run)[0]
         if not math.isclose(actual, expected, rel_tol=_LOSS_TOLERANCE, abs_tol=1e-7):
             raise SplitMismatchError(f"the loss in training mode changes from {expected:.6g} to {actual:.6g}")
 
@@ -157,7 +164,10 @@ def verify_same_layers_on_all_ranks(probe: VerificationModel, name: str) -> None
 
 
 def verify_positionwise_randomness(probe: VerificationModel, name: str) -> None:
-    """Raise `SplitMismatchError` if a block draws random numbers that all positions of a sample must share."""
+    """Raise `SplitMismatchError` if a block draws random numbers per sample, as stochastic depth does.
+
+    Ranks that hold different parts of a sequence would draw different values for the same sample.
+    """
     if probe.random:
         args, kwargs = probe.recorded_arguments(name)
         with torch.no_grad(), _RejectPerSampleRandomOps(first_tensor_argument(args, kwargs).shape[:2].numel()):
@@ -176,7 +186,7 @@ class _RejectPerSampleRandomOps(DispatchMode):
         return result
 
 
-def _run_split(
+def _run_sharded_module_on_threads(
     probe: VerificationModel, module: nn.Module, splits: Sequence[ModuleSplit], size: int, run: Callable[[nn.Module], T]
 ) -> list[T]:
     def run_rank(group: ModelParallelGroup) -> T:
@@ -193,7 +203,7 @@ def _run_split(
         raise SplitMismatchError(f"it raises {type(error).__name__}: {first_line}") from error
 
 
-def _forward_backward(module: nn.Module, arguments: Any) -> _BlockResult:
+def _forward_backward(module: nn.Module, arguments: Any) -> _BlockOutputsAndGradients:
     inputs = [tensor for tensor in tensors_in(arguments) if tensor.requires_grad]
     args, kwargs = copy_arguments(arguments, Tensor.clone)  # The module may modify its input in place.
     outputs = [output.expand(output.shape) for output in tensors_in(module(*args, **kwargs))]  # gathers sharded logits
@@ -205,7 +215,9 @@ def _forward_backward(module: nn.Module, arguments: Any) -> _BlockResult:
     module.zero_grad()  # Wrapped modules are reference cycles, which would hold these until the next collection.
     saved = module.state_dict().keys()  # The other buffers are caches, which may depend on the local shapes.
     buffers = {name: item.detach().to_dense().nan_to_num() for name, item in module.named_buffers() if name in saved}
-    return _BlockResult([output.detach() for output in outputs], [*map(_gradient, inputs)], gradients, buffers)
+    return _BlockOutputsAndGradients(
+        [output.detach() for output in outputs], [*map(_gradient, inputs)], gradients, buffers
+    )
 
 
 def _gradient(leaf: Tensor) -> Tensor:
@@ -213,7 +225,10 @@ def _gradient(leaf: Tensor) -> Tensor:
 
 
 def _rank_gradients_match(parts: list[Tensor], expected: Tensor, convention: str, floor: float = 0.0) -> bool:
-    """Return whether the ranks' gradients amount to `expected`; see `ModuleSplit.gradients`."""
+    """Return whether the per-rank gradients `parts`, once combined, match the unsharded gradient `expected`.
+
+    `convention` says how to combine them; see `ModuleSplit.gradients`.
+    """
     sharded_dims = [dim for dim in range(expected.dim()) if parts[0].shape[dim] != expected.shape[dim]]
     if not sharded_dims and convention == "complete":
         return all(_tensors_close(part, expected, floor) for part in parts)

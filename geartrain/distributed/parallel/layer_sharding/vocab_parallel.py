@@ -56,7 +56,7 @@ class VocabHeadSplit(ModuleSplit):
         module.forward = lambda input: _sharded_logits(local_linear(module, group.all_reduce_in_backward(input)), group)
 
 
-_SHARD_PROPERTIES = frozenset(
+_TENSOR_ATTRS_NEEDING_NO_GATHER = frozenset(
     {"dtype", "device", "ndim", "dim", "requires_grad", "grad_fn", "is_floating_point", "is_meta", "register_hook"}
 )
 _ELEMENTWISE_OPS = frozenset({"float", "double", "to", "contiguous", "clone", "detach", "tanh", "mul", "div"})
@@ -76,7 +76,7 @@ class ShardedLogits(Tensor):
         kwargs = kwargs or {}
         name = func.__self__.__name__ if func.__name__ == "__get__" else func.__name__
         with without_subclass_overrides():
-            if name in _SHARD_PROPERTIES:
+            if name in _TENSOR_ATTRS_NEEDING_NO_GATHER:
                 return func(*args, **kwargs)
             result = _run_op_on_logits_shard(name, func, args, kwargs) if args and isinstance(args[0], cls) else None
             if result is not None:
@@ -114,12 +114,12 @@ def _run_op_on_logits_shard(name: str, func: Any, args: Any, kwargs: dict[str, A
         keeps_vocabulary = result.shape[-1] == full.shape[-1] and result.dtype == full.dtype
         return _sharded_logits(shard.reshape(*result.shape[:-1], shard.shape[-1]), group) if keeps_vocabulary else None
     elementwise = name in _ELEMENTWISE_OPS and not any(isinstance(value, Tensor) for value in (*rest, *kwargs.values()))
-    if elementwise or (name == "__getitem__" and _keeps_last_dim(rest[0], shard.dim())):
+    if elementwise or (name == "__getitem__" and _index_keeps_last_dim(rest[0], shard.dim())):
         return _sharded_logits(func(shard, *rest, **kwargs), group)
     return None
 
 
-def _keeps_last_dim(index: Any, ndim: int) -> bool:
+def _index_keeps_last_dim(index: Any, ndim: int) -> bool:
     items = index if isinstance(index, tuple) else (index,)
     if not items or not all(isinstance(item, int | slice) or item is ... for item in items):
         return False

@@ -17,8 +17,8 @@ import itertools
 import math
 from collections.abc import Sequence
 
-_MAX_EXHAUSTIVE_DEVICES = 10
-"""Chosen device limit for enumerating all cuts (511) to find the most balanced minimum cut."""
+_MAX_DEVICES_FOR_EXHAUSTIVE_MIN_CUT = 10
+"""Largest device count for which all two-way splits (511) are tried to find the most balanced minimum cut."""
 
 _REL_TOLERANCE = 1e-9
 """Relative difference below which two bandwidths count as equal."""
@@ -48,7 +48,7 @@ def _order_by_recursive_min_cut(bandwidths: BandwidthMatrix, devices: tuple[int,
     if len(devices) <= 1 or max(pairwise) - min(pairwise) <= _REL_TOLERANCE * max(pairwise):
         return devices
     if (
-        len(devices) > _MAX_EXHAUSTIVE_DEVICES
+        len(devices) > _MAX_DEVICES_FOR_EXHAUSTIVE_MIN_CUT
         and len(groups := _components_without_slowest_links(bandwidths, devices, min(pairwise))) > 1
     ):
         return tuple(device for group in groups for device in _order_by_recursive_min_cut(bandwidths, group))
@@ -79,8 +79,8 @@ def _components_without_slowest_links(
 
 
 def _min_cut(bandwidths: BandwidthMatrix, devices: tuple[int, ...]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Both sides of a minimum cut, each ascending, the one with the smallest device first."""
-    if len(devices) > _MAX_EXHAUSTIVE_DEVICES:
+    """Split `devices` into two sorted groups with the least total bandwidth between them, lowest device first."""
+    if len(devices) > _MAX_DEVICES_FOR_EXHAUSTIVE_MIN_CUT:
         import networkx  # takes half a second, and few clusters are that large
 
         graph = networkx.Graph()

@@ -37,7 +37,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch
 
 ChunkLossFn = Callable[[nn.Module, Batch], Tensor]
-"""Maps the last model chunk and its batch to the mean loss, like `Task.loss`."""
+"""Computes the mean loss from the last pipeline chunk and its input batch, like `Task.batch_loss`."""
 
 
 @dataclass(frozen=True)
@@ -93,14 +93,17 @@ class ScheduleExecutor:
         return step.outcome()
 
     def wait_for_sends(self) -> None:
-        """Wait for the step's sends to complete. The replica all-reduce may run before this."""
+        """Wait until this step's activations and gradients have been sent to the neighboring pipeline stages.
+
+        The gradient all-reduce between a stage's replicas may run before this.
+        """
         if self._step is not None:
             wait_all(self._step.sends)
         self._step = None
 
 
 class _PipelineStep:
-    """The messages and activations of one step."""
+    """Holds one worker's activations and pending sends and receives during one pipeline training step."""
 
     def __init__(self, owner: ScheduleExecutor, batch: Batch) -> None:
         self._owner, self._batch = owner, batch
@@ -121,15 +124,17 @@ class _PipelineStep:
     # Communication
 
     def _transfers(self, chunk: int, microbatch: int) -> tuple[SampleTransfer, ...]:
-        """Return the transfers of a micro-batch from `chunk` to the next chunk."""
+        """Return which samples of a micro-batch each replica of pipeline chunk `chunk` sends to each replica of the
+        next.
+        """
         senders, receivers = self._owner.plan.ranks_of(chunk), self._owner.plan.ranks_of(chunk + 1)
         return plan_transfers(len(self._spans[microbatch]), len(senders), len(receivers))
 
     def _message_tag(self, kind: str, chunk: int, microbatch: int) -> int:
-        """Return the tag of the message that the given op waits for."""
+        """Return the send/recv tag for the input of a chunk's forward ("F") or backward ("B") pass on a micro-batch."""
         return (2 * chunk + (kind == "B")) * self._owner.num_microbatches + microbatch
 
-    def _empty_output(self, chunk: int, samples: int) -> Tensor:
+    def _allocate_activation_buffer(self, chunk: int, samples: int) -> Tensor:
         """Allocate a buffer for the output activations of `chunk`."""
         part = self._owner.output_specs[chunk]
         return torch.empty((samples, *part.shape), dtype=getattr(torch, part.dtype), device=self._owner.ctx.device)
@@ -139,7 +144,7 @@ class _PipelineStep:
         if not chunk:
             return
         owner, local_range = self._owner, self._local_ranges[microbatch]
-        buffer = self._inputs[chunk, microbatch] = self._empty_output(chunk - 1, len(local_range))
+        buffer = self._inputs[chunk, microbatch] = self._allocate_activation_buffer(chunk - 1, len(local_range))
         works: list[dist.Work] = []
         for transfer in self._transfers(chunk - 1, microbatch):
             if transfer.receiver == owner.replica_index:

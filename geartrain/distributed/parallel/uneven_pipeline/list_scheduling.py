@@ -26,7 +26,10 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.pipeline_schedules import ScheduleOp, ScheduleTable
 
 StageOrLinkId = tuple[int, ...]
-"""A pipeline stage `(stage,)` or a link between two stages, ordered source first if full-duplex."""
+"""A resource that runs one op at a time: a pipeline stage `(stage,)` or a network link `(stage, stage)`.
+
+Each direction of a full-duplex link is a separate resource, written with its source first.
+"""
 
 
 @dataclass(frozen=True)
@@ -70,7 +73,9 @@ class MicrobatchTimes:
         return max(*busiest, *(combine(c.forward, c.backward) for c in self.channels), 0.0)
 
     def makespan_bound(self, num_microbatches: int) -> float:
-        """Return an upper bound in seconds on list scheduling, with one chunk per stage and no latency."""
+        """Return an upper bound in seconds on a list-scheduled pipeline step, with one chunk per stage and no
+        latency.
+        """
         return (num_microbatches + 4 * len(self.all_reduce_times) - 4) * self.bottleneck + max(self.all_reduce_times)
 
 
@@ -79,7 +84,7 @@ def _half_duplex_time(forward: float, backward: float) -> float:
 
 
 class OpInterval(NamedTuple):
-    """Start and end time of one op on a stage."""
+    """Start and end time, in seconds, of one micro-batch's forward or backward pass on a pipeline stage."""
 
     begin: float
     end: float
@@ -102,7 +107,7 @@ class PipelineTimeline:
 
     @property
     def total(self) -> float:
-        """Seconds of one iteration."""
+        """Duration of one pipeline training step in seconds, including the gradient all-reduces."""
         return max(self.stage_end_times)
 
 
@@ -119,12 +124,16 @@ def list_schedule(times: MicrobatchTimes, num_microbatches: int) -> PipelineTime
 
 
 def time_schedule(table: ScheduleTable, times: MicrobatchTimes) -> PipelineTimeline:
-    """Return the timeline of a fixed schedule, with first-in, first-out channels."""
+    """Return when each op of a given pipeline schedule runs, if links send messages in first-in, first-out order."""
     return _ScheduleSimulation(times, table.num_microbatches, table).timeline()
 
 
 class _ScheduleSimulation:
-    """Event loop that times a pipeline. `k` is an op's position in its micro-batch's chain."""
+    """Discrete-event simulation of one pipeline step.
+
+    In its methods, `k` indexes the sequence of forward passes, transfers and backward passes that each micro-batch goes
+    through.
+    """
 
     def __init__(self, times: MicrobatchTimes, num_microbatches: int, table: ScheduleTable | None) -> None:
         self._times, self._num_microbatches, self._table = times, num_microbatches, table

@@ -40,7 +40,7 @@ class StageCostModel(Protocol):
 
     @property
     def duplex(self) -> bool:
-        """Whether a channel carries both directions at a time."""
+        """Whether a link between pipeline stages can carry activations and gradients in opposite directions at once."""
         ...
 
     def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
@@ -116,7 +116,7 @@ class UniformStageCosts:
 
 @dataclass(frozen=True)
 class _PartialPlan:
-    """A plan for a prefix of the model: its costs, its last stage and a link to the earlier stages."""
+    """Pipeline stages for the first blocks of a model, stored as their costs, the last stage and the plan before it."""
 
     bottleneck: float
     all_reduce_time: float
@@ -171,7 +171,10 @@ class _PartitionSearch:
         self._stage = functools.cache(self._stage_cost)
 
     def candidate_plans(self, blocks: int, stages: int, devices: int) -> list[_PartialPlan]:
-        """Return the candidate plans of a subproblem, for every replica count of its last stage."""
+        """Return the best ways to place the first `blocks` blocks on the first `devices` devices in `stages` stages.
+
+        The result holds a Pareto front for each replica count of the last stage.
+        """
         return [
             candidate for r in self._replica_counts(devices) for candidate in self._last(blocks, stages, r, devices)
         ]
@@ -211,7 +214,7 @@ class _PartitionSearch:
 
 
 def _pareto_front(candidates: Sequence[_PartialPlan]) -> list[_PartialPlan]:
-    """Return the candidates not dominated in bottleneck and all-reduce time. Ties keep the first."""
+    """Return the pipeline plans that no other beats in both bottleneck and all-reduce time. Ties keep the first."""
     front: list[_PartialPlan] = []
     for candidate in sorted(candidates, key=lambda candidate: (candidate.bottleneck, candidate.all_reduce_time)):
         if not front or candidate.all_reduce_time < front[-1].all_reduce_time:

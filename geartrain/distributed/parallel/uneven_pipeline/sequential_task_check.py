@@ -1,4 +1,4 @@
-"""Checks that a task suits the strategies that call its blocks one after another."""
+"""Checks that a task suits pipeline strategies that run the model as a plain sequence of blocks."""
 
 from __future__ import annotations
 

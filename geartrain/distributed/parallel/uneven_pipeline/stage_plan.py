@@ -74,14 +74,14 @@ class StagePlan:
 
     @property
     def chunks(self) -> tuple[range, ...]:
-        """The block indices of each chunk, in model order."""
+        """The range of model blocks in each pipeline chunk, in model order."""
         chunks = range(len(self.stages[0].blocks_per_chunk))
         sizes = [stage.blocks_per_chunk[chunk] for chunk in chunks for stage in self.stages]
         offsets = list(itertools.accumulate(sizes, initial=0))
         return tuple(range(begin, end) for begin, end in itertools.pairwise(offsets))
 
     def ranks_of(self, chunk: int) -> tuple[int, ...]:
-        """Return the workers that run `chunk`."""
+        """Return the ranks of the pipeline stage that runs the model chunk with index `chunk`."""
         return self.stages[chunk % len(self.stages)].ranks
 
     def stage_of(self, rank: int) -> int | None:
@@ -89,12 +89,15 @@ class StagePlan:
         return next((index for index, stage in enumerate(self.stages) if rank in stage.ranks), None)
 
     def idle_ranks(self, num_workers: int) -> tuple[int, ...]:
-        """The workers that have no stage."""
+        """Return the ranks that are not assigned to any pipeline stage."""
         return tuple(rank for rank in range(num_workers) if self.stage_of(rank) is None)
 
 
 def parse_plan(text: str) -> StagePlan:
-    """Parse a plan such as `2@0/1@1+2`. Raise `StrategyError` if it is invalid."""
+    """Parse a pipeline plan written as `blocks@ranks` per stage. Raise `StrategyError` if it is invalid.
+
+    For example, `2@0/1@1+2` puts two blocks on rank 0, followed by one block replicated on ranks 1 and 2.
+    """
     try:
         stages = []
         for item in text.split("/"):

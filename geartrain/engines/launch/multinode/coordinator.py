@@ -59,7 +59,7 @@ class Coordinator:
         return assign_ranks(num_workers, services, self.topology.machine_by_rank, self.topology.host_infos)
 
     def make_host_backend(self, assignment: RankAssignment) -> MultiNodeHostBackend:
-        """Return the host backend that starts ranks according to `assignment`."""
+        """Return an object that starts each rank's process on the machine that `assignment` gives it."""
         return MultiNodeHostBackend(self.topology, self._slots, assignment)
 
     def finish_command(self, result: CommandResult) -> None:
@@ -130,10 +130,10 @@ def _write_to_fd(stream: int, data: bytes) -> None:
 
 
 class RemoteProcess:
-    """Handle for a rank's process under a launcher-started process (slot). Implements `ProcessHandle`.
+    """Handle to a rank's process that was started by another process of the job (a slot), possibly on another node.
 
     Args:
-        connection: SignedConnection to the slot.
+        connection: Connection to the slot.
         folder: Local run folder that mirrors the rank's files.
         clock_offset: Seconds by which the slot's clock is ahead.
     """

@@ -1,4 +1,4 @@
-"""A slot: a launcher-started process that starts ranks at the coordinator's request."""
+"""Lets each process started by a launcher such as torchrun spawn ranks at the request of the job's first process."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class LauncherSlot:
         self._ranks: dict[int, _HostedRankProcess] = {}
 
     def serve(self) -> CommandResult:
-        """Handle requests until the command ends and return its result."""
+        """Start and signal ranks on request until the job's first process finishes its command. Return the result."""
         try:
             while True:
                 request = self._connection.recv()

@@ -43,14 +43,14 @@ class ClockRequest:
 
 @dataclass(frozen=True)
 class CommandFinished:
-    """Notice that the command has ended. `result` is a pickled `CommandResult`."""
+    """Message from a multi-node job's first process that its command has ended, with a pickled `CommandResult`."""
 
     result: bytes
 
 
 @dataclass(frozen=True)
 class CommandResult:
-    """The command's return value or error message."""
+    """The return value or error message of a command run by the first process of a multi-node job."""
 
     value: Any = None
     error: str | None = None

@@ -56,18 +56,18 @@ _command_state = _CommandState()
 
 
 def current_coordinator() -> Coordinator | None:
-    """Return the coordinator during `run_multinode_command`, or None if ranks start locally."""
+    """Return the object that starts ranks on all nodes during `run_multinode_command`, or None for a local run."""
     return _command_state.coordinator
 
 
 def is_multiprocess_launch() -> bool:
-    """Return whether an external launcher, and not a geartrain run, started this process with others."""
+    """Return whether this is one of several processes started by an external launcher such as torchrun or srun."""
     launch_env = detect_launcher()
     return launch_env is not None and launch_env.size > 1 and INSIDE_RANK_ENV_VAR not in os.environ
 
 
 def run_multinode_command(command: Callable[[], T]) -> T:
-    """Run `command` in the first process, with ranks in all processes, and return its result on all.
+    """Run `command` in a job's first process while all its processes host the ranks, and return the result on all.
 
     Every process must call this. Without a multi-process launch it just calls `command`.
 
@@ -118,7 +118,9 @@ def _make_launcher_slot(topology: LaunchTopology, connection: SignedConnection, 
 def _start_coordinator(
     topology: LaunchTopology, secret: bytes, publish: Callable[[int, str], None]
 ) -> Iterator[Coordinator]:
-    """Yield the coordinator once all slots are connected. The local slot runs in a thread.
+    """Accept connections from all processes of the job and yield the `Coordinator` that starts ranks through them.
+
+    This process serves its own share of the requests in a thread.
 
     Args:
         publish: Announces the port and a public salt, which gives each launch its own keys.

@@ -17,7 +17,7 @@ _TIMEOUT_ADVICE = 'if the run waits for something outside of it, give it more ti
 
 @dataclass(frozen=True)
 class RankObservation:
-    """The watchdog's view of one rank.
+    """One rank's state and latest heartbeat, as used to detect a hang.
 
     Attributes:
         stalled_seconds: Time since the rank last made progress.
@@ -90,7 +90,10 @@ def describe_fault(observation: RankObservation) -> str:
 
 
 def _root_cause_rank(observations: Sequence[RankObservation]) -> int | None:
-    """Return a stopped rank, else a hung one, else a finished one that others wait for, else None."""
+    """Return the rank that most likely caused a hang, or None if the ranks only wait for each other.
+
+    Ranks stopped by a signal come first, then stuck ranks, then finished ranks that others wait for.
+    """
     for condition in ("stopped", "hangs"):
         for rank, observation in enumerate(observations):
             if observation.condition == condition:

@@ -27,7 +27,7 @@ from geartrain.perf.trace.rank_log import BlockedInterval, OpKey
 HEARTBEAT_INTERVAL = 0.5  # seconds between two beats; chosen
 _PREALLOCATED_BYTES = 4096  # bytes that a file has from the start
 _WRAPPER_MODULES = ("torch.distributed.elastic.", "torch.distributed.c10d_logger")
-"""Modules that only wrap a rank's program or each `torch.distributed` function."""
+"""PyTorch wrapper modules to skip when searching a call stack for the current `torch.distributed` call."""
 _MAX_COMM_OPS_SEARCHED = 1000  # Operations searched for the one that a rank is blocked in; chosen.
 _BUSY_CPU_FRACTION = 0.05  # CPU use above which a background task counts as busy; chosen.
 _UNRECORDED_WAIT_DELAY = 2.0  # Seconds until an unrecorded torch.distributed call counts as waiting; chosen.
@@ -173,7 +173,9 @@ class HeartbeatWriter:
         return Heartbeat(state="waiting", operation=_describe_operation(entry.reason, entry.key), peers=peers)
 
     def _running_heartbeat(self, function: str) -> Heartbeat:
-        """Return the heartbeat outside recorded waits, detecting unrecorded ones such as group creation.
+        """Return the status of a rank that has logged no wait: running, or waiting if it is stuck in communication.
+
+        Some blocking calls, such as process group creation, are not logged.
 
         Args:
             function: The `torch.distributed` function that the main thread is in, or "".

@@ -34,7 +34,7 @@ _MIN_NEW_STACK_HASHES = 2  # A single new state could be a rare state of a stuck
 _MAX_STACK_HASHES = 10_000
 _MAX_DISPATCH_DEPTH = 16  # Frames searched for `__torch_dispatch__`; chosen.
 _TENSOR_READ_METHODS = ("all", "allclose", "any", "equal", "item", "max", "mean", "min", "norm", "sum", "tolist")
-"""Methods used to poll a tensor's value. Samples always land on them, since they release the GIL."""
+"""Tensor methods that busy-wait loops use to poll a value. Stack samples land on them, since they release the GIL."""
 _ARGUMENT_OPCODES = ("CACHE", "KW_NAMES", "LOAD_CONST", "LOAD_FAST", "LOAD_GLOBAL", "LOAD_NAME", "PRECALL", "PUSH_NULL")
 """Opcodes that load simple arguments between a function's name and its call."""
 _CONDITION_OPCODES = ("BINARY_SUBSCR", "COMPARE_OP", "POP_JUMP", "TO_BOOL", "UNARY_NOT")
@@ -64,7 +64,7 @@ class LivenessProbe:
         self.reset()
 
     def reset(self) -> None:
-        """Reset the probe because the thread made progress or is waiting for other ranks."""
+        """Restart hang detection, because the watched thread made progress or is waiting for other ranks."""
         self.last_active, self.spinning, self.in_same_syscall = time.monotonic(), False, False
         self._states: set[int] = set()
         self._sleep: int | None = None
@@ -120,7 +120,7 @@ class LivenessProbe:
         return cpu_time - before > _BUSY_CPU_FRACTION * available_time
 
     def _sample_stack_hashes(self) -> tuple[list[int], bool]:
-        """Return several stack hashes taken in quick succession, and whether the thread is only in Python.
+        """Return several hashes of the watched thread's call stack, and whether it runs Python rather than native code.
 
         The flag is true if any sample is between bytecodes, or if all are value reads. Long native calls match neither,
         because they release the GIL on entry.
@@ -137,7 +137,7 @@ class LivenessProbe:
 
 
 ExecutionPoint = Literal["between", "reads", "inside"]
-"""A sampled thread's position: between bytecodes, reading a value, or inside other native code."""
+"""The activity of a thread when its stack is sampled: running Python, reading a tensor value, or other native code."""
 
 
 def is_polling_tensor_value(thread: int) -> bool:
@@ -154,7 +154,7 @@ def is_polling_tensor_value(thread: int) -> bool:
 
 
 def _warm_bytecode_cache(thread: int) -> None:
-    """Analyze the current function's bytecode, which is slow, without holding its frame."""
+    """Cache the slow bytecode analysis of the function that `thread` is running, before its stack is sampled."""
     frame = _skip_dispatch_frames(sys._current_frames().get(thread))
     if frame is not None:
         code = frame.f_code
@@ -163,7 +163,7 @@ def _warm_bytecode_cache(thread: int) -> None:
 
 
 def _sample_thread(thread: int) -> tuple[int, ExecutionPoint]:
-    """Return a thread's stack hash and execution point.
+    """Return a hash of a thread's call stack, and whether it is in Python, reading a value or in native code.
 
     The frame is released before other threads run. It would keep locals alive, and autograd copies a gradient that has
     other references.
@@ -197,7 +197,7 @@ def _execution_point(frame: FrameType | None) -> ExecutionPoint:
 
 @lru_cache(maxsize=1024)
 def _value_read_bytecode_offsets(code: CodeType) -> frozenset[int]:
-    """Return the bytecode offsets that test, compare, index or call one of `_TENSOR_READ_METHODS`."""
+    """Return the bytecode offsets at which `code` may poll a tensor: tests, comparisons, indexing, `item()` etc."""
     offsets, called = set(), ""
     for instruction in dis.get_instructions(code):
         name = instruction.opname

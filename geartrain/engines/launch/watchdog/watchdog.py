@@ -153,7 +153,7 @@ class Watchdog:
         )
         is_stuck = spinning or "waits" in conditions or {"hangs", "finished"} <= conditions
         if stopped or (all(stalled) and is_stuck):
-            self._abort(observations)
+            self._abort_hung_ranks(observations)
         elif all(stalled) and "hangs" in conditions:
             rank = next(rank for rank, observation in enumerate(observations) if observation.condition == "hangs")
             self._warn_once(
@@ -168,7 +168,7 @@ class Watchdog:
     def _rank_label(self, rank: int) -> str:
         return f"rank {rank} ({self._roles[rank]})"
 
-    def _abort(self, observations: Sequence[RankObservation]) -> None:
+    def _abort_hung_ranks(self, observations: Sequence[RankObservation]) -> None:
         verdict = diagnose_hang(observations, self._roles, self._timeout)
         if (
             verdict.rank is not None

@@ -26,7 +26,7 @@ _MAX_BUSY_INTERVALS = 64  # above this count, past intervals are dropped
 
 @dataclass(slots=True)
 class _GpuEngine:
-    """The busy time of one GPU engine, as sorted, disjoint (start, end) intervals.
+    """The busy time of one GPU execution unit, such as compute or copy, as sorted, disjoint (start, end) intervals.
 
     `preempted_seconds` is time lost to high-priority work, which is added to the next reservation.
     """
@@ -80,7 +80,7 @@ class _GpuEngine:
 
 
 StreamKey = tuple[int, int]
-"""(index of the device, number of the stream); number 0 is the device's default stream."""
+"""Identifies a CUDA stream as (device index, stream ID). ID 0 is the device's default stream."""
 
 
 class HostClock(Protocol):
@@ -138,7 +138,7 @@ class GpuTimeline:
         return end
 
     def end_time(self, stream: StreamKey | None = None) -> float:
-        """Return when a stream's queued work completes (at least now), as an event recorded there would."""
+        """Return the virtual time at which a stream finishes its queued work, or the current time if it is idle."""
         return max(self.host.now, self._end_times.get(self.current if stream is None else stream, 0.0))
 
     def wait(self, time: float, stream: StreamKey | None = None, cause: Any = None) -> None:

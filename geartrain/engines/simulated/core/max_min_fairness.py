@@ -1,4 +1,4 @@
-"""Max-min fair rates for given flows and links, in plain Python for a few flows and with arrays for many.
+"""Divides link bandwidth among network flows with max-min fairness, in pure Python or with NumPy.
 
     sum_f weight[f, l] * rate[f] <= capacity[l]                     for every link l
     rate[f] = max over flows of l, on some full link l of f         for every flow f (its bottleneck)
@@ -24,7 +24,7 @@ class RoutedFlow(Protocol):
 
     @property
     def weights(self) -> Sequence[float]:
-        """Load on each link relative to the flow's busiest link, so the largest weight is 1."""
+        """The bytes that the flow puts on each of its links, divided by the bytes on its busiest link."""
 
 
 def fair_rates(group: Sequence[RoutedFlow], capacities: Sequence[float]) -> list[float]:

@@ -24,10 +24,13 @@ import numpy as np
 from geartrain.engines.simulated.core.max_min_fairness import fair_rates, fair_rates_vectorized
 
 _MAX_FLOW_LINK_PAIRS_WITHOUT_NUMPY = 96
-"""Most (flow, link) pairs to solve in pure Python. Measured: 64 to 128 perform equally."""
+"""Largest number of (flow, link) pairs for which bandwidth shares are computed in pure Python instead of NumPy.
+
+Limits from 64 to 128 were measured to perform equally.
+"""
 
 _MAX_LINKS_FOR_PARTIAL_SOLVE = 96
-"""Limit on the links of new network flows up to which only affected flows are recomputed (heuristic)."""
+"""If new transfers use more links than this, the bandwidth shares of all transfers are recomputed (heuristic)."""
 
 _RATE_RTOL = 1e-12
 """Relative tolerance for treating a rate as unchanged; summation order affects the last bits."""
@@ -127,7 +130,7 @@ class FluidNetwork:
     def start(
         self, now: float, size: float, usage: Sequence[int] | Mapping[int, float], done: Callable[[float], None]
     ) -> Flow:
-        """Starts a flow.
+        """Start a transfer (flow) of `size` bytes over the given links.
 
         Args:
             now: seconds on the virtual clock; not before any earlier call, not after `next_event`.
@@ -222,7 +225,7 @@ class FluidNetwork:
                 self.link_busy[link] += self._now - self._busy_since[link]
 
     def _recompute_flow_rates(self) -> None:
-        """Recompute the rates of all flows reachable from the changed links."""
+        """Recompute the bandwidth shares of all transfers affected by links whose traffic or capacity changed."""
         groups = self._affected_flow_components()
         if groups is None:
             # Solve all flows: finding a large component costs more than the vectorized solve.
@@ -239,7 +242,10 @@ class FluidNetwork:
             self._set_flow_rate(flow, rate)
 
     def _affected_flow_components(self) -> list[list[Flow]] | None:
-        """Return the connected components of flows on the changed links, or None if one is large."""
+        """Group the transfers whose bandwidth may have changed into sets that are connected by shared links.
+
+        Return None if a set is too large to solve in pure Python.
+        """
         seen: set[int] = set()
         groups = []
         for link in self._dirty_links:
@@ -251,7 +257,7 @@ class FluidNetwork:
         return groups
 
     def _stable_rate_threshold(self) -> float:
-        """Return a threshold such that all flows with a lower rate keep their rate.
+        """Return the rate in bytes/s below which transfers are unaffected by those that just started or ended.
 
         Progressive filling proceeds identically before and after the change up to the rate of the slowest flow that
         started or ended, because none of that flow's links is saturated until then. A new flow freezes when its first
@@ -263,7 +269,7 @@ class FluidNetwork:
         return min(self._min_ended_rate, min(map(self._saturation_rate, links), default=math.inf))
 
     def _saturation_rate(self, link: int) -> float:
-        """Return the rate at which new flows saturate a link if existing flows stop at their old rates."""
+        """Return the bytes/s that a new transfer can get on `link` if no existing transfer exceeds its current rate."""
         link_flows = sorted((flow.rate or math.inf, weight) for flow, weight in self._flows_by_link[link].values())
         demand = sum(weight for _, weight in link_flows)
         capacity_left = self._capacities[link]
@@ -275,7 +281,7 @@ class FluidNetwork:
         return 0.0  # only rounding leads here
 
     def _connected_flows(self, start: int, seen: set[int]) -> list[Flow] | None:
-        """Return the flows reachable from a link in discovery order, or None if there are too many."""
+        """Return the transfers connected to link `start` through shared links, or None if too many for pure Python."""
         group: dict[int, Flow] = {}
         pairs = 0
         frontier = [start]
@@ -318,7 +324,10 @@ class FluidNetwork:
 
 
 class _FlowTable:
-    """The flows as arrays: `counts[i]` consecutive (link, weight) pairs for each flow i, in start order."""
+    """Stores the active network transfers (flows) in NumPy arrays, to compute their bandwidth shares together.
+
+    Flow i, in start order, has `counts[i]` consecutive (link, weight) pairs.
+    """
 
     def __init__(self, capacities: Sequence[float]) -> None:
         self._capacities = np.array(capacities, dtype=np.float64)
@@ -335,13 +344,13 @@ class _FlowTable:
         self._capacities[link] = capacity
 
     def remove(self, flow: Flow) -> None:
-        """Mark a finished flow as dead. Do nothing if it is not in the table."""
+        """Mark a finished network transfer for removal from the arrays, if they contain it."""
         if flow.slot >= 0:
             self._alive[flow.slot] = False
             self._num_dead += 1
 
     def sync_flows(self, active: dict[int, Flow]) -> None:
-        """Add newly started flows, and compact the table once over a quarter of its flows are dead."""
+        """Add newly started transfers to the arrays, and drop finished ones once they exceed a quarter of all."""
         if 4 * self._num_dead > len(self._flows):
             self._compact()
         new_flows = []
@@ -354,7 +363,10 @@ class _FlowTable:
             self._append(new_flows[::-1])
 
     def changed_rates(self, stable_threshold: float) -> list[tuple[Flow, float]]:
-        """Return (flow, new rate) for each changed flow. Rates below `stable_threshold` stay fixed."""
+        """Recompute bandwidth shares and return (flow, new bytes/s) for each transfer whose rate changed.
+
+        Rates below `stable_threshold` are known to be unaffected and are not recomputed.
+        """
         stable = self._alive & (self.rates > 0) & (self.rates < stable_threshold * (1 - _PARTIAL_SOLVE_RTOL))
         rows = np.flatnonzero(self._alive & ~stable)
         capacities = self._capacities

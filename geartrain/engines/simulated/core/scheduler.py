@@ -27,24 +27,24 @@ from geartrain.engines.simulated.core.network import FluidNetwork
 HANG_TIMEOUT = 30
 """Wall-clock seconds without a thread switch or CPU use before a run is aborted (heuristic)."""
 EXTERNAL_THREAD_TIMEOUT = 5.0
-"""Wall-clock seconds to wait for idle threads outside the simulation (heuristic)."""
+"""Wall-clock seconds to wait for input from idle, unsimulated threads before reporting a deadlock (heuristic)."""
 EXTERNAL_POLL_INTERVAL = 0.1
 """Wall-clock seconds between polls for threads outside the simulation (heuristic)."""
 MIN_BUSY_CPU_SECONDS = 0.01
 """CPU seconds that distinguish a busy rank from a blocked one, even on a loaded host (heuristic)."""
 FAILED_POLL_SECONDS = 1e-6
-"""Virtual seconds that an unsuccessful poll takes (heuristic)."""
+"""Virtual seconds that it takes to poll an unfinished operation, so that polling loops advance time (heuristic)."""
 POLLS_BEFORE_CLOCK_SKIP = 64
-"""Number of consecutive polls after which the clock skips to the next event."""
+"""Number of consecutive unsuccessful polls after which a thread's virtual clock skips to the next simulation event."""
 MAX_POLLS_BEFORE_DEADLOCK = 4 * POLLS_BEFORE_CLOCK_SKIP
 """Number of consecutive polls that count as a deadlock when no event is pending (heuristic)."""
 MAX_POLLS_WITH_TIMEOUT = 10_000
-"""Poll limit for loops that also read the clock (heuristic).
+"""Number of unsuccessful polls that count as a deadlock in a loop that also reads the clock (heuristic).
 
 Such a loop may time out by itself, so virtual time advances in growing increments.
 """
 MAX_ZERO_COST_CLOCK_READS = 10_000
-"""Number of `ctx.clock` reads at one instant after which reads start to take time (heuristic)."""
+"""Number of clock reads at one virtual instant after which reads take time, so that busy-waits end (heuristic)."""
 
 
 ErrorFactory = Callable[[BaseException | None, "SimThread | None"], BaseException]
@@ -135,7 +135,7 @@ class SimThread:
         self.calls = 0
         self.polls = 0  # unsuccessful polls since it last computed or waited
         self.polls_at_last_read = -POLLS_BEFORE_CLOCK_SKIP
-        self.read_time, self.reads = -1.0, 0  # time of the last `local_time` call, and calls at that time
+        self.read_time, self.reads = -1.0, 0  # time of the last `thread_time` call, and calls at that time
         self.waits_for: SimEvent | None = None
         self.ended = SimEvent(f"the end of background task {name!r} of rank {rank}")
         self.error: BaseException | None = None
@@ -332,7 +332,7 @@ class Scheduler:
             thread.polls = 0
 
     def run_earlier_events(self) -> SimThread:
-        """Run all events that precede the calling thread's clock, and return the thread."""
+        """Let the rest of the simulation catch up to the calling thread's virtual time, and return that thread."""
         if self.stopping:
             raise SimulationStopped
         thread = self.current_thread()
@@ -449,7 +449,7 @@ class Scheduler:
         return thread.now
 
     def count_failed_poll(self, description: str) -> None:
-        """Count an unsuccessful poll, which takes no time unless it is repeated many times."""
+        """Count a poll of an unfinished operation. After many in a row, advance virtual time so that it can finish."""
         thread = self.current_thread()
         thread.polls += 1
         if thread.polls > POLLS_BEFORE_CLOCK_SKIP:
@@ -506,7 +506,7 @@ class Scheduler:
             self._external_waiters.remove(entry)
             self._enqueue_thread(max(self.now, entry[0].now), entry[0])
 
-    def _block_on_external(self) -> bool:
+    def _wait_for_external_input(self) -> bool:
         """Wait in real time for external input when no event is pending. Return False on timeout."""
         if not self._external_waiters and all(thread.single_threaded for thread in self.threads):
             return False
@@ -545,7 +545,7 @@ class Scheduler:
                 and self._next_passive_time <= network.next_event()
                 and self._has_pending_events()
             ):
-                self._run_passive_timer()
+                self._run_rank_independent_timer()
                 continue
             if when > self.now:
                 transfer = network.next_event()
@@ -554,7 +554,7 @@ class Scheduler:
                     network.advance(transfer)
                     continue
             if not queue:
-                if self._block_on_external():
+                if self._wait_for_external_input():
                     continue
                 self._fail(None, None)
                 return None
@@ -572,7 +572,7 @@ class Scheduler:
         """Return whether any simulation event is pending, ignoring rank-independent timers such as injected faults."""
         return bool(self._queue) or self.network.next_event() < inf
 
-    def _run_passive_timer(self) -> None:
+    def _run_rank_independent_timer(self) -> None:
         when, _, callback = heapq.heappop(self._passive_timers)
         self._next_passive_time = self._passive_timers[0][0] if self._passive_timers else inf
         self.now = max(self.now, when)
@@ -602,7 +602,7 @@ class Scheduler:
 
 
 def _clock_read_seconds(reads: int) -> float:
-    """Return the virtual seconds of one clock read: tiny at first, more after many consecutive reads."""
+    """Return the virtual seconds that reading the clock takes. This grows with `reads`, so that busy-waits end soon."""
     return FAILED_POLL_SECONDS / 10 * 2.0 ** min(max(0, reads - POLLS_BEFORE_CLOCK_SKIP), 14)
 
 

@@ -49,7 +49,7 @@ def flash_attention_backward(
     *,
     scale: Any = None,
 ) -> tuple[Tensor, ...]:
-    """Gradients of queries, keys and values."""
+    """Return flash attention's gradients for the queries, keys and values, computed on the CPU."""
     gradients: tuple[Tensor, ...] = _cpu_flash_attention_backward(
         grad, q, k, v, out, logsumexp, dropout, causal, scale=scale
     )

@@ -62,7 +62,7 @@ class DeviceTranslator:
         tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_TensorBase._make_wrapper_subclass))
         torch.as_tensor = self._with_device_translation(torch.as_tensor)
         namespace: Any = torch
-        namespace._has_compatible_shallow_copy_type = _can_set_data
+        namespace._has_compatible_shallow_copy_type = _can_assign_tensor_data
         group, key_of = torch_c._group_tensors_by_device_and_dtype, torch_c._dispatch_key_for_device
         torch_c._group_tensors_by_device_and_dtype = lambda *args: {
             (device and to_user_visible_device(device), dtype): tensors
@@ -128,7 +128,7 @@ def _patched_tensor_type(self: Tensor, dtype: Any = None, non_blocking: bool = F
     return _TensorBase.type(self, dtype, non_blocking=non_blocking, **kwargs)
 
 
-def _can_set_data(input: Tensor, from_: Tensor) -> bool:
+def _can_assign_tensor_data(input: Tensor, from_: Tensor) -> bool:
     """Return whether `input.data = from_` is allowed. As with CUDA, the devices may differ."""
     return type(input) in _PLAIN_TENSOR_TYPES and type(from_) in _PLAIN_TENSOR_TYPES and input.layout == from_.layout
 
@@ -157,7 +157,10 @@ class TorchDevicePatch:
         self._compile = torch.compile
 
     def install(self) -> None:
-        """Replace `torch.device` until the script calls `torch.compile`."""
+        """Replace `torch.device` with a version that reports the fake backend as "cuda".
+
+        The original is restored if the script calls `torch.compile` before it uses a GPU.
+        """
         namespace: Any = torch
         namespace.device = self._class
         namespace.compile = self._patched_compile

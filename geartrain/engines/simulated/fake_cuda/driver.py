@@ -78,7 +78,7 @@ class FakeCudaDriver:
             generators: One random number generator per device.
         """
         cuda: Any = torch.cuda
-        for name, function in self._c_bindings().items():
+        for name, function in self._fake_torch_c_bindings().items():
             setattr(torch_c, name, function)
         cuda._exchange_device, cuda._maybe_exchange_device = self._exchange_device, self._maybe_exchange_device
         cuda._lazy_init = self._wrap_lazy_init(cuda._lazy_init)
@@ -142,7 +142,7 @@ class FakeCudaDriver:
         self.streams.current = (index, self._current_streams.get(index, 0))
 
     def _set_device(self, index: int) -> None:
-        """`torch.cuda.set_device`, which initialises CUDA."""
+        """Select the current fake GPU and initialize CUDA, as `torch.cuda.set_device` does."""
         self.activate()
         torch.cuda.init()
         self._select_device(index)
@@ -154,7 +154,10 @@ class FakeCudaDriver:
         return previous
 
     def _maybe_exchange_device(self, index: int) -> int:
-        """Call `_exchange_device`. PyTorch tells the two functions apart by identity."""
+        """Select device `index` and return the previous device index.
+
+        This duplicates `_exchange_device` because PyTorch needs two distinct function objects.
+        """
         return self._exchange_device(index)
 
     def _current_stream(self, index: int) -> tuple[int, int, int]:
@@ -169,7 +172,7 @@ class FakeCudaDriver:
 
     # --- bindings ---
 
-    def _c_bindings(self) -> dict[str, Any]:
+    def _fake_torch_c_bindings(self) -> dict[str, Any]:
         """Return the fake `torch._C` bindings by name."""
         device_stats = self.memory.device_stats
         return {

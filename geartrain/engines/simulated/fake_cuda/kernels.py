@@ -139,7 +139,7 @@ class FakeCudaKernels:
     # --- arguments and results ----------------------------------------------------------------------------------------
 
     def _to_cpu_arg(self, value: Any) -> Any:
-        """Convert an argument for the CPU kernel."""
+        """Convert an operator's fake CUDA argument to its CPU equivalent, so that the CPU kernel can run."""
         if isinstance(value, Tensor):
             return self._relabeler.cpu_view(value) if _device_index(value) >= 0 else value
         if isinstance(value, list | tuple):
@@ -149,7 +149,7 @@ class FakeCudaKernels:
         return value
 
     def _to_device_result(self, result: Any, index: int, returns_view: bool) -> Any:
-        """Relabel the result of a CPU kernel as being on device `index`."""
+        """Mark the tensors that a CPU kernel returned as being on fake GPU `index`, without copying them."""
         if isinstance(result, Tensor):
             if _device_index(result) >= 0:
                 return result  # a kernel may give the same tensor twice
@@ -178,7 +178,7 @@ class FakeCudaKernels:
     # --- kernel wrappers, by mutation behavior ---
 
     def _functional_kernel(self, call: KernelFn, returns_view: bool, check_devices: bool) -> KernelFn:
-        """Wrap an operator that returns new tensors or views."""
+        """Return a fake CUDA kernel that runs the CPU kernel of an operator that returns new tensors or views."""
         to_cpu_arg, to_device, cpu_view, output_device = (
             self._to_cpu_arg,
             self._to_device_result,
@@ -218,7 +218,7 @@ class FakeCudaKernels:
         return run
 
     def _inplace_kernel(self, call: KernelFn, check_devices: bool) -> KernelFn:
-        """Wrap an operator that mutates and returns its first argument."""
+        """Return a fake CUDA kernel that runs the CPU kernel of an in-place operator."""
         to_cpu_arg, cpu_view = self._to_cpu_arg, self._relabeler.cpu_view
 
         def run(target: Any, *args: Any, **kwargs: Any) -> Any:
@@ -259,7 +259,7 @@ class FakeCudaKernels:
         return run
 
     def _mutating_kernel(self, call: KernelFn, schema: Any) -> KernelFn:
-        """Wrap an operator that mutates several arguments or `out`, whatever it returns."""
+        """Return a fake CUDA kernel that runs the CPU kernel of an operator that mutates `out` or several arguments."""
         names = [a.name for a in schema.arguments]
         written = {a.name: a.alias_info.before_set for a in schema.arguments if a.alias_info and a.alias_info.is_write}
         outs = [a.name for a in schema.arguments if a.kwarg_only and a.name in written]

@@ -53,4 +53,7 @@ PATCHED_ATTRIBUTES = {
     "rng": {"torch": "Generator", "torch.random": "_manual_seed_impl"},
     "storages": {"torch.Tensor": "untyped_storage", "torch.UntypedStorage": "__new__ to device resize_"},
 }
-"""Space-separated attribute names or patterns, by the module of this package that sets them and by their owner."""
+"""The PyTorch attributes that fake CUDA replaces, as {patching module: {patched object: names}}.
+
+Names are separated by spaces and may contain wildcards.
+"""

@@ -44,7 +44,9 @@ _storage_of = torch_c.TensorBase.untyped_storage
 
 
 class PinnedMemoryPatches:
-    """Patches tensor factories, `pin_memory` and `is_pinned`; permanently once a GPU is used.
+    """Patches tensor factories, `pin_memory` and `is_pinned` to imitate pinned memory without a real GPU.
+
+    The patches cannot be undone once the script has used a fake GPU.
 
     Args:
         activate: Activates the fake GPUs, which in turn calls `install`.
@@ -69,7 +71,7 @@ class PinnedMemoryPatches:
         self._wrap_factories(self._wrap_factory_to_activate_gpu)
 
     def restore_factories(self) -> None:
-        """Restore PyTorch's tensor factories, for a script that compiles before it uses a GPU."""
+        """Undo the pinned memory patches of `torch.empty` etc. if a script calls `torch.compile` before using a GPU."""
         self._wrap_factories(lambda owner, name, factory: factory)
 
     def install(self) -> None:

@@ -37,7 +37,7 @@ class DeviceRelabeler:
         self._keys_offset = _find_dispatch_keys_offset(cpu_tensor)
         self._keys_xor_mask = _dispatch_key_bits(cpu_tensor) ^ _dispatch_key_bits(device_tensor)
         self._device_offset = _find_device_offset(cpu_tensor, device_tensor, self._keys_offset)
-        self._self_test()
+        self._check_relabeling_works()
 
     def mark_cuda(self, tensor: Tensor, index: int) -> Tensor:
         """Relabel a CPU tensor as being on device `index`, and return it."""
@@ -61,7 +61,7 @@ class DeviceRelabeler:
         _address_space_u64[(impl >> 3) + self._keys_offset] ^= self._keys_xor_mask
         return alias
 
-    def _self_test(self) -> None:
+    def _check_relabeling_works(self) -> None:
         sample = torch.arange(6.0).view(2, 3)
         keys = _dispatch_key_bits(sample)
         self.mark_cuda(sample, 3)

@@ -72,7 +72,7 @@ class FakeCudaGenerators:
         self.devices = tuple(DeviceGenerator(torch.device("cuda", index)) for index in range(count))
 
     def install(self) -> None:
-        """Patch `torch.Generator`, and make `torch.manual_seed` reconnect devices to the CPU generator."""
+        """Let `torch.Generator` accept "cuda", and make fake GPUs share the CPU RNG again after `torch.manual_seed`."""
         namespace: Any = torch
         namespace.Generator = _GeneratorMetaclass(
             "Generator", (), {"__module__": "torch", "__doc__": _OriginalGenerator.__doc__}
@@ -88,7 +88,7 @@ class FakeCudaGenerators:
         namespace.random._manual_seed_impl = seed_all
 
     def wrap_random_kernel(self, kernel: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a random kernel to use the current device's generator if that is independent."""
+        """Wrap a random operator to use the current fake GPU's own RNG if it was seeded separately from the CPU's."""
 
         def run(*args: Any, **kwargs: Any) -> Any:
             requested = kwargs.get("generator")

@@ -8,7 +8,9 @@ from geartrain.common.platforms import IS_LINUX
 
 
 def read_sleep_marker(native_id: int, pid: int | None = None) -> str:
-    """Return a marker that stays constant while a thread sleeps, or "" if the thread is runnable.
+    """Return a snapshot of a sleeping thread's scheduler statistics, or "" if the thread is runnable.
+
+    Two equal snapshots mean that the thread stayed blocked in between.
 
     One sample is not conclusive, since a busy thread also sleeps while another holds the GIL.
     """

@@ -61,7 +61,7 @@ class _ProcessState:
 
 
 def set_rank_setup(setup: RankSetup) -> None:
-    """Mark this process as the rank that `setup` describes."""
+    """Store the rank, placement and seed with which this process takes part in the simulation."""
     _ProcessState.setup, _ProcessState.context = setup, None
 
 
@@ -198,7 +198,7 @@ class _RemoteTrace:
 
 
 class _RemoteQueue(Queue):
-    """A queue whose items stay in this process, while the scheduler tracks their IDs and timing."""
+    """A queue between a simulated rank's threads. Items stay local, and the scheduler decides when they arrive."""
 
     def __init__(self) -> None:
         self._remote = _RemoteObject("queue")
@@ -217,7 +217,7 @@ class _RemoteQueue(Queue):
 
 
 class _RemoteBackgroundTask(BackgroundTask):
-    """A thread that is serialized with the rank's other threads and signals its end through a queue."""
+    """A background thread of a simulated rank's process that never runs concurrently with the rank's other threads."""
 
     def __init__(self, notifier: _RemoteObject, fn: Callable[[], None], name: str, daemon: bool) -> None:
         self.name = name

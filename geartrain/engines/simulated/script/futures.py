@@ -60,7 +60,10 @@ class _FutureWatcher:
         self.thread: threading.Thread | None = None
 
     def watch(self) -> None:
-        """Resolve the futures of threads that slept between two checks without a pending request."""
+        """Keep checking for threads that are blocked on a future in native code, and resolve their futures.
+
+        A thread counts as blocked if it slept between two checks and is not awaiting a reply from the scheduler.
+        """
         previous_markers: dict[int, str] = {}
         while True:
             real_sleep(BLOCKED_CHECK_SECONDS)

@@ -39,7 +39,7 @@ class GpuClient(Protocol):
 
 
 class SimulatedGpu:
-    """Charges the time of a rank's GPU operators to its streams.
+    """Simulates GPU timing for one rank by queuing each operator's estimated duration on its CUDA stream.
 
     Args:
         client: Scheduler client of the rank's main thread.
@@ -81,7 +81,7 @@ class SimulatedGpu:
             self._mode.suspended = True
 
     def on_op(self, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
-        """Charge an operator that has just run to the current stream."""
+        """Queue the estimated duration of an operator that has just run on the current simulated CUDA stream."""
         if compute_accounting.is_charging_paused():
             return
         op_cost = self._costs(op, args, kwargs, result)
@@ -128,7 +128,7 @@ class SimulatedGpu:
 
     @contextmanager
     def use_stream_time(self) -> Iterator[None]:
-        """Timestamp requests with the end time of the current stream, without blocking the host."""
+        """Within this context, start communication when the current CUDA stream finishes, without blocking the host."""
         thread = self._get_client().sim_thread
         now, thread.now = thread.now, self.streams.end_time()
         try:
@@ -147,7 +147,7 @@ class SimulatedGpu:
             self.streams.block_until(until)
 
     def finish(self) -> str:
-        """Wait for the GPU at program exit. Return the fake CUDA notice, or "" if no GPU was used."""
+        """Wait for the simulated GPU at program exit. Return a note saying which GPU was simulated, or "" if unused."""
         self.streams.synchronize()
         return str(self.report) if self.report.gpu_used else ""
 

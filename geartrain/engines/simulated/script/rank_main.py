@@ -246,7 +246,7 @@ def _reject_multiprocessing_spawn(rank: int) -> None:
 
 
 def install_compile_hooks(clock: ScriptClock | None) -> None:
-    """Install the `torch.compile` hooks in this rank's process.
+    """Patch `torch.compile` in this rank's process, so that compilation does not advance the virtual clock.
 
     Args:
         clock: The rank's virtual clock, or None if it uses real time.

@@ -1,4 +1,4 @@
-"""Forks the rank processes of a script, starts a proxy for each, and terminates them at the end."""
+"""Forks one process per rank of a simulated script, connects them to the scheduler, and terminates them at the end."""
 
 from __future__ import annotations
 
@@ -128,7 +128,10 @@ class StoppedRankDetector:
         self._stopped_since: dict[int, float] = {}
 
     def check(self, cpu_time: Callable[[], float]) -> float:
-        """Return `cpu_time()`, or wall time while a rank is stopped, so that the script is not blamed for idling."""
+        """Abort the run if a rank stays suspended by a signal, and return a progress measure for hang detection.
+
+        The measure is `cpu_time()`, or wall time while a rank is suspended, so that this is not reported as a hang.
+        """
         now = time.monotonic()
         stopped = [process.rank for process in self._processes if is_stopped(process.child.pid)]
         self._stopped_since = {rank: self._stopped_since.get(rank, now) for rank in stopped}
@@ -270,7 +273,7 @@ def _start_proxies(
     detector: DesyncDetector,
     process: ForkedRank,
 ) -> RankProxyState:
-    """Start a proxy for a rank's main thread, and for each thread that connects later."""
+    """Start a scheduler-side thread that serves the requests of a rank's main thread, and one per later thread."""
     state = RankState(process.rank, RankLog(process.rank, "worker"))
     fabric.ranks.append(state)
 

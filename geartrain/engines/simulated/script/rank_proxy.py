@@ -39,16 +39,16 @@ from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp
 
 REQUEST_WAIT_SECONDS = 0.02
-"""Wall-clock seconds without a request after which a rank's thread may be blocked on another (heuristic)."""
+"""Wall-clock seconds to wait for a rank's next request before checking whether its thread is blocked (heuristic)."""
 
 
 class RankDisconnected(Exception):
-    """Raised when a rank's process or one of its threads exits without notifying its proxy."""
+    """Raised when a simulated rank's process or one of its threads exits without notifying the scheduler."""
 
 
 @dataclass(eq=False)
 class RankProxyState:
-    """State shared by the proxies of all threads of one rank.
+    """The scheduler's state for one rank process, shared by the proxy threads that serve the rank's requests.
 
     Attributes:
         fabric, memory, store: The run's simulation state, shared memory and key-value store.
@@ -86,7 +86,7 @@ class RankProxyState:
     serialize_threads: bool = False
 
     def accept_thread_connection(self) -> None:
-        """Accept the connection of a new thread and start its proxy."""
+        """Accept the connection of a rank's new thread, and start a proxy thread that serves its requests."""
         data, descriptors, _, _ = socket.recv_fds(self.thread_socket, 1 << 12, 1)
         if descriptors:
             thread_info = NewThreadInfo(*pickle.loads(data))
@@ -96,7 +96,7 @@ class RankProxyState:
 
 
 class RankProxy:
-    """Executes the requests of one thread of a rank process.
+    """Executes, in the scheduler's process, the communication and other requests of one thread of a simulated rank.
 
     Args:
         state: State shared by the rank's proxies.
@@ -145,7 +145,10 @@ class RankProxy:
     # --- connection ---
 
     def _receive_request(self) -> RankRequest:
-        """Return a rank thread's next request, yielding only if it may be blocked on another thread of its rank."""
+        """Wait for the next request from the rank's thread and return it.
+
+        If that thread is blocked, possibly on another thread of its rank, other simulated threads run meanwhile.
+        """
         own_fd, sleep_marker = self._connection.fileno(), ""
         while True:
             wait = (
@@ -215,7 +218,7 @@ class RankProxy:
         call.deliver_outputs = results.__setitem__
         self._state.results[work_id] = results
         handle = self._state.groups[group]
-        work = self._state.works[work_id] = handle.launch(call, _forward_unsupported)
+        work = self._state.works[work_id] = handle.launch(call, _raise_forwarding_unsupported)
         self._state.ops[work_id] = work.op
         group_state, sequence = handle.group_state, handle.sequence - 1
         description, call_site = (
@@ -243,7 +246,7 @@ class RankProxy:
         return [borrow_tensor(self._state.memory, ref, self._state.freed_offsets) for ref in packed]
 
     def do_wait(self, work_id: int, timeout: float | None, log_blocked: bool) -> None:
-        """Wait for an operation. Set `log_blocked` if the rank computes nothing in the meantime."""
+        """Wait for a communication operation on the rank's behalf, and log the wait as idle time if `log_blocked`."""
         work, sim_thread = self._state.works[work_id], self._sim_thread
 
         def reply_early(now: float) -> None:
@@ -282,7 +285,7 @@ class RankProxy:
         self._reply(self._work_result(work_id) if done else None)
 
     def _work_result(self, work_id: int) -> WorkResult:
-        """Return an operation's result, and release the operation if it has no outputs."""
+        """Return the result of a finished communication operation, and drop its handle if it has no output tensors."""
         state = self._state
         source, ended = state.works[work_id].source, state.works[work_id].end_time
         result_refs = {
@@ -306,10 +309,10 @@ class RankProxy:
         self._reply_with_result_of(lambda: self._state.remote_objects.call(object_id, method, arguments))
 
     def do_begin(self) -> None:
-        """Do nothing. The reply tells a background task that it has been scheduled."""
+        """Handle a background task's first request, whose empty reply tells the task that it may start running."""
 
     def do_expect_external_waits(self) -> None:
-        """Record that the rank may from now on block on other ranks without sending a request."""
+        """Record that the rank may block on other ranks outside the simulator, as in `torch.distributed.rpc` calls."""
         self._state.num_threads += 1
 
     def do_sleep(self, seconds: float) -> None:
@@ -322,7 +325,7 @@ class RankProxy:
         self._state.write_output(stream, text)
 
     def do_end(self, notes: Sequence[str] = ()) -> None:
-        """Mark the rank's program as finished and add its `notes` to the run's caveats."""
+        """Mark the rank's program as finished, and add its `notes` to the warnings reported with the results."""
         self._ended = True
         self._fabric.notes += [note for note in notes if note and note not in self._fabric.notes]
 
@@ -330,5 +333,5 @@ class RankProxy:
         raise error
 
 
-def _forward_unsupported(group: Any) -> Any:
+def _raise_forwarding_unsupported(group: Any) -> Any:
     raise AssertionError("a simulated group forwards nothing")

@@ -15,7 +15,7 @@ from geartrain.training.core.datagrams import Packets
 
 
 class RemoteObjectTable:
-    """The remote objects of one rank, keyed by IDs that the rank assigns.
+    """Holds the queues, logs and other objects in the scheduler's process that a rank's process calls by ID.
 
     Args:
         fabric: Shared simulation state.
@@ -34,18 +34,18 @@ class RemoteObjectTable:
         }
 
     def create(self, object_id: int, kind: str, arguments: Sequence[Any]) -> None:
-        """Create an object of the given kind under `object_id`."""
+        """Create a simulator object, such as a "queue" or "log", that the rank's process can call by `object_id`."""
         self._objects[object_id] = self._factories[kind](*arguments)
 
     def call(self, object_id: int, method: str, arguments: Sequence[Any]) -> Any:
-        """Call a method of an object in the calling simulated thread."""
+        """Call `method` of the simulator object `object_id` on behalf of a rank's process, and return the result."""
         return getattr(self._objects[object_id], method)(*arguments)
 
 
 class RemoteNotifier:
-    """Remote interface to `ReadyNotifier`.
+    """Lets the threads of a rank's process wait, in virtual time, until a queue or background task may be ready.
 
-    A waiter passes the version it last saw, because other threads may run between its calls.
+    A waiter passes the notification count it last saw, because other threads may run between its calls.
     """
 
     def __init__(self, notifier: ReadyNotifier) -> None:
@@ -66,7 +66,7 @@ class RemoteNotifier:
 
 
 class RemoteDatagramEndpoint:
-    """Remote interface to `DatagramEndpoint`, with `operation` split into `begin` and `end` calls."""
+    """Sends and receives simulated datagrams in the scheduler's process on behalf of a rank's process."""
 
     def __init__(self, datagrams: SimulatedDatagrams) -> None:
         self._datagrams = datagrams
@@ -113,5 +113,5 @@ class RemoteRankLog:
         return self._state.log
 
     def link_bytes(self) -> dict[str, float]:
-        """See `ControlPlane.link_bytes`."""
+        """Return the bytes carried so far by each simulated network link, by link name."""
         return self._fabric.link_bytes()

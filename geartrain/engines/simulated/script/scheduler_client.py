@@ -40,7 +40,7 @@ MAX_STACK_FRAMES = 3
 
 
 class RankRequest(NamedTuple):
-    """A request from a rank to its proxy in the scheduler's process.
+    """A request, such as a collective or a wait, from a simulated rank's process to the scheduler's process.
 
     Attributes:
         expects_reply: Whether the rank waits for a reply.
@@ -207,7 +207,7 @@ _thread_count = _ThreadCount()
 
 
 def register_internal_thread() -> None:
-    """Count a new internal thread that sends no requests on its own."""
+    """Count a new helper thread of the simulator, so that it is not mistaken for a thread of the user's script."""
     _thread_count.internal += 1
 
 
@@ -243,17 +243,20 @@ def set_main_client(client: SchedulerClient) -> None:
 
 
 def main_thread_client() -> SchedulerClient | None:
-    """Return the main thread's client, or None if this process is not a simulated rank."""
+    """Return the main thread's connection to the scheduler, or None if this process is not a simulated rank."""
     return _main_clients[0] if _main_clients else None
 
 
 def thread_client() -> SchedulerClient | None:
-    """Return the calling thread's client, or None if it has not connected."""
+    """Return the calling thread's connection to the simulation's scheduler, or None if it has none."""
     return _thread_local.client
 
 
 def get_client() -> SchedulerClient:
-    """Return the calling thread's client, connecting it as a free-running daemon thread if needed."""
+    """Return the calling thread's connection to the simulation's scheduler, opening one if needed.
+
+    A thread connected here counts as a daemon and may run concurrently with the rank's other threads.
+    """
     return _thread_local.client or connect_thread(threading.current_thread().name, daemon=True, serialized=False)
 
 
@@ -273,7 +276,7 @@ def connect_thread(name: str, *, daemon: bool, serialized: bool, now: float | No
 
 
 def _reset_after_fork() -> None:
-    """Clear the clients after a fork, since a rank's child process is not a rank."""
+    """Forget the inherited scheduler connections after a fork, since a rank's child process is not a rank."""
     _main_clients.clear()
     _thread_local.client = None
 

@@ -154,7 +154,10 @@ class MemoryBlockLease:
 
 
 def borrow_tensor(memory: SharedMemory, packed: SharedTensorRef | SharedSparseRef, freed_offsets: list[int]) -> Tensor:
-    """Return a view of a rank's tensor. When it is deleted, its blocks go to `freed_offsets`."""
+    """Return a view of a tensor that a rank put in shared memory.
+
+    When the view is deleted, its memory offsets are appended to `freed_offsets`, so that the rank can reuse them.
+    """
     tensor: Any = memory.view(packed)
     parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
     tensor.lent = [MemoryBlockLease(part.offset, freed_offsets) for part in parts if part.offset is not None]
@@ -165,7 +168,7 @@ def borrow_tensor(memory: SharedMemory, packed: SharedTensorRef | SharedSparseRe
 def to_shared_ref(tensor: Any, region: SharedMemoryRegion) -> SharedTensorRef | SharedSparseRef:
     """Return a tensor's shared memory reference, copying it into `region` if it has none."""
     if getattr(tensor, "packed", None) is None:
-        freed = _FreeOnAppend(region)
+        freed = _FreeMemoryOnAppendList(region)
         packed = region.store_tensor(tensor)
         parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
         tensor.lent = [MemoryBlockLease(part.offset, freed) for part in parts if part.offset is not None]
@@ -174,8 +177,8 @@ def to_shared_ref(tensor: Any, region: SharedMemoryRegion) -> SharedTensorRef | 
     return ref
 
 
-class _FreeOnAppend(list[int]):
-    """List substitute that frees every block offset appended to it."""
+class _FreeMemoryOnAppendList(list[int]):
+    """Stand-in for a list of freed offsets that immediately frees the shared memory block at each appended offset."""
 
     def __init__(self, region: SharedMemoryRegion) -> None:
         super().__init__()

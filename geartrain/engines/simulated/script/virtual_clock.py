@@ -71,7 +71,10 @@ class ScriptClock(threading.local):
     """
 
     READS_PER_BUSY_WAIT_CHECK = 1000
-    """Clock reads between busy-wait checks, and the free reads of a known busy-wait loop (heuristic)."""
+    """Number of clock reads between checks for a loop that busy-waits on the clock (heuristic).
+
+    In a loop already known to busy-wait, virtual time starts to advance after this many reads.
+    """
     READS_BEFORE_BUSY_WAIT: Mapping[bool, int] = {False: 100_000, True: 10_000_000}
     """Clock reads after which a loop counts as busy-waiting (heuristic).
 

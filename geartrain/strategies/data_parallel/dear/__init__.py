@@ -200,7 +200,10 @@ class DeAR(Strategy):
     def _bucket_comm_cost(
         self, numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
     ) -> _BucketCommCost:
-        """Estimate one group's reduce-scatter and all-gather. For "measured", take the faster estimate."""
+        """Estimate the time and traffic of one gradient bucket's reduce-scatter and all-gather.
+
+        With `exchange="measured"`, the faster of the backend's collectives and geartrain's ring is assumed.
+        """
         workers = placement.num_workers
         costs: dict[CollectiveImplementation, _BucketCommCost] = {}
         if self.exchange != "ring":

@@ -35,7 +35,7 @@ class DeARStepTime:
 
 @dataclass(frozen=True, kw_only=True)
 class DeARBucketTimes:
-    """Timings of the parameter groups, in forward order.
+    """Communication and optimizer times of DeAR's gradient buckets (groups of modules), in forward order.
 
     Attributes:
         layers: For each group, the layers that use its parameters; None for an unused parameter.
@@ -49,12 +49,12 @@ class DeARBucketTimes:
 
 
 def estimate_step_time(forward: Sequence[float], backward: Sequence[float], groups: DeARBucketTimes) -> DeARStepTime:
-    """Return the step time given by the recurrence in the module docstring.
+    """Estimate the step time when reduce-scatters overlap with backward and all-gathers with the next forward.
 
     Args:
         forward, backward: seconds of each layer, both in forward order.
     """
-    now, stalled = _estimate_forward(forward, groups)
+    now, stalled = _estimate_forward_and_stall_time(forward, groups)
     grad_ready_times = [0.0] * len(backward)
     for layer in reversed(range(len(backward))):
         now += backward[layer]
@@ -64,8 +64,11 @@ def estimate_step_time(forward: Sequence[float], backward: Sequence[float], grou
     return DeARStepTime(end, stalled + end - now)
 
 
-def _estimate_forward(forward: Sequence[float], groups: DeARBucketTimes) -> tuple[float, float]:
-    """Return the seconds from the first all-gather to the end of forward, and the seconds stalled."""
+def _estimate_forward_and_stall_time(forward: Sequence[float], groups: DeARBucketTimes) -> tuple[float, float]:
+    """Return the seconds of a forward pass that waits for gradient all-gathers, and the seconds spent waiting.
+
+    Time is counted from the start of the first all-gather.
+    """
     needed = [-1] * len(forward)
     for group, layers in enumerate(groups.layers):
         for layer in layers:

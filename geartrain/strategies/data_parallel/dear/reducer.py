@@ -1,8 +1,8 @@
 """DeAR's gradient reducer: reduce-scatter during backward, all-gather during the next forward.
 
-    on_grad_ready(p)     a group's reduce-scatter starts with its last gradient; the last group goes first
-    end_step       all reduce-scatters have ended; the all-gather of the first group starts
-    _update_through(g)   until g is updated: wait for an all-gather, start the next one, update the group
+    on_grad_ready(p)           a group's reduce-scatter starts with its last gradient; the last group goes first
+    end_step                   all reduce-scatters have ended; the all-gather of the first group starts
+    _update_buckets_up_to(g)   until g is updated: wait for an all-gather, start the next one, update the group
 
 On each worker, all reduce-scatters of a step end before its first all-gather starts, so one background task and one
 process group serve both.
@@ -39,19 +39,22 @@ from geartrain.training.core.buckets import (
 CollectiveImplementation = Literal["native", "ring"]
 DeARExchange = Literal["native", "ring", "measured"]
 
-_RING_TIME_RATIO = 0.95
-"""The ring is used if it takes less than this fraction of the native time (a chosen noise margin)."""
+_MAX_RING_TO_NATIVE_TIME_RATIO = 0.95
+"""Ring collectives replace the backend's if they take less than this fraction of its time.
+
+The margin is our choice, to allow for timing noise.
+"""
 
 
 def pick_faster_collective(seconds: Mapping[CollectiveImplementation, float]) -> CollectiveImplementation:
-    """Return the clearly faster implementation, or the native one if the times are close."""
+    """Return "ring" if geartrain's ring collectives are clearly faster than the backend's, else "native"."""
     if len(seconds) == 1:
         return next(iter(seconds))
-    return "ring" if seconds["ring"] < _RING_TIME_RATIO * seconds["native"] else "native"
+    return "ring" if seconds["ring"] < _MAX_RING_TO_NATIVE_TIME_RATIO * seconds["native"] else "native"
 
 
 def _make_collective_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
-    """Return a function from message bytes to the implementation to use, the same on all workers."""
+    """Return a function that picks ring or backend collectives by message size, identically on all workers."""
     if exchange != "measured":
         return lambda nbytes: exchange
     choice = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
@@ -81,7 +84,10 @@ def _ring_all_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
 
 @dataclass(frozen=True, eq=False)
 class _FusionGroup:
-    """Parameters that are communicated and updated together. `shard` is None for the in-place ring."""
+    """A bucket of parameters whose gradients are communicated and applied together.
+
+    `shard` is this rank's reduce-scatter output. It is None with ring collectives, which work in place on `flat`.
+    """
 
     gradients: Sequence[tuple[nn.Parameter, Tensor]]
     flat: Tensor
@@ -153,7 +159,7 @@ class DeARReducer:
     # --- layout -----------------------------------------------------------------------------------------------------
 
     def _build_groups(self) -> tuple[GradientBuckets, list[_FusionGroup]]:
-        """Put the parameters into groups, and their gradients into a bucket for each, the last group first."""
+        """Group the parameters of consecutive modules, and allocate a gradient bucket per group in backward order."""
         threshold = round(self.tuner.value) if self.tuner else self._bucket_size
         sizes = [sum(p.nbytes for p in owned) for owned in self._owned]
         kinds = [(owned[0].dtype, owned[0].device) for owned in self._owned]
@@ -196,7 +202,10 @@ class DeARReducer:
     # --- backward ---------------------------------------------------------------------------------------------------
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool = True) -> None:
-        """Handle a finished gradient. `last` is False in backward passes that only accumulate."""
+        """Record that a parameter's gradient is computed, and reduce-scatter its bucket once that is complete.
+
+        `last` is False in backward passes that only accumulate gradients.
+        """
         if not self._first_use.was_requested(parameter):
             raise RunError(self._stale_parameter_message(parameter), rank=self._ctx.rank)
         self._used.add(parameter)
@@ -230,24 +239,28 @@ class DeARReducer:
         self._queue.wait()
 
     def end_step(self, update_all: Callable[[], Any] | None = None) -> None:
-        """Start the first all-gather and defer the updates, or finish all of them and call `update_all`."""
+        """Wait for the gradient reduce-scatters, and defer the optimizer step to the next forward pass.
+
+        Only the first bucket's all-gather starts here. If the optimizer step `update_all` is given, nothing is
+        deferred: all gradients are all-gathered and it is called.
+        """
         self.wait()
         if update_all is None:
-            self._defer_updates()
+            self._defer_updates_to_next_forward()
         else:
-            self._gather_all()
+            self._all_gather_every_bucket()
             update_all()
         if self.tuner:
             self._tune_bucket_size(self.tuner)
 
-    def _gather_all(self) -> None:
+    def _all_gather_every_bucket(self) -> None:
         for group in self._groups:
             group.start_all_gather(self._queue)
             for parameter, gradient in group.gradients:
                 parameter.grad = gradient
         self.wait()
 
-    def _defer_updates(self) -> None:
+    def _defer_updates_to_next_forward(self) -> None:
         # Save the hyperparameters: a scheduler may change them before this step's deferred update runs.
         groups = self._optimizer.param_groups
         self._hyperparameters = [{key: _snapshot(value) for key, value in g.items() if key != "params"} for g in groups]
@@ -262,10 +275,10 @@ class DeARReducer:
             group, self._pending = self._pending, self._pending + 1
             if self._pending < len(self._groups):
                 self._groups[self._pending].start_all_gather(self._queue)
-            self._step_bucket(self._groups[group])
+            self._step_optimizer_for_bucket(self._groups[group])
 
-    def _step_bucket(self, group: _FusionGroup) -> None:
-        """Step the optimizer for one group, by hiding the gradients of all other parameters."""
+    def _step_optimizer_for_bucket(self, group: _FusionGroup) -> None:
+        """Step the optimizer for one parameter bucket, by hiding the gradients of all other parameters."""
         saved_grads = [(p, p.grad) for p in self.parameters if p.grad is not None]
         for parameter, _ in saved_grads:
             parameter.grad = None
@@ -285,7 +298,7 @@ class DeARReducer:
             parameter.grad = gradient
 
     def has_pending_update(self, parameter: nn.Parameter) -> bool:
-        """Return whether an update of this parameter is pending."""
+        """Return whether this parameter still awaits the optimizer update deferred from the previous step."""
         return self._group_of[parameter] >= self._pending
 
     def update_unused_buckets(self) -> None:
@@ -293,12 +306,12 @@ class DeARReducer:
         self._update_buckets_up_to(len(self._groups) - 1)
 
     def apply_pending_updates(self) -> None:
-        """Apply the update that is pending, between steps."""
+        """Apply now the optimizer updates that were deferred to the next forward pass. Call between steps."""
         self._last_step_time = None  # do not time the next step: it has no all-gather to wait for
         self._update_buckets_up_to(len(self._groups) - 1)
 
     def discard_pending_updates(self) -> None:
-        """Discard the pending updates, because other weights are being loaded."""
+        """Drop the optimizer updates deferred from the last step, because a checkpoint is being loaded."""
         self._queue.wait()
         self._last_step_time, self._pending = None, len(self._groups)
 

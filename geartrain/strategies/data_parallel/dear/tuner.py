@@ -26,12 +26,12 @@ from numpy.typing import NDArray
 
 from geartrain.common.errors import ConfigurationError
 
-_GRID_POINTS = 200
+_NUM_CANDIDATE_VALUES = 200
 """Number of candidate values from which Bayesian optimization chooses the next trial."""
 
 
 class BayesianTuner:
-    """Searches for the positive value that minimizes the observed step time.
+    """Tunes a positive option, such as the bucket size, by Bayesian optimization of the observed step time.
 
     Args:
         low, high: Bounds of the search.
@@ -44,9 +44,9 @@ class BayesianTuner:
         ConfigurationError: If scikit-learn is not installed.
 
     Example:
-        tuner = Tuner(1e6, 100e6, start=25e6)
-        if tuner.observe(seconds):           # after every step
-            tuner.use(tuner.proposal())      # the first worker's, where there are several
+        tuner = BayesianTuner(1e6, 100e6, start=25e6)
+        if tuner.observe(seconds):                       # after every step
+            tuner.set_current_value(tuner.propose())     # with several workers, use worker 0's proposal
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class BayesianTuner:
         self.done = False
 
     def observe(self, seconds: float) -> bool:
-        """Record a step time, and return whether the current trial is complete."""
+        """Record a step time, and return whether the value being tried has been timed for enough steps."""
         if self.done:
             return False
         self._seconds.append(seconds)
@@ -81,20 +81,20 @@ class BayesianTuner:
     def propose(self) -> float:
         """Return the next value to try, or the best value once all trials are done."""
         if len(self._tried) < self._trials:
-            return self._most_promising()
+            return self._maximize_expected_improvement()
         return min(self._tried, key=lambda trial: trial[1])[0]
 
     def set_current_value(self, value: float) -> None:
-        """Make a proposed value the current one."""
+        """Set the value of the tuned option, such as the bucket size, that the following steps run with."""
         self.value, self.done = value, len(self._tried) >= self._trials
 
-    def _most_promising(self) -> float:
+    def _maximize_expected_improvement(self) -> float:
         from sklearn.exceptions import ConvergenceWarning  # optional and slow to import
         from sklearn.gaussian_process import GaussianProcessRegressor
         from sklearn.gaussian_process.kernels import Matern
 
         process = GaussianProcessRegressor(Matern(0.2, (0.05, 2.0), nu=2.5), alpha=1e-4, normalize_y=True)
-        grid = np.linspace(0.0, 1.0, _GRID_POINTS)
+        grid = np.linspace(0.0, 1.0, _NUM_CANDIDATE_VALUES)
         points = np.array([self._normalize(value) for value, _ in self._tried])
         times = np.array([seconds for _, seconds in self._tried])
         with warnings.catch_warnings():

@@ -136,7 +136,7 @@ class ADPSGD(Strategy):
         step = compute.forward_backward + compute.update + copy_seconds + intra_node_seconds
         seconds = exchange_time(placement, leaders, workload.gradient_bytes, self.graph)
         min_step_time = 0.0 if self.steps_per_average is None else seconds / self.steps_per_average
-        for leader, exchanges in self._exchanges_per_step(leaders, max(step, min_step_time), seconds).items():
+        for leader, exchanges in self._model_exchanges_per_step(leaders, max(step, min_step_time), seconds).items():
             sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
         gap = mixing.spectral_gap(mixing.expected_pairwise_mixing_matrix(self.graph, len(leaders)))
         return Cost(
@@ -156,8 +156,11 @@ class ADPSGD(Strategy):
             ),
         )
 
-    def _exchanges_per_step(self, leaders: Sequence[int], step: float, seconds: float) -> dict[int, float]:
-        """Return, by leader rank, the expected number of exchanges started or answered per step."""
+    def _model_exchanges_per_step(self, leaders: Sequence[int], step: float, seconds: float) -> dict[int, float]:
+        """Return the expected number of pairwise model exchanges per step for each rank in `leaders`.
+
+        Both the exchanges that a rank starts and those that it answers count.
+        """
         partners = mixing.bipartite_partners(self.graph, len(leaders))
         counts = dict.fromkeys(leaders, 0.0)
         max_exchanges = inf if self.averages_per_step is None else self.averages_per_step
@@ -172,7 +175,10 @@ class ADPSGD(Strategy):
 def exchange_time(
     place: Placement, leaders: Sequence[int], nbytes: int, graph: mixing.PairwiseGossipGraphName = "random"
 ) -> float:
-    """Return the round-trip seconds 2 alpha + 2 S/B, averaged over all pairs; 0 if there are none."""
+    """Return the mean seconds that two neighboring workers need to swap models; 0 if there are no such pairs.
+
+    One swap takes 2 * (latency + `nbytes` / bandwidth).
+    """
     pairs = [
         (leaders[i], leaders[j])
         for i, peers in enumerate(mixing.bipartite_partners(graph, len(leaders)))
@@ -225,7 +231,7 @@ class _ADPSGDWorker(Worker):
         loss = self._backward.backward_into_buckets(self._buckets, batch)
         self._replica_group.all_reduce(self._buckets.flat_buffers)
         if self._replica_group.is_leader:
-            self._enforce_step_limit()
+            self._wait_if_averaging_overdue()
             with self._shared.locked() as flat:
                 self._update.apply()
                 copy_or_charge(self._snapshot, flat)
@@ -235,32 +241,35 @@ class _ADPSGDWorker(Worker):
             None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
         )
 
-    def _enforce_step_limit(self) -> None:
-        """Block after `steps_per_average` gradients without an average, unless no partner is left."""
+    def _wait_if_averaging_overdue(self) -> None:
+        """Wait for a model average with a peer if `steps_per_average` steps have passed without one.
+
+        Does not wait if all peers have failed.
+        """
         if self._step_limit is None or self._averager is None:
             return
-        self._poll_averages()
+        self._poll_completed_model_averages()
         while self._step_limit is not None and self._steps_since_average >= self._step_limit:
-            self._on_average(self._averager.averaged.get())
+            self._on_model_averaged(self._averager.averaged.get())
         self._steps_since_average += 1
 
-    def _poll_averages(self) -> None:
-        """Process the notifications of completed averages without blocking."""
+    def _poll_completed_model_averages(self) -> None:
+        """Check, without blocking, whether the background task has averaged the model with a peer."""
         while self._averager is not None and self._step_limit is not None and self._averager.averaged.ready():
-            self._on_average(self._averager.averaged.get())
+            self._on_model_averaged(self._averager.averaged.get())
 
-    def _on_average(self, item: str | None) -> None:
+    def _on_model_averaged(self, item: str | None) -> None:
         self._steps_since_average = 0
         if item == NO_PARTNERS:
             self._step_limit = None
 
     def pause(self) -> None:
-        """Lift the limit on exchanges, because other workers may be waiting to average with this one."""
+        """Let background model averaging run without limit while training is paused, so that no peer is blocked."""
         if self._averager is not None and self._step_limit is not None:
             self._averager.set_exchange_budget(inf)
 
-    def _quiesce(self) -> tuple[int, ...]:
-        """Wait until no exchange is in flight or can start. Return the surviving replica groups."""
+    def _pause_averaging_on_all_workers(self) -> tuple[int, ...]:
+        """Wait until background model averaging has stopped everywhere. Return the surviving replicas' indices."""
         leaders, device = self._replica_group.leaders, self._ctx.device
         if self._averager is None or leaders is None:
             return (0,)
@@ -269,11 +278,11 @@ class _ADPSGDWorker(Worker):
             find_survivors(leaders, device)
         self._averager.pause()
         alive = find_survivors(leaders, device)
-        self._poll_averages()
+        self._poll_completed_model_averages()
         return alive
 
     def state_dict(self) -> dict[str, Any]:
-        self._quiesce()
+        self._pause_averaging_on_all_workers()
         # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
         self._members.run_with_retry(lambda: dist.barrier(group=self._members.group))
         return {
@@ -295,8 +304,8 @@ class _ADPSGDWorker(Worker):
             self._averager.count = state["exchanges"]
 
     def finish(self) -> None:
-        """Replace the model with the mean over all surviving replica groups."""
-        alive = self._quiesce()
+        """At the end of training, replace the model with the mean of all replicas whose workers are still alive."""
+        alive = self._pause_averaging_on_all_workers()
         tensors = [self._snapshot, *float_buffers(self.model)]
         with self._shared.locked() as flat:
             copy_or_charge(self._snapshot, flat)

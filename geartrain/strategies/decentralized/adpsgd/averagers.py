@@ -27,7 +27,7 @@ from geartrain.training.core.context import BackgroundTask
 _REQUEST_TAG, _REPLY_TAG = 1, 2
 _STOP_COMMAND, _PAUSE_COMMAND = "stop", "pause"
 NO_PARTNERS = "alone"
-"""Notification that no partner is left to average with."""
+"""Message from the model-averaging task to the training loop, saying that all its peers are gone."""
 
 
 class SharedModel:
@@ -68,11 +68,11 @@ class PairAverager(ABC):
 
     @abstractmethod
     def set_exchange_budget(self, exchanges: float) -> None:
-        """Set the number of exchanges that may still be started."""
+        """Set how many more pairwise model averages the background task may start."""
 
     @abstractmethod
     def pause(self) -> None:
-        """Wait for the exchange that this averager started, and start no more until `set_exchange_budget` is called."""
+        """Finish the model average that this worker started, and start no more until `set_exchange_budget`."""
 
     @abstractmethod
     def stop(self) -> None:
@@ -139,7 +139,10 @@ class PassiveAverager(PairAverager):
         self._notify()
 
     def _watch_for_dead_peers(self) -> None:
-        """Wait for all requesters to die. No data is sent on this group, so a receive ends only by failing."""
+        """Block until all peers that may request a model average have exited, so that training stops waiting.
+
+        It receives on a process group on which nothing is ever sent, so a receive ends only when the connection fails.
+        """
         assert self._liveness_group is not None
         for requester in self._requesters:
             with suppress(*CONNECTION_ERRORS):

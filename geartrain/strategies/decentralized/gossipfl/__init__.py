@@ -130,7 +130,7 @@ class _GossipFLHooks(StepHooks):
         self._copy.unpack_parameters()
 
     def finish(self) -> None:
-        """Replace the model with the mean of all models."""
+        """At the end of training, replace this worker's model with the mean of all workers' models."""
         self._copy.pack_parameters()
         average_with_buffers(self._copy.flats, self._model, self._ctx.workers)
         self._copy.unpack_parameters()

@@ -31,20 +31,22 @@ from geartrain.training.core.context import Context
 ExchangeTimeMatrix = np.ndarray[Any, np.dtype[np.float64]]
 WorkerPairMask = np.ndarray[Any, np.dtype[np.bool_]]
 
-_RNG_STREAM, _NUM_TIMING_REPEATS = 4, 3
-_TIME_TOLERANCE = 1.1
-"""Exchange times within 10 % of each other count as equal (our choice)."""
+_PAIRING_RNG_STREAM_ID, _NUM_TIMING_REPEATS = 4, 3
+_FAST_LINK_TOLERANCE_FACTOR = 1.1
+"""Factor by which a link may be slower than the cutoff for fast links and still count as fast (our choice)."""
 
 
 def fast_pairs(times: ExchangeTimeMatrix, fast_fraction: float) -> WorkerPairMask:
-    """Return a `(W, W)` boolean mask of the fastest pairs, including those up to 10 % slower.
+    """Return a `(W, W)` boolean mask of the pairs among W workers that have the fastest links.
+
+    Pairs that are up to 10 % slower than the cutoff are included.
 
     Args:
         times: Symmetric `(W, W)` matrix of exchange times in seconds.
         fast_fraction: Fraction of the pairs to select.
     """
     others = times[~np.eye(len(times), dtype=bool)]
-    fast: WorkerPairMask = times <= _TIME_TOLERANCE * np.quantile(others, fast_fraction)
+    fast: WorkerPairMask = times <= _FAST_LINK_TOLERANCE_FACTOR * np.quantile(others, fast_fraction)
     return fast
 
 
@@ -72,7 +74,9 @@ class PeerSelector:
     def from_measurement(
         cls, ctx: Context, flats: Sequence[Tensor], density: float, fast_fraction: float, *, window: int
     ) -> PeerSelector:
-        """Create a selector by timing exchanges of a part of the largest tensor.
+        """Create a selector that prefers fast links, found by timing a test message between all pairs of workers.
+
+        The message is the fraction `density` of the largest tensor in `flats`.
 
         If `fast_fraction` is 1, all pairs count as fast and nothing is measured.
         """
@@ -98,7 +102,10 @@ class PeerSelector:
         return {"fast": torch.from_numpy(self._fast), "met": torch.from_numpy(self.last_paired)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the history. If the world size has changed, restart with the newly measured links."""
+        """Restore which links are fast and when each pair of workers last averaged their models.
+
+        If the world size has changed, the saved state is ignored and the newly measured links are used.
+        """
         if len(state["met"]) == len(self.last_paired):
             self._fast, self.last_paired = state["fast"].numpy().copy(), state["met"].numpy().copy()
 
@@ -109,7 +116,7 @@ def _random_matching(fast: bytes, recent: bytes, size: int, seed: int, step: int
 
     met = np.frombuffer(recent, dtype=bool).reshape(size, size)
     allowed = np.frombuffer(fast, dtype=bool).reshape(size, size) if _is_connected(met) else ~met
-    rng = np.random.default_rng([_RNG_STREAM, seed, step])
+    rng = np.random.default_rng([_PAIRING_RNG_STREAM_ID, seed, step])
     order = rng.permutation(size)  # of several largest matchings, the order of the workers decides which is found
     graph = networkx.from_numpy_array(np.triu(allowed[np.ix_(order, order)], 1))
     matching = _to_worker_pairs(networkx.max_weight_matching(graph, maxcardinality=True), order.tolist())
@@ -136,7 +143,10 @@ def _to_worker_pairs(
 
 
 def measure_exchange_times(ctx: Context, probe: Tensor) -> ExchangeTimeMatrix:
-    """Return the `(W, W)` seconds that pairs take to swap `probe`. All workers get the same matrix."""
+    """Time how long each pair of workers takes to send each other the test tensor `probe`.
+
+    All workers get the same `(num_workers, num_workers)` matrix of seconds.
+    """
     local = torch.zeros(ctx.num_workers, dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
     for pairs in round_robin_pairs(ctx.num_workers):
         for pair in pairs:

@@ -105,7 +105,7 @@ class _PCASGDHooks(StepHooks):
             ctx,
             received[ctx.rank],
             mixing.out_neighbors(received)[ctx.rank],
-            None if strategy.delay is None else _delays_by_rank(ctx, strategy.delay),
+            None if strategy.delay is None else _staleness_steps_by_rank(ctx, strategy.delay),
             send_changes=strategy.theta != 0 and strategy.compensation is not None,
         )
         self._start_model: list[Tensor] = []  # the model as the step began; none between steps
@@ -133,19 +133,19 @@ class _PCASGDHooks(StepHooks):
 
     @torch.no_grad()
     def before_step(self) -> None:
-        """Replace the model with the mixed model, to which the optimizer then applies its step."""
+        """Average the model with the neighbouring workers' models, before the optimizer applies the local gradient."""
         self.before_forward()  # with a closure the backward comes later
         neighbours = self._models.receive_neighbor_models()
         mixed = _average_models(self._start_model, [neighbour.model for neighbour in neighbours if not neighbour.age])
         if self._theta != 0 and any(neighbour.age for neighbour in neighbours):
             predicted = _average_models(
-                self._start_model, [self._predict_neighbour(neighbour) for neighbour in neighbours]
+                self._start_model, [self._extrapolate_stale_neighbour_model(neighbour) for neighbour in neighbours]
             )
             mixed = self._blend_candidate_models(predicted, mixed)
         self._flat.set_parameters(mixed)
         self._mixed = mixed
 
-    def _predict_neighbour(self, neighbour: NeighbourModel) -> list[Tensor]:
+    def _extrapolate_stale_neighbour_model(self, neighbour: NeighbourModel) -> list[Tensor]:
         if not neighbour.age or self._compensation is None:
             return neighbour.model
         parts = zip(
@@ -164,11 +164,16 @@ class _PCASGDHooks(StepHooks):
         pairs = zip(predicted, clipped, strict=True)
         if self._theta is not None:
             return [torch.lerp(c, p, self._theta) for p, c in pairs]
-        use_predicted = self._descent_alignment(predicted) >= self._descent_alignment(clipped)
+        use_predicted = self._alignment_with_negative_gradient(predicted) >= self._alignment_with_negative_gradient(
+            clipped
+        )
         return [torch.where(use_predicted.to(p.device), p, c) for p, c in pairs]
 
-    def _descent_alignment(self, candidate: list[Tensor]) -> Tensor:
-        """Project the negative gradient on the unit direction towards `candidate` plus the local step."""
+    def _alignment_with_negative_gradient(self, candidate: list[Tensor]) -> Tensor:
+        """Score how well moving to the averaged model `candidate` agrees with this worker's descent direction.
+
+        The score is the negative gradient projected on the unit vector of that move plus the local gradient step.
+        """
         dot, squared_norm = (torch.zeros((), device=self._ctx.device) for _ in range(2))
         for x, now, g, lr in zip(
             candidate, self._start_model, self._flat.gradients(), self._flat.learning_rates(), strict=True
@@ -186,15 +191,15 @@ class _PCASGDHooks(StepHooks):
         self._start_model, self._mixed = [], []
 
     def finish(self) -> None:
-        """Replace the model with the mean of all models."""
+        """At the end of training, replace this worker's model with the mean of all workers' models."""
         self._models.drain()
         flats = self._flat.values()
         average_with_buffers(flats, self._loop.model, self._models.group)
         self._flat.set_parameters(flats)
 
 
-def _delays_by_rank(ctx: Context, delay: int) -> list[int]:
-    """Return the delay in steps for each worker: 0 on this machine, otherwise `delay`."""
+def _staleness_steps_by_rank(ctx: Context, delay: int) -> list[int]:
+    """Return how many steps old each worker's model is when used here: 0 on this machine, otherwise `delay`."""
     nodes = ctx.nodes[: ctx.num_workers]
     if delay and len(set(nodes)) == 1:
         raise StrategyError(
@@ -205,7 +210,11 @@ def _delays_by_rank(ctx: Context, delay: int) -> list[int]:
 
 
 def predict_model(model: Tensor, change: Tensor, moved: Tensor, age: int, compensation: float) -> Tensor:
-    """Extrapolate a model by `age` steps: model + age * change - compensation * change^2 * moved."""
+    """Estimate a neighbour's current weights from a copy `model` that is `age` steps old.
+
+    The result is `model + age * change - compensation * change**2 * moved`, where `change` is the neighbour's last
+    known update and `moved` is the drift of the local model since then.
+    """
     return model + age * change - compensation * change.square() * moved
 
 

@@ -26,9 +26,9 @@ from geartrain.distributed.collectives.p2p import post_exchange, wait_all
 from geartrain.training.core.context import Context
 
 MAX_DELAY = 16
-"""Upper limit of an adaptive delay, in steps (our choice). Beyond it, the worker waits."""
+"""Largest adaptive staleness of a neighbour's model, in steps (our choice). Beyond it, the worker waits."""
 
-_STALL_FRACTION, _SHORTER_DELAY_RETRY_STEPS = (
+_TOLERATED_WAIT_FRACTION_OF_STEP, _SHORTER_DELAY_RETRY_STEPS = (
     0.1,
     50,
 )  # fraction of a step; steps until a shorter delay is tried (both chosen)
@@ -38,7 +38,7 @@ FlatTensorList = list[Tensor]
 
 @dataclass(eq=False)
 class _StepMessages:
-    """A neighbour's messages for one step: its model at the start, and the step's update."""
+    """The tensors received from a neighbour for one training step: its weights before it, and its update."""
 
     model: FlatTensorList
     change: FlatTensorList = field(default_factory=list)
@@ -97,7 +97,7 @@ class _PeerChannel:
         return received
 
     def receive_delayed_step(self) -> _StepMessages | None:
-        """Wait for the messages of the step that is `age` steps back; None while there was no such step."""
+        """Wait for the model and update that the peer sent `age` steps ago. Return None if it had sent none yet."""
         while len(self.steps) > self.age + 1:
             self.steps.popleft().wait()
         oldest = self.steps[0]
@@ -146,7 +146,10 @@ class StaleModelExchange:
         self._count, self._last_take_time = 0, self._now()
 
     def _now(self) -> float:
-        """Return the current time, or 0 with fixed delays, which must not depend on the clock."""
+        """Return the current time, used to adapt the staleness of neighbours' models to the network.
+
+        With a fixed staleness this returns 0, so that the run does not depend on the clock.
+        """
         return self._ctx.clock.now() if self._adaptive else 0.0
 
     def start_model_exchange(self, model: FlatTensorList) -> None:
@@ -168,7 +171,7 @@ class StaleModelExchange:
                     NeighbourModel(age, step.model, step.change, self._local_model_drift(age) if step.change else [])
                 )
             if self._adaptive:
-                self._adapt_delay(link, self._now() - wait_start, compute_time)
+                self._adapt_staleness_to_wait_time(link, self._now() - wait_start, compute_time)
         while len(self._local_history) > max(len(link.steps) for link in self._links):
             self._local_history.popleft()
         self._count += 1
@@ -183,9 +186,9 @@ class StaleModelExchange:
                 total.add_(flat).sub_(begin)
         return drift
 
-    def _adapt_delay(self, link: _PeerChannel, waited: float, compute_time: float) -> None:
-        """Increase a peer's delay after a stall, and periodically try a shorter one."""
-        if waited > _STALL_FRACTION * compute_time:
+    def _adapt_staleness_to_wait_time(self, link: _PeerChannel, waited: float, compute_time: float) -> None:
+        """Use older models from a peer if this worker had to wait for one, and periodically try fresher ones."""
+        if waited > _TOLERATED_WAIT_FRACTION_OF_STEP * compute_time:
             link.age = min(link.age + math.ceil(min(waited / max(compute_time, 1e-9), MAX_DELAY)), MAX_DELAY)
         elif self._count % _SHORTER_DELAY_RETRY_STEPS == _SHORTER_DELAY_RETRY_STEPS - 1:
             link.age = max(link.age - 1, 0)

@@ -110,13 +110,16 @@ class DreamDDP(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = ROOFLINE
     ) -> Cost:
-        """Estimate a step after the first period, with a schedule searched from predicted times."""
+        """Estimate the time, traffic and memory of a mean training step, after the initial profiling steps.
+
+        Which layers are averaged in which step is chosen from predicted instead of measured times.
+        """
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
         step, backward_end = compute.forward_backward + compute.update, compute.forward_backward
         if placement.num_workers == 1:
             memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="fresh")
             return Cost(compute=step, sent=(Traffic(),), memory=memory)
-        layers = _workload_layers(workload)
+        layers = _parameter_indices_by_layer(workload)
         ready = cost_terms.grad_ready_times(compute, workload, layers)
         order = sorted(range(len(layers)), key=ready.__getitem__) if self.uses_schedule_search else range(len(layers))
         ready, numels = [ready[k] for k in order], [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
@@ -185,7 +188,7 @@ def parameters_by_layer(model: nn.Module) -> list[list[nn.Parameter]]:
     return [layer for layer in reversed(layers) if layer]
 
 
-def _workload_layers(workload: Workload) -> list[list[int]]:
+def _parameter_indices_by_layer(workload: Workload) -> list[list[int]]:
     """Return indices into `workload.parameters`, grouped by module name, last module first."""
     modules: dict[str, list[int]] = {}
     for position, parameter in enumerate(workload.parameters):
@@ -194,12 +197,15 @@ def _workload_layers(workload: Workload) -> list[list[int]]:
 
 
 def _even_layer_schedule(count: int, period: int) -> list[LayerSchedule]:
-    """Spread the layers evenly over the steps of a period, one message per layer."""
+    """Assign equally many of `count` layers to each of `period` steps for averaging, one all-reduce per layer."""
     return [[[layer] for layer in turn] for turn in even_schedule(count, period)]
 
 
 class _DreamDDPHooks(StepHooks):
-    """Step hooks for DreamDDP. The schedule lists each step's messages, and each message's layers."""
+    """Training-step hooks that average a different subset of the layers across workers in each step.
+
+    The schedule lists the all-reduces of each step, and the layers in each all-reduce.
+    """
 
     saved = ("_rounds", "_turns", "_apart", "_share")
 
@@ -241,12 +247,12 @@ class _DreamDDPHooks(StepHooks):
             return
         with outside_repeated_region():
             if self._is_profiling_step and parameter.grad is not None:
-                self._ready[layer] = self._time_when_ready(parameter.grad)
+                self._ready[layer] = self._synchronize_and_read_clock(parameter.grad)
             # In the same order on all workers, whatever each of them uses.
             while self._due and not any(self._missing[index] for index in self._due[0]):
                 self._start_layer_all_reduce(self._due.pop(0))
 
-    def _time_when_ready(self, tensor: Tensor) -> float:
+    def _synchronize_and_read_clock(self, tensor: Tensor) -> float:
         """Wait until the device has computed `tensor`, and return the time."""
         if not self._ctx.uses_meta_tensors:
             with uncharged():
@@ -258,7 +264,7 @@ class _DreamDDPHooks(StepHooks):
             self._begin()
         self._open = False
         if self._is_profiling_step:
-            self._turns = self._search_schedule()
+            self._turns = self._search_layer_averaging_schedule()
         elif not self._blocking:
             self._average_layers()
 
@@ -275,7 +281,10 @@ class _DreamDDPHooks(StepHooks):
         self._in_flight.append((flat, works))
 
     def _average_layers(self, *more: Sequence[int]) -> None:
-        """Send the due messages and `more`, wait for all that are in flight, and apply the averages."""
+        """Finish averaging the layers scheduled for this step, and those in `more`, across workers.
+
+        Starts the remaining all-reduces, waits for all of them, and copies the results into the parameters.
+        """
         for message in (*self._due, *more):
             self._start_layer_all_reduce(message)
         for flat, works in self._in_flight:
@@ -283,17 +292,17 @@ class _DreamDDPHooks(StepHooks):
             flat.unpack_parameters()
         self._due, self._in_flight = [], []
 
-    def _search_schedule(self) -> list[LayerSchedule]:
-        """Time the all-reduce of each layer, and compute the schedule from this step's timings."""
+    def _search_layer_averaging_schedule(self) -> list[LayerSchedule]:
+        """Decide which layers to average in which step, from measured backward and all-reduce times."""
         device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
         probe = torch.zeros(1, device=device)
         timestamps: list[float] = []
         for _ in range(2):  # the first all-reduce acts as a barrier
             dist.all_reduce(probe, group=self._ctx.workers)
-            timestamps.append(self._time_when_ready(probe))
+            timestamps.append(self._synchronize_and_read_clock(probe))
         for number, layer in enumerate(self._layers):
             self._average_layers([number])
-            timestamps.append(self._time_when_ready(layer[0]))
+            timestamps.append(self._synchronize_and_read_clock(layer[0]))
         begun, ended = min(self._ready.values(), default=0.0), max(self._ready.values(), default=0.0)
         ready = [self._ready.get(number, ended) - begun for number in range(len(self._layers))]
         totals = torch.tensor([*ready, *(b - a for a, b in pairwise(timestamps))], dtype=torch.float64, device=device)

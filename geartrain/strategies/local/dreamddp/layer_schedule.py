@@ -30,13 +30,16 @@ def exposed_all_reduce_time(step_layers: Sequence[int], ready: Sequence[float], 
 
 
 def even_schedule(count: int, period: int) -> LayerSchedule:
-    """Give each step equally many consecutive layers. The last steps may get fewer or none."""
+    """Assign equally many consecutive layers to each of `period` steps, in which their weights are averaged.
+
+    The last steps may get fewer layers or none.
+    """
     size = -(-count // period)
     return [list(range(count))[step * size : (step + 1) * size] for step in range(period)]
 
 
 def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period: int) -> LayerSchedule:
-    """Assign consecutive layers to each step, minimizing the total waiting time.
+    """Choose which consecutive layers to all-reduce in each step, minimizing the total wait after backward.
 
     A step takes all layers whose communication is hidden by backward. The only decision is whether the first exposed
     layer goes into this step or the next. The authors try both in a search that is exponential in the period. The best
@@ -51,7 +54,10 @@ def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period:
         >>> search_schedule([1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2], period=3)
         [[0, 1], [2], [3, 4, 5]]
     """
-    count, first_exposed = len(ready), [_first_exposed_layer(first, ready, comm_times) for first in range(len(ready))]
+    count, first_exposed = (
+        len(ready),
+        [_first_layer_not_overlapped(first, ready, comm_times) for first in range(len(ready))],
+    )
     rest = [exposed_all_reduce_time(range(first, count), ready, comm_times) for first in range(count)] + [0.0]
     after = [[count] * (count + 1)]  # [steps left - 1][first layer] -> the first one of the next step
     for _ in range(period - 1):
@@ -70,8 +76,8 @@ def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period:
     return schedule
 
 
-def _first_exposed_layer(first: int, ready: Sequence[float], comm_times: Sequence[float]) -> tuple[int, float]:
-    """Return the first layer from `first` on that backward does not hide, and its exposed seconds.
+def _first_layer_not_overlapped(first: int, ready: Sequence[float], comm_times: Sequence[float]) -> tuple[int, float]:
+    """Return the first layer from `first` on whose all-reduce outlasts backward, and by how many seconds.
 
     Return `(len(ready), 0.0)` if all are hidden.
     """
@@ -84,7 +90,10 @@ def _first_exposed_layer(first: int, ready: Sequence[float], comm_times: Sequenc
 
 
 def fill_idle_time(schedule: LayerSchedule, ready: Sequence[float], comm_times: Sequence[float]) -> LayerSchedule:
-    """Add to each step the layers that can be sent before its first one is ready, at no extra wait."""
+    """Schedule extra layer all-reduces where the network would be idle, without making any step longer.
+
+    Each step gains the layers that can be sent before backward reaches its first scheduled layer.
+    """
     filled = []
     for step_layers in schedule:
         first = step_layers[0] if step_layers else len(ready)
@@ -125,7 +134,9 @@ def merge_layers(comm_times: Sequence[float], latency: float, min_seconds: float
 def schedule_messages(
     ready: Sequence[float], comm_times: Sequence[float], latency: float, period: int, *, fill: bool
 ) -> list[LayerSchedule]:
-    """Return the best schedule over several message sizes, as layers indexed by [step][message].
+    """Merge layers into all-reduce messages and assign these to steps, so that workers wait the least.
+
+    Several message sizes are tried. The result holds layer indices by [step][message].
 
     Small messages overlap better, and large ones save latency. One candidate sends the entire model in one message, so
     the result never waits longer than local SGD.

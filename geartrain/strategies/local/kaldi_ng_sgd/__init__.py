@@ -169,15 +169,15 @@ class SyncInterval:
         self._start_time = ctx.clock.now()
 
     def step(self) -> bool:
-        """Count a step, and return whether an average is due."""
+        """Count a local training step, and return whether it is time to average the workers' models."""
         self.steps_taken += 1
         if self.steps_taken < self._steps:
             return False
         if self._seconds is not None:
-            self._steps = self._agree_on_steps(self._seconds)
+            self._steps = self._agree_on_steps_per_interval(self._seconds)
         return True
 
-    def _agree_on_steps(self, seconds: float) -> int:
+    def _agree_on_steps_per_interval(self, seconds: float) -> int:
         """Return the number of steps that the slowest worker takes in `seconds`."""
         slowest = torch.tensor([self._elapsed / self.steps_taken], dtype=torch.float64, device=self._ctx.device)
         if self._ctx.num_workers > 1:
@@ -189,7 +189,7 @@ class SyncInterval:
         return self._restored_seconds + self._ctx.clock.now() - self._start_time
 
     def restart(self) -> None:
-        """Start the next interval, after an average has finished."""
+        """Start counting steps and time towards the next model average, after one has finished."""
         self.steps_taken, self._restored_seconds, self._start_time = 0, 0.0, self._ctx.clock.now()
 
     def state_dict(self) -> dict[str, Any]:

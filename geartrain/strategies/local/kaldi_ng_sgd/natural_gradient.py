@@ -37,7 +37,7 @@ _EIGENVALUE_ABSOLUTE_FLOOR, _EIGENVALUE_RELATIVE_FLOOR = (
     1e-10,
     5e-4,
 )  # for d and rho; the second is relative to the largest s
-_FISHER_HISTORY_ROWS = 2000  # rows
+_FISHER_HISTORY_SAMPLES = 2000  # rows
 _WARMUP_CALLS, _FISHER_UPDATE_PERIOD = 10, 4  # update the estimate in every warm-up call, then periodically
 
 _preconditioned_layers: WeakSet[nn.Module] = WeakSet()
@@ -46,12 +46,14 @@ _preconditioned_layers: WeakSet[nn.Module] = WeakSet()
 
 @dataclass(frozen=True, eq=False)
 class InverseFisher:
-    """Multiplies rows by scale * beta * G^-1.
+    """Preconditions a layer's inputs or output gradients with the inverse of a low-rank Fisher factor.
+
+    The smoothed factor is G = R^T diag(d) R + beta I, and each row is multiplied by scale * beta * G^-1.
 
     Attributes:
-        basis: R, (rank, dim).
-        damping: d / (beta + d), (rank,).
-        scale: a scalar.
+        basis: The orthonormal directions R, of shape `(rank, dim)`.
+        damping: The fraction d / (beta + d) that is removed along each direction, of shape `(rank,)`.
+        scale: Scalar that restores the norm of the rows.
     """
 
     basis: Tensor
@@ -63,7 +65,9 @@ class InverseFisher:
 
 
 class OnlineFisher:
-    """Low-rank running estimate of the Fisher factor F, which weights recent rows more.
+    """Running low-rank estimate of a Fisher factor: the second moment of a layer's inputs or output gradients.
+
+    The estimate is R^T diag(d) R + rho I, where R has orthonormal rows. Recent samples have more weight.
 
     Args:
         rank: Number of rows of R, less than the input dimension.
@@ -81,7 +85,10 @@ class OnlineFisher:
         self._rank, self._alpha, self._calls = rank, alpha, 0
 
     def precondition(self, rows: Tensor) -> tuple[Tensor, InverseFisher]:
-        """Precondition `(n, dim)` rows, return them with the inverse Fisher factor used, and update the estimate."""
+        """Multiply a layer's `(n, dim)` inputs or output gradients by the inverse Fisher factor.
+
+        Returns the result and the inverse that was used. The rows also update the running estimate of the factor.
+        """
         if self._calls == 0:
             self._initialize(rows)
         dim = rows.shape[1]
@@ -96,7 +103,10 @@ class OnlineFisher:
         return natural.mul_(scale), InverseFisher(inverse.basis, inverse.damping, scale)
 
     def _initialize(self, rows: Tensor) -> None:
-        """Initialize the estimate. Row r of R starts with nonzeros in columns r, r + rank, r + 2 rank, ..."""
+        """Initialize the low-rank Fisher estimate from the first batch of layer inputs or output gradients.
+
+        Basis vector r starts with nonzeros at positions r, r + rank, r + 2 rank, ...
+        """
         dim = rows.shape[1]
         rank = min(self._rank, dim - 1)
         columns = torch.arange(dim, device=rows.device)
@@ -113,7 +123,7 @@ class OnlineFisher:
         (rank, dim), num_rows = self.basis.shape, len(rows)
         if rank == 0:
             return
-        eta = min(1 - math.exp(-num_rows / _FISHER_HISTORY_ROWS), 0.9)
+        eta = min(1 - math.exp(-num_rows / _FISHER_HISTORY_SAMPLES), 0.9)
         trace = self.scales.sum() + dim * self.rest
         projected = (self.scales + self.rest)[:, None] * self.basis  # R F
         new = eta / num_rows * (rows @ self.basis.T).T @ rows + (1 - eta) * projected
@@ -187,7 +197,10 @@ class _LinearPreconditioner:
 
     @torch.no_grad()
     def _precondition(self) -> None:
-        """Precondition the collected rows once per backward, and cache the terms for weight and bias."""
+        """Apply the inverse Fisher factors to the layer's saved inputs and output gradients, once per backward.
+
+        The results are cached for the gradient hooks of the weight and the bias.
+        """
         if not self._rows:
             return
         x, v = map(torch.cat, zip(*self._rows, strict=True))
@@ -224,16 +237,16 @@ class _LinearPreconditioner:
             if self._has_bias:
                 augmented = torch.cat([augmented, bias_grad[:, None]], 1)
             natural = inverse_in(inverse_out(augmented.T).T)
-            return self._hold(natural[:, : gradient.shape[1]].to(gradient.dtype))
+            return self._keep_gradient_alive(natural[:, : gradient.shape[1]].to(gradient.dtype))
 
     @torch.no_grad()
     def _bias_gradient(self, gradient: Tensor) -> Tensor:
         with outside_repeated_region():
             self._precondition()
             pending, self._natural_bias_grad = self._natural_bias_grad, None
-            return gradient if pending is None else self._hold(pending.to(gradient.dtype))
+            return gradient if pending is None else self._keep_gradient_alive(pending.to(gradient.dtype))
 
-    def _hold(self, gradient: Tensor) -> Tensor:
+    def _keep_gradient_alive(self, gradient: Tensor) -> Tensor:
         self._held.append(gradient)
         return gradient
 
@@ -349,7 +362,7 @@ class NaturalGradient(OptimizerWrapper):
 
     @property
     def optimizer(self) -> Optimizer:
-        """The wrapped optimizer, which `attach` looks for."""
+        """The wrapped optimizer, exposed so that `geartrain.attach` can unwrap it."""
         return self.wrapped
 
     def state_dict(self) -> dict[str, Any]:

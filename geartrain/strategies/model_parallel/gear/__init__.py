@@ -231,7 +231,7 @@ class Gear(Strategy):
 
 
 def describe_plan(plan: planning.GearPlan, blocks: Sequence[Block]) -> str:
-    """Return a readable summary of each gear's modules, speed and workers."""
+    """Return a readable summary of each model section (gear): its modules, updates per step and workers."""
     names = ["+".join(name for index in indices for name in blocks[index].modules) for indices in plan.blocks]
     gears = [
         f"{name} at speed {speed} on {len(workers)} worker(s)"

@@ -1,4 +1,7 @@
-"""Workers for gear training with `mode=free`: two asynchronous gears, one worker each.
+"""Workers for an asynchronous two-stage pipeline (gear training with `mode=free`), one worker per stage.
+
+A is the first (bottom) model section and B the last (top). h are activations, g their gradients, w weights and s
+updates per step. Q is `max_in_flight` and tau is `max_staleness`.
 
     bottom A:   while fewer than Q micro-batches are in flight:  send (number, u_A, h)
                 reply with a gradient:  backward, at the stashed or the current w_A;  update if one is due
@@ -43,17 +46,17 @@ from geartrain.training.authoring import Batches, Context, StepResult, Task, Wor
 from geartrain.training.core.context import Receiver
 
 _HEADER_BYTES = 24  # three int64 values
-_STATUS_DROPPED, _STATUS_TRAINED = 0, 1
+_STATUS_MICROBATCH_DROPPED, _STATUS_MICROBATCH_TRAINED = 0, 1
 
 
 @dataclass(frozen=True, kw_only=True)
 class AsyncGearLimits:
-    """Limits on how far two asynchronous gears may run apart.
+    """Limits on how far the two stages of an asynchronous pipeline may run apart.
 
     Attributes:
-        max_staleness: Maximum age tau of activations, in updates of the bottom gear.
-        max_in_flight: Maximum number Q of micro-batches in flight; also the size of the replay buffer.
-        replay: Maximum number of replays between two messages.
+        max_staleness: Maximum age of the activations that are trained on, in optimizer updates of the first stage.
+        max_in_flight: Maximum number of micro-batches in flight; also the size of the replay buffer.
+        replay: Maximum number of stored micro-batches that the last stage retrains on while it waits for a new one.
     """
 
     max_staleness: int
@@ -61,8 +64,8 @@ class AsyncGearLimits:
     replay: int
 
 
-class _GearChannel:
-    """Exchanges fixed-size messages with the other gear, with one process group per direction.
+class _InterStageChannel:
+    """Exchanges fixed-size activation and gradient messages between the two stages of an asynchronous pipeline.
 
     Args:
         up, down: Process groups for activations and for gradients.
@@ -82,7 +85,11 @@ class _GearChannel:
         self._works: list[dist.Work] = []
 
     def send(self, number: int, version: int, status: int, rows: Tensor | None) -> None:
-        """Send a three-integer header followed by the zero-padded `rows`, or by zeros if it is None."""
+        """Start sending a micro-batch's activations or gradients `rows` to the other pipeline stage.
+
+        The header holds the micro-batch number, the sender's weight version and a status code. The body is zero-padded
+        to a fixed size, and is all zeros if `rows` is None.
+        """
         body = torch.zeros_like(self._like)
         if rows is not None:
             body[: len(rows)] = rows
@@ -94,7 +101,10 @@ class _GearChannel:
         return self._receiver.ready()
 
     def get(self) -> tuple[int, int, int, Tensor]:
-        """Wait for a message and return (sequence number, version, status, padded rows)."""
+        """Wait for a message from the other pipeline stage.
+
+        Returns (micro-batch number, sender's weight version, status code, zero-padded activations or gradients).
+        """
         tensor = self._receiver.get().tensor
         number, version, status = tensor[:_HEADER_BYTES].view(torch.int64).tolist()
         # Copy, because the bytes after the header may not be aligned for the dtype.
@@ -106,8 +116,10 @@ class _GearChannel:
         self._works.clear()
 
 
-class _UpdateCounter:
-    """Decides when a gear updates: after micro-batches floor(u * num_microbatches / speed).
+class _OptimizerStepCounter:
+    """Counts micro-batches to spread a model section's `speed` optimizer updates evenly over a training step.
+
+    Update u follows micro-batch floor(u * num_microbatches / speed).
 
     Attributes:
         accumulated_weight: Total weight of the micro-batches since the last update.
@@ -122,7 +134,7 @@ class _UpdateCounter:
         self._num_microbatches, self._largest = len(microbatches), microbatches[0].num_samples
 
     def microbatch_weight(self, samples: int) -> float:
-        """Return a micro-batch's weight in the gradient mean, which is 1 for the largest size."""
+        """Return a micro-batch's weight in the mean gradient: its size divided by the largest micro-batch size."""
         return samples / self._largest
 
     def count_microbatch(self, samples: int) -> bool:
@@ -146,8 +158,8 @@ class AsyncFirstStageWorker(Worker):
     def __init__(self, ctx: Context, task: Task, layout: GearLayout, limits: AsyncGearLimits) -> None:
         self._stage, self._limits, self._groups = StageRunner(ctx, task, layout), limits, _make_process_groups(ctx)
         self.model, (self._trainer,) = self._stage.model, self._stage.trainers
-        self._counter = _UpdateCounter(layout.plan.speeds[0])
-        self._channel: _GearChannel | None = None
+        self._counter = _OptimizerStepCounter(layout.plan.speeds[0])
+        self._channel: _InterStageChannel | None = None
         self._in_flight: dict[int, tuple[ForwardRecord, int, int]] = {}
         self._number, self._saw_nonfinite, self._ages, self._lost = 0, False, list[int](), 0
         self._microbatches_per_step = 1
@@ -157,11 +169,11 @@ class AsyncFirstStageWorker(Worker):
         batch = batches.take().to(stage.ctx.device)
         microbatches, before = make_microbatches(batch.num_samples, stage), self._trainer.version
         self._counter.set_microbatches(microbatches)
-        channel = self._channel = self._channel or _GearChannel(stage, *self._groups, microbatches[0].num_samples)
+        channel = self._channel = self._channel or _InterStageChannel(stage, *self._groups, microbatches[0].num_samples)
         self._ages, self._lost, self._microbatches_per_step = [], 0, len(microbatches)
         for microbatch in microbatches:
             while not self._saw_nonfinite and (len(self._in_flight) >= self._limits.max_in_flight or channel.ready()):
-                self._process_reply(channel)
+                self._receive_and_apply_gradient(channel)
             if self._saw_nonfinite:  # the top gear stops and will not reply
                 break
             self._send(channel, microbatch.local_rows(batch.inputs))
@@ -169,28 +181,28 @@ class AsyncFirstStageWorker(Worker):
         staleness = sum(self._ages) / len(self._ages) if self._ages else None
         return StepResult(None, 0, self._trainer.version - before, staleness, {"lost": float(self._lost)})
 
-    def _send(self, channel: _GearChannel, inputs: Tensor) -> None:
+    def _send(self, channel: _InterStageChannel, inputs: Tensor) -> None:
         record = self._trainer.forward(inputs, needs_input_grad=False, stash=self._stage.layout.stash_weights)
         if not self._stage.layout.stash_weights:  # forward will be recomputed, so keep only the inputs
             record, output = ForwardRecord(inputs, inputs, ()), record.output.detach()
         else:
             output = record.output.detach()
-        channel.send(self._number, self._trainer.version, _STATUS_TRAINED, output)
+        channel.send(self._number, self._trainer.version, _STATUS_MICROBATCH_TRAINED, output)
         self._in_flight[self._number] = (record, self._trainer.version, len(inputs))
         self._number += 1
 
-    def _process_reply(self, channel: _GearChannel) -> None:
+    def _receive_and_apply_gradient(self, channel: _InterStageChannel) -> None:
         number, _, status, gradient = channel.get()
-        self._apply_reply(number, status, gradient)
+        self._backward_from_received_gradient(number, status, gradient)
         if (number + 1) % self._microbatches_per_step == 0:  # a step's last reply may arrive after the step has ended
             self._trainer.advance_schedule()
 
-    def _apply_reply(self, number: int, status: int, gradient: Tensor) -> None:
+    def _backward_from_received_gradient(self, number: int, status: int, gradient: Tensor) -> None:
         record, version, count = self._in_flight.pop(number)
         first_element = gradient.view(-1)[0]
         self._trainer.flag_nonfinite(first_element - first_element)
         self._saw_nonfinite = self._saw_nonfinite or not bool(first_element.isfinite())
-        if status == _STATUS_DROPPED:
+        if status == _STATUS_MICROBATCH_DROPPED:
             self._lost += 1
             return
         if not self._stage.layout.stash_weights:
@@ -202,7 +214,7 @@ class AsyncFirstStageWorker(Worker):
 
     def pause(self) -> None:
         while self._channel and self._in_flight and not self._saw_nonfinite:
-            self._process_reply(self._channel)
+            self._receive_and_apply_gradient(self._channel)
 
     def apply_pending_updates(self) -> None:
         self._stage.gather_full_model()
@@ -241,9 +253,9 @@ class AsyncLastStageWorker(Worker):
     def __init__(self, ctx: Context, task: Task, layout: GearLayout, limits: AsyncGearLimits) -> None:
         self._stage, self._limits, self._groups = StageRunner(ctx, task, layout), limits, _make_process_groups(ctx)
         self.model, (self._trainer,) = self._stage.model, self._stage.trainers
-        self._counter = _UpdateCounter(layout.plan.speeds[1])
+        self._counter = _OptimizerStepCounter(layout.plan.speeds[1])
         self._rng = ctx.rng("replay")
-        self._channel: _GearChannel | None = None
+        self._channel: _InterStageChannel | None = None
         self._microbatches: list[GearMicrobatch] = []
         self._targets: dict[int, Tensor] = {}
         self._mailbox: list[_ActivationMessage] = []
@@ -254,16 +266,16 @@ class AsyncLastStageWorker(Worker):
         before, losses, ages, total_replays = self._trainer.version, list[Tensor](), list[int](), 0
         if self._channel is None:
             self._load_next_targets(batches)
-            self._channel = _GearChannel(self._stage, *self._groups, self._microbatches[0].num_samples)
+            self._channel = _InterStageChannel(self._stage, *self._groups, self._microbatches[0].num_samples)
         samples = 0
         for _ in self._microbatches:
-            message, replays = self._next_message(self._channel)
+            message, replays = self._take_newest_activations(self._channel)
             total_replays += replays
             while message.number // len(self._microbatches) >= self._batches_taken:
                 self._load_next_targets(batches)
             age, targets = self._newest - message.version, self._targets.pop(message.number)
             if age > self._limits.max_staleness:
-                self._channel.send(message.number, self._trainer.version, _STATUS_DROPPED, None)
+                self._channel.send(message.number, self._trainer.version, _STATUS_MICROBATCH_DROPPED, None)
                 continue
             losses.append(self._train(message, targets, self._channel))
             ages.append(age)
@@ -285,8 +297,11 @@ class AsyncLastStageWorker(Worker):
         )
         self._batches_taken += 1
 
-    def _next_message(self, channel: _GearChannel) -> tuple[_ActivationMessage, int]:
-        """Return the newest unseen message, and the number of replays made while waiting for it."""
+    def _take_newest_activations(self, channel: _InterStageChannel) -> tuple[_ActivationMessage, int]:
+        """Return the newest unprocessed activations from the first stage, retraining on old ones while waiting.
+
+        The second result is the number of stored micro-batches that were retrained on.
+        """
         replays = 0
         while True:
             while channel.ready():
@@ -299,22 +314,25 @@ class AsyncLastStageWorker(Worker):
             else:
                 self._receive_activations(channel)
 
-    def _receive_activations(self, channel: _GearChannel) -> None:
+    def _receive_activations(self, channel: _InterStageChannel) -> None:
         number, version, _, rows = channel.get()
         self._mailbox.append(_ActivationMessage(number, version, rows))
         self._newest = max(self._newest, version)
 
     def _may_replay_activations(self) -> bool:
-        """Return whether one more update keeps the last-to-first stage update ratio within twice its target."""
+        """Return whether the last stage may retrain on stored activations without outpacing the first stage.
+
+        It may make at most twice the configured number of optimizer updates per update of the first stage.
+        """
         slow, fast = self._stage.plan.speeds
         return not slow or (self._trainer.version + 1) * slow <= 2 * fast * max(1, self._newest)
 
-    def _train(self, message: _ActivationMessage, targets: Tensor, channel: _GearChannel) -> Tensor:
+    def _train(self, message: _ActivationMessage, targets: Tensor, channel: _InterStageChannel) -> Tensor:
         rows = message.rows[: len(targets)]
         loss, gradient = self._forward_backward(rows, targets, self._stage.needs_input_grad[1])
         if gradient is not None:
             gradient.view(-1)[0] += loss - loss
-        channel.send(message.number, self._trainer.version, _STATUS_TRAINED, gradient)
+        channel.send(message.number, self._trainer.version, _STATUS_MICROBATCH_TRAINED, gradient)
         self._update(len(targets))
         self._buffer.append((rows, targets))
         return loss
@@ -370,13 +388,13 @@ class AsyncLastStageWorker(Worker):
 
 
 def _make_process_groups(ctx: Context) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
-    """Create one process group per direction, since each is received by its own background task."""
+    """Create separate process groups for activations and gradients, as each has its own background receiver."""
     up, down = ctx.group(range(ctx.num_workers)), ctx.group(range(ctx.num_workers))
     assert up is not None and down is not None, "both workers are in them"
     return up, down
 
 
-def _step_with_mean_gradient(trainer: ModelSectionTrainer, counter: _UpdateCounter) -> None:
+def _step_with_mean_gradient(trainer: ModelSectionTrainer, counter: _OptimizerStepCounter) -> None:
     """Update a model section with the mean gradient over all samples since its last update."""
     if counter.accumulated_weight != 1:
         trainer.rescale_gradients(1 / counter.accumulated_weight)

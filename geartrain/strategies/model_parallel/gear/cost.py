@@ -1,4 +1,8 @@
-"""Cost of a gear training step: exact traffic, and time from tracing each stage's micro-batches.
+"""Cost model of gear training, a pipeline whose model sections (gears) are updated at different rates.
+
+Traffic is exact, and time follows from tracing each stage's micro-batches. Micro-batch j has activations h_j, gradients
+g_j and n_j samples of h bytes. f_s and b_s are a stage's forward and backward times, B is the bandwidth and alpha the
+latency.
 
     forward of j in stage s ends     at max(stage free, h_j received) + f_s
     h_j reaches the next stage       at max(that, link free) + n_j h / B + alpha;   the link is free alpha earlier
@@ -30,7 +34,7 @@ from geartrain.strategies.model_parallel.gear.planning import GearPlan, GearTime
 from geartrain.strategies.model_parallel.gear.section_trainer import overlapping_peers, sample_range
 
 _HEADER_BYTES = 24
-_SIMULATED_STEPS = 6  # enough to reach the steady state
+_STEPS_TO_STEADY_STATE = 6  # enough to reach the steady state
 
 
 @dataclass(frozen=True)
@@ -42,7 +46,7 @@ class _MicrobatchTimes:
 
 
 class GearCost:
-    """Analytical cost model of gear training for one workload and placement."""
+    """Predicts step time, traffic and memory of a pipeline whose sections (gears) update at different rates."""
 
     def __init__(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> None:
         self._workload, self._placement, self._batch, self._compute_model = workload, placement, batch, compute_model
@@ -60,7 +64,10 @@ class GearCost:
         return layers_by_block
 
     def estimate_block_times(self) -> GearTimes:
-        """Estimate the planning times that `planning.measure_times` measures in a run, for eight samples."""
+        """Predict each model block's compute and transfer time for eight samples, to choose the pipeline split.
+
+        A real run measures the same times with `planning.measure_times`.
+        """
         samples = 8
         per_block = [sum(self._forward_backward_seconds(layers, 0, samples)) for layers in self._layers]
         boundary = [0.0] * len(per_block)
@@ -85,17 +92,17 @@ class GearCost:
         return sum(times.forward[k] for k in at) / speed, sum(times.backward[k] for k in at) / speed
 
     def cost(self, plan: GearPlan, *, stash: bool, max_in_flight: int, notes: Sequence[str]) -> Cost:
-        """Return the cost of one step under `plan`.
+        """Return the time, traffic and memory of one training step with the model split as in `plan`.
 
         Args:
-            stash: Whether weights are stashed; see `Gear`.
-            max_in_flight: Limit Q on micro-batches in flight in free mode; 0 for meshed mode.
+            stash: Whether stages keep copies of their old weights for the micro-batches in flight.
+            max_in_flight: Limit on the micro-batches in flight if the stages run asynchronously, otherwise 0.
         """
         timeline = _StepTimeline(self, plan, stash=stash)
         # Free gears replay only while they have nothing else to do.
         compute = max(timeline.busy_time(index, replay=not max_in_flight) for index in range(len(plan.stages)))
         if max_in_flight:
-            crossing = 2 * sum(timeline.boundary_time(0))
+            crossing = 2 * sum(timeline.inter_stage_transfer_time(0))
             latency_bound = (
                 len(timeline.sizes)
                 * (sum(t.forward + t.backward for t in timeline.stage_times(0)) + crossing)
@@ -113,7 +120,8 @@ class GearCost:
             )
         exposed = max(0.0, period - period_without_network)
         comm_seconds = sum(
-            len(timeline.sizes) * sum(timeline.boundary_time(boundary)) for boundary in range(len(plan.stages) - 1)
+            len(timeline.sizes) * sum(timeline.inter_stage_transfer_time(boundary))
+            for boundary in range(len(plan.stages) - 1)
         )
         return Cost(
             compute=compute,
@@ -180,7 +188,9 @@ class GearCost:
         return cost_terms.op_time(work, self._placement, rank, self._compute_model) if kernels else 0.0
 
     def microbatch_times(self, gear: int, plan: GearPlan, count: int, *, needs_input_grad: bool) -> _MicrobatchTimes:
-        """Return the times of a gear's slowest worker for a micro-batch of `count` samples.
+        """Return the forward and backward seconds of a model section (gear) on its slowest worker.
+
+        The micro-batch has `count` samples.
 
         Args:
             needs_input_grad: Whether the gear computes its input gradient. This is assumed to be half of its first
@@ -236,7 +246,7 @@ class GearCost:
 
 
 class _StepTimeline:
-    """Timing of a plan's stages over the micro-batches of one step."""
+    """Models when each pipeline stage computes and sends each micro-batch of a training step."""
 
     def __init__(self, cost_model: GearCost, plan: GearPlan, *, stash: bool) -> None:
         self._cost_model, self._plan, self._stash = cost_model, plan, stash
@@ -259,7 +269,7 @@ class _StepTimeline:
             for gear in gears
         ]
         forward = sum(t.forward for t in each) + (self._weight_stash_time(index) if microbatch == 0 else 0.0)
-        adding = sum(self._accumulate_time(gear, microbatch) for gear in gears)
+        adding = sum(self._grad_accumulation_time(gear, microbatch) for gear in gears)
         # One kernel for each non-finite flag (parameter and input gradients), and one for the initial gradient.
         marks = 1 + len(gears) + (1 if index and self._has_trainable_earlier_section(gears[0]) else 0)
         marking = cost_model.memory_time(plan.workers[gears[0]][0], 0.0, marks + (index == len(plan.stages) - 1))
@@ -270,7 +280,10 @@ class _StepTimeline:
         return any(self._cost_model.updated_parameters(lower_gear, self._plan) for lower_gear in range(gear))
 
     def _weight_stash_time(self, index: int) -> float:
-        """Return the seconds that a non-final stage spends stashing weights that are updated several times per step."""
+        """Return the seconds that a pipeline stage spends copying weights for the micro-batches in flight.
+
+        Copies are needed only before the last stage, for weights that are updated several times per step.
+        """
         if not self._stash or index == len(self._plan.stages) - 1:
             return 0.0
         seconds = 0.0
@@ -281,7 +294,7 @@ class _StepTimeline:
                 seconds += self._cost_model.memory_time(self._plan.workers[gear][0], numel, len(own))
         return seconds
 
-    def _accumulate_time(self, gear: int, microbatch: int) -> float:
+    def _grad_accumulation_time(self, gear: int, microbatch: int) -> float:
         """Return the seconds to add a micro-batch's gradient to those accumulated since the last update."""
         due = self._plan.update_points(gear, len(self.sizes))
         if not due or microbatch == 0 or microbatch in due:
@@ -310,10 +323,10 @@ class _StepTimeline:
         return trained * len(self._plan.update_points(gear, len(self.sizes))) * (1 + self._plan.replay * last)
 
     def stage_times(self, microbatch: int) -> list[_MicrobatchTimes]:
-        """Return every stage's times for one micro-batch."""
+        """Return every pipeline stage's forward and backward seconds for one micro-batch."""
         return [times[microbatch] for times in self._times]
 
-    def boundary_time(self, index: int) -> tuple[float, float]:
+    def inter_stage_transfer_time(self, index: int) -> tuple[float, float]:
         """Return the transmission time and latency of the first micro-batch from a stage to the next."""
         return self._cost_model.boundary_transfer_time(
             self._plan,
@@ -323,12 +336,12 @@ class _StepTimeline:
             self.activation_bytes_per_sample(index),
         )
 
-    def _replay_time(self) -> float:
+    def _activation_replay_time(self) -> float:
         """Return the seconds per step that the last model section spends retraining on stored activations."""
         gear, times = len(self._plan.blocks) - 1, 0.0
         for microbatch, count in enumerate(self.sizes):
             once = self._cost_model.microbatch_times(gear, self._plan, count, needs_input_grad=False)
-            times += once.forward + once.backward + self._accumulate_time(gear, microbatch)
+            times += once.forward + once.backward + self._grad_accumulation_time(gear, microbatch)
         due = len(self._plan.update_points(gear, len(self.sizes)))
         return self._plan.replay * (times + due * self._cost_model.update_time(gear, self._plan))
 
@@ -340,7 +353,7 @@ class _StepTimeline:
             len(self._plan.update_points(gear, len(self.sizes))) * self._cost_model.update_time(gear, self._plan)
             for gear in gears
         )
-        return own + (self._replay_time() if replay and index == len(self._plan.stages) - 1 else 0.0)
+        return own + (self._activation_replay_time() if replay and index == len(self._plan.stages) - 1 else 0.0)
 
     def _schedule(self, index: int) -> list[tuple[str, int]]:
         """Return a stage's actions in one step, as ("up" for forward or "down" for backward, micro-batch)."""
@@ -362,7 +375,7 @@ class _StepTimeline:
         num_stages = len(self._plan.stages)
         clock, ends = [0.0] * num_stages, [0.0]
         link_free_times = {(direction, boundary): 0.0 for direction in ("up", "down") for boundary in range(num_stages)}
-        for _ in range(_SIMULATED_STEPS):
+        for _ in range(_STEPS_TO_STEADY_STATE):
             self._advance_step(clock, link_free_times, include_network=include_network)
             ends.append(max(clock))
         return ends[-1] - ends[-2]
@@ -370,7 +383,7 @@ class _StepTimeline:
     def _advance_step(
         self, clock: list[float], link_free_times: dict[tuple[str, int], float], *, include_network: bool
     ) -> None:
-        """Advance the stages' clocks and the times at which links become free by one step."""
+        """Simulate one training step, updating in place the times at which each stage and link becomes free."""
         last = len(clock) - 1
         programs = [self._schedule(index) for index in range(last + 1)]
         arrival_times: dict[tuple[str, int, int], float] = {
@@ -399,7 +412,7 @@ class _StepTimeline:
                         include_network=include_network,
                     )
                     clock[index] += self._update_time_after_microbatch(index, direction, microbatch)
-        clock[last] += self._replay_time()
+        clock[last] += self._activation_replay_time()
 
     def _compute_time(self, index: int, direction: str, microbatch: int) -> float:
         times = self._times[index][microbatch]
@@ -428,7 +441,7 @@ class _StepTimeline:
         if not 0 <= target < len(self._plan.stages) or (direction == "down" and not self.receives_gradients(target)):
             return
         boundary = min(index, target)
-        transfer_seconds, latency = self.boundary_time(boundary) if include_network else (0.0, 0.0)
+        transfer_seconds, latency = self.inter_stage_transfer_time(boundary) if include_network else (0.0, 0.0)
         begin = max(now, link_free_times[direction, boundary])
         link_free_times[direction, boundary] = begin + transfer_seconds
         arrival_times[direction, target, microbatch] = begin + transfer_seconds + latency

@@ -1,4 +1,6 @@
-"""Assigns blocks, workers and a speed to each gear, from the options or from measured times.
+"""Splits a model into sections (gears), and chooses each one's workers and updates per step (speed).
+
+The choice follows the options or measured times. The top gear, number K, is the last section of the model.
 
     t_k     seconds of gear k's blocks for one micro-batch, forward and backward;  n_k its workers
     R*      = max(1, round(max_{k < K} t_k/n_k / (t_K/n_K)))             speed of the top gear, the others' being 1
@@ -7,7 +9,7 @@
 `round_trip` is the time for one micro-batch to cross all stage boundaries in both directions. Of the R micro-batches of
 a step, only the first going up and the last coming down are not hidden. With speed R* and R* - 1 replay passes for the
 top gear, both gears are always busy. These rules are our own, as none were published. To define speeds differently,
-change `_parse_speeds` and `GearPlan.update_points`.
+change `_parse_updates_per_step` and `GearPlan.update_points`.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _NUM_TIMING_REPEATS = 3
 
 @dataclass(frozen=True, kw_only=True)
 class GearOptions:
-    """The options of the `Gear` strategy that determine its plan."""
+    """The `Gear` options that set how the model is split, and each section's workers and updates per step."""
 
     gears: int
     split_points: str
@@ -51,7 +53,7 @@ class GearOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class GearPlan:
-    """The blocks, workers and speed of each gear, bottom gear first.
+    """A split of the model into sections (gears) with their workers and update rates, in forward order.
 
     Attributes:
         blocks: Each gear's indices into the model's blocks.
@@ -89,7 +91,7 @@ class GearPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class GearTimes:
-    """Per-block timings from which a gear plan is chosen.
+    """Compute and transfer times of each model block, used to choose where to split the model across workers.
 
     Attributes:
         block_compute_seconds: Forward plus backward seconds of each block for one micro-batch.
@@ -112,14 +114,14 @@ def check_options(options: GearOptions) -> None:
         )
     if options.speeds == MEASURED_OPTION and options.replay:
         raise StrategyError("gear: speeds=measured chooses the replay, too; leave replay out, or give the speeds")
-    if options.speeds != MEASURED_OPTION and not any(_parse_speeds(options)):
+    if options.speeds != MEASURED_OPTION and not any(_parse_updates_per_step(options)):
         raise StrategyError(f"gear: with speeds={options.speeds} nothing is ever updated; give one gear a speed")
-    if options.speeds != MEASURED_OPTION and options.replay and not _parse_speeds(options)[-1]:
+    if options.speeds != MEASURED_OPTION and options.replay and not _parse_updates_per_step(options)[-1]:
         raise StrategyError(
             "gear: a top gear of speed 0 learns nothing from replay; leave replay out, or give it a speed"
         )
     if options.workers not in (EVEN_SPLIT_OPTION, MEASURED_OPTION) and not all(
-        _parse_integers("workers", options.workers, gears)
+        _parse_dash_separated_ints("workers", options.workers, gears)
     ):
         raise StrategyError(f"gear: workers={options.workers} leaves a gear without any; give each one or more")
 
@@ -128,7 +130,7 @@ def check_workers(options: GearOptions, num_workers: int) -> None:
     """Raise `StrategyError` if the worker counts of the model sections do not add up to `num_workers`."""
     if options.workers in (EVEN_SPLIT_OPTION, MEASURED_OPTION):
         return
-    requested = sum(_parse_integers("workers", options.workers, options.gears))
+    requested = sum(_parse_dash_separated_ints("workers", options.workers, options.gears))
     if requested != num_workers:
         raise StrategyError(
             f"gear: workers={options.workers} divides {requested} workers, and there are {num_workers}.\n"
@@ -139,7 +141,7 @@ def check_workers(options: GearOptions, num_workers: int) -> None:
 def make_plan(
     options: GearOptions, blocks: Sequence[Block], num_workers: int, times: Callable[[], GearTimes]
 ) -> GearPlan:
-    """Return the plan for a model made of `blocks` on `num_workers` workers.
+    """Split a model's `blocks` into sections, and choose each section's workers and updates per step.
 
     Args:
         times: Returns the timings. Called only if an option is "measured".
@@ -152,20 +154,25 @@ def make_plan(
             f"gear: {options.gears} gears need as many parts, and the model has {len(blocks)} that can be cut apart.\n"
             f"  use gears={len(blocks)}, or a task whose split_points() lists more parts"
         )
-    splits, workers = list(_candidate_splits(options, blocks)), list(_candidate_assignments(options, num_workers))
+    splits, workers = (
+        list(_candidate_model_splits(options, blocks)),
+        list(_candidate_worker_assignments(options, num_workers)),
+    )
     if not options.needs_measurement:
         return GearPlan(
-            blocks=splits[0], workers=workers[0], speeds=tuple(_parse_speeds(options)), replay=options.replay
+            blocks=splits[0], workers=workers[0], speeds=tuple(_parse_updates_per_step(options)), replay=options.replay
         )
     measured_times = times()
     candidates = [
-        _plan_with_speeds(options, split, assignment, measured_times) for split in splits for assignment in workers
+        _make_plan_with_update_rates(options, split, assignment, measured_times)
+        for split in splits
+        for assignment in workers
     ]
-    return min(candidates, key=lambda plan: _score_plan(plan, measured_times))
+    return min(candidates, key=lambda plan: _estimate_seconds_per_microbatch(plan, measured_times))
 
 
 def stage_times(plan: GearPlan, times: GearTimes) -> list[float]:
-    """Return each stage's seconds for one micro-batch, excluding replay."""
+    """Return each pipeline stage's forward plus backward seconds for a single pass over one micro-batch."""
     timings = []
     for stage in plan.stages:
         own = sum(times.block_compute_seconds[block] for gear in stage for block in plan.blocks[gear])
@@ -173,18 +180,23 @@ def stage_times(plan: GearPlan, times: GearTimes) -> list[float]:
     return timings
 
 
-def _score_plan(plan: GearPlan, times: GearTimes) -> float:
+def _estimate_seconds_per_microbatch(plan: GearPlan, times: GearTimes) -> float:
     crossings = sum(times.round_trip_seconds[plan.blocks[stage[-1]][-1]] for stage in plan.stages[:-1])
     return max(stage_times(plan, times)) + crossings / plan.num_microbatches
 
 
-def _plan_with_speeds(
+def _make_plan_with_update_rates(
     options: GearOptions, blocks: tuple[range, ...], workers: tuple[range, ...], times: GearTimes
 ) -> GearPlan:
-    """Build the plan for a given split and worker assignment, choosing speeds if they are "measured"."""
+    """Complete a model split and worker assignment with each section's optimizer updates per step.
+
+    With `speeds="measured"`, these are chosen from `times` so that the stages are equally busy.
+    """
     base_plan = GearPlan(blocks=blocks, workers=workers, speeds=(1,) * len(blocks), replay=0)
     if options.speeds != MEASURED_OPTION:
-        return GearPlan(blocks=blocks, workers=workers, speeds=tuple(_parse_speeds(options)), replay=options.replay)
+        return GearPlan(
+            blocks=blocks, workers=workers, speeds=tuple(_parse_updates_per_step(options)), replay=options.replay
+        )
     seconds = stage_times(base_plan, times)
     top_speed = max(1, round(max(seconds[:-1]) / seconds[-1])) if len(seconds) > 1 and seconds[-1] else 1
     return GearPlan(blocks=blocks, workers=workers, speeds=(*base_plan.speeds[:-1], top_speed), replay=top_speed - 1)
@@ -197,11 +209,11 @@ def _split_point_names(options: GearOptions) -> list[str] | None:
     return None if options.split_points in (EVEN_SPLIT_OPTION, MEASURED_OPTION) else options.split_points.split("+")
 
 
-def _parse_speeds(options: GearOptions) -> list[int]:
-    return _parse_integers("speeds", options.speeds, options.gears)
+def _parse_updates_per_step(options: GearOptions) -> list[int]:
+    return _parse_dash_separated_ints("speeds", options.speeds, options.gears)
 
 
-def _parse_integers(key: str, text: str, count: int) -> list[int]:
+def _parse_dash_separated_ints(key: str, text: str, count: int) -> list[int]:
     """Parse a string like `1-4` into one integer per model section, in forward order."""
     pieces = text.split("-")
     if len(pieces) != count or not all(piece.isdecimal() for piece in pieces):
@@ -213,8 +225,8 @@ def _parse_integers(key: str, text: str, count: int) -> list[int]:
     return [int(piece) for piece in pieces]
 
 
-def _candidate_splits(options: GearOptions, blocks: Sequence[Block]) -> Iterator[tuple[range, ...]]:
-    """Yield every partition of the blocks that the options allow."""
+def _candidate_model_splits(options: GearOptions, blocks: Sequence[Block]) -> Iterator[tuple[range, ...]]:
+    """Yield every split of the model's blocks into consecutive sections that `options.split_points` allows."""
     count, names = len(blocks), _split_point_names(options)
     if options.split_points == MEASURED_OPTION:
         for boundaries in itertools.combinations(range(1, count), options.gears - 1):
@@ -233,12 +245,14 @@ def _candidate_splits(options: GearOptions, blocks: Sequence[Block]) -> Iterator
         yield _ranges_from_boundaries((0, *boundaries, count))
 
 
-def _candidate_assignments(options: GearOptions, num_workers: int) -> Iterator[tuple[range, ...]]:
+def _candidate_worker_assignments(options: GearOptions, num_workers: int) -> Iterator[tuple[range, ...]]:
     """Yield every allowed assignment of workers to model sections. With too few workers, adjacent ones share."""
     gears, requested = options.gears, options.workers
     if requested not in (EVEN_SPLIT_OPTION, MEASURED_OPTION):
         check_workers(options, num_workers)
-        yield _ranges_from_boundaries((0, *itertools.accumulate(_parse_integers("workers", requested, gears))))
+        yield _ranges_from_boundaries(
+            (0, *itertools.accumulate(_parse_dash_separated_ints("workers", requested, gears)))
+        )
     elif num_workers < gears:
         shared = _ranges_from_boundaries(_even_split_boundaries(gears, num_workers))
         yield tuple(range(worker, worker + 1) for worker, members in enumerate(shared) for _ in members)
@@ -263,13 +277,15 @@ def _ranges_from_boundaries(ends: Sequence[int]) -> tuple[range, ...]:
 
 
 def measure_times(ctx: Context, task: Task, blocks: Sequence[Block], dtype: torch.dtype) -> GearTimes:
-    """Time each block on worker 0 and its round trip to worker 1, and broadcast the results.
+    """Measure each model block's compute time on worker 0, and its output's round trip to worker 1.
+
+    The results are broadcast to all workers.
 
     This runs before the first step and also advances a virtual clock. Devices and links are assumed to be homogeneous.
     """
     timings = torch.zeros(2 * len(blocks), dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
     if ctx.rank == 0:
-        timings[: len(blocks)] = torch.tensor(_measure_blocks(ctx, task, blocks), dtype=torch.float64)
+        timings[: len(blocks)] = torch.tensor(_measure_block_compute_times(ctx, task, blocks), dtype=torch.float64)
     if ctx.num_workers > 1 and ctx.rank < 2:
         for index, block in enumerate(blocks):
             probe = torch.zeros((_TIMING_BATCH_SIZE, *block.shape), dtype=dtype, device=ctx.device)
@@ -292,7 +308,7 @@ def _time_round_trip(ctx: Context, tensor: Tensor) -> float:
     return ctx.clock.now() - begin
 
 
-def _measure_blocks(ctx: Context, task: Task, blocks: Sequence[Block]) -> list[float]:
+def _measure_block_compute_times(ctx: Context, task: Task, blocks: Sequence[Block]) -> list[float]:
     """Return each block's median forward plus backward seconds, after one warm-up run."""
     with uncharged():
         model = task.build_model(ctx.seed).to(ctx.device)

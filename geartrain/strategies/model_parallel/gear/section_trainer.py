@@ -1,4 +1,4 @@
-"""Building blocks of gear training: the trainer of one gear and the link between adjacent stages.
+"""Trains one section (gear) of a pipelined model, and passes tensors between adjacent pipeline stages.
 
 Micro-batch j of a step has n_j samples, which every gear divides among its workers in order. If two gears have
 different numbers of workers, each pair of workers exchanges only the samples that they have in common. Activations go
@@ -32,7 +32,7 @@ ForwardFn = Callable[[nn.Module, Tensor], Tensor]
 
 @dataclass(frozen=True)
 class ForwardRecord:
-    """The forward pass of one micro-batch through a gear, saved for backward.
+    """The forward pass of one micro-batch through a model section (gear), saved for backward.
 
     Attributes:
         input: The input tensor.
@@ -46,7 +46,7 @@ class ForwardRecord:
 
 
 class ModelSectionTrainer:
-    """Trains the blocks of one gear on one worker, with its own optimizer and update count.
+    """Trains one section (gear) of a pipelined model on one worker, with its own optimizer and update count.
 
     Args:
         model: The full model, for which the task's optimizer is built.
@@ -87,7 +87,7 @@ class ModelSectionTrainer:
         stash: bool = False,
         compute: ForwardFn = lambda module, x: module(x),
     ) -> ForwardRecord:
-        """Run a micro-batch forward through the gear.
+        """Run a micro-batch forward through this model section (gear), and return what backward needs.
 
         Args:
             needs_input_grad: Whether the gear below needs the gradient of `inputs`.
@@ -118,7 +118,10 @@ class ModelSectionTrainer:
         return torch.zeros_like(record.input) if record.input.grad is None else record.input.grad
 
     def flag_nonfinite(self, value: Tensor) -> None:
-        """Add 0 or NaN to one element, so that a non-finite loss reaches all workers of this model section."""
+        """Add `value` (NaN if the loss is not finite, else 0) to one gradient element of this model section.
+
+        All workers of the section thereby learn of a diverged loss without an extra message.
+        """
         nonfinite_flag = self._nonfinite_flag
         if nonfinite_flag is None:
             return
@@ -228,7 +231,7 @@ class StageBoundary:
             self._sent += post_send(rows[part], peer, self._ctx.workers, 2 * microbatch + self._send_direction)
 
     def post_receives(self, microbatch: int, count: int) -> None:
-        """Post the receives of a micro-batch."""
+        """Start non-blocking receives of a micro-batch's activations or gradients from the adjacent stage."""
         rows = len(sample_range(count, self._own_ranks, self._ctx.rank))
         buffer = torch.empty((rows, *self._shape), dtype=self._dtype, device=self._ctx.device)
         pieces, works = [], []
@@ -239,7 +242,10 @@ class StageBoundary:
         self._posted[microbatch] = (buffer, pieces, works)
 
     def receive(self, microbatch: int) -> tuple[Tensor, list[Tensor]]:
-        """Wait for a micro-batch. Return this worker's rows and each message's non-finite flag element."""
+        """Wait for this worker's part of a micro-batch's activations or gradients from the adjacent stage.
+
+        Also returns one element of each message, which is NaN if the sender has seen a non-finite loss.
+        """
         buffer, pieces, works = self._posted.pop(microbatch)
         wait_all(works)
         return buffer, [piece.view(-1)[0] for piece in pieces if piece.numel()]
@@ -264,7 +270,10 @@ def sample_range(count: int, workers: range, rank: int) -> range:
 
 
 def overlapping_peers(count: int, own_ranks: range, peer_ranks: range, rank: int) -> list[tuple[int, slice]]:
-    """Return (peer rank, slice of local rows) for each peer that shares samples with `rank`."""
+    """Return which ranks of the adjacent pipeline stage handle the same samples of a micro-batch as `rank`.
+
+    Each entry is (peer rank, slice of this rank's samples).
+    """
     own, peers = sample_range(count, own_ranks, rank), []
     for peer in peer_ranks:
         rows = sample_range(count, peer_ranks, peer)

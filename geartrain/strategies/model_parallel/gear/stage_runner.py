@@ -1,4 +1,6 @@
-"""Runs a worker's gears (a stage), and the synchronous schedule of `mode=meshed`.
+"""Runs the model sections (gears) of one pipeline stage, in lockstep with the other stages (`mode=meshed`).
+
+Micro-batch j has n_j samples, activations h_j and their gradient g_j. G accumulates the gradient of the weights w.
 
     one step of a stage with m micro-batches:
         for each window of micro-batches:                one window, or windows that end where gears update
@@ -38,7 +40,7 @@ from geartrain.training.core.backward import find_nonfinite_flag_param, first_el
 
 @dataclass(frozen=True)
 class GearLayout:
-    """Description of all gears, identical on every worker.
+    """Describes how the model is split into separately trained sections (gears). Identical on every worker.
 
     Attributes:
         blocks: The model's blocks.
@@ -68,7 +70,7 @@ class GearLayout:
 
 
 class StageRunner:
-    """Holds the gears that this worker trains, usually one, and connects them to adjacent stages.
+    """Holds the model sections (gears) that this worker trains, and connects them to adjacent pipeline stages.
 
     Attributes:
         model: The full model. Only this stage's blocks are kept up to date.
@@ -103,7 +105,7 @@ class StageRunner:
         self._owned = [[*module.parameters(), *module.buffers()] for module in modules]
 
     def make_boundary(self, *, below: bool) -> StageBoundary | None:
-        """Create the link to the stage below or above, or return None if there is no such stage."""
+        """Create the channel to the previous (`below`) or next pipeline stage, or return None if there is none."""
         if self.is_bottom if below else self.is_top:
             return None
         other = self.plan.workers[self.gears[0] - 1 if below else self.gears[-1] + 1]
@@ -129,7 +131,7 @@ class StageRunner:
 
     @torch.no_grad()
     def propagate_nonfinite(self) -> None:
-        """Copy a NaN from this stage's gears to the model's non-finite flag, which the trainer checks."""
+        """If this stage has seen a non-finite loss, write NaN to the parameter element that the trainer monitors."""
         if self.is_top:
             return
         for trainer in self.trainers:
@@ -167,7 +169,10 @@ class GearMicrobatch:
 
 
 def make_microbatches(samples: int, stage: StageRunner) -> list[GearMicrobatch]:
-    """Split a batch into one micro-batch per update of the most often updated section, at most one per sample."""
+    """Split a batch of `samples` samples into the micro-batches of one pipeline step.
+
+    Their number is the highest number of optimizer updates per step of any model section, but at most `samples`.
+    """
     count = min(stage.plan.num_microbatches, samples)
     sizes = [len(sample_range(samples, range(count), microbatch)) for microbatch in range(count)]
     begins = [0, *accumulate(sizes)]
@@ -195,7 +200,7 @@ class SyncGearWorker(Worker):
             for number, microbatch in enumerate(microbatches):
                 self._down.post_receives(number, microbatch.num_samples)
         losses = []
-        for begin, end in self._microbatch_windows(len(microbatches)):
+        for begin, end in self._in_flight_microbatch_ranges(len(microbatches)):
             for number in range(begin, end):
                 self._forward(number, microbatches[number], batch)
             for number in range(begin, end):
@@ -228,10 +233,10 @@ class SyncGearWorker(Worker):
         )
         return StepResult(mean, samples, updates)
 
-    def _microbatch_windows(self, count: int) -> list[tuple[int, int]]:
-        """Return the ranges of micro-batches whose forward passes all precede their backward passes.
+    def _in_flight_microbatch_ranges(self, count: int) -> list[tuple[int, int]]:
+        """Return the ranges of micro-batches that all run forward before any of them runs backward.
 
-        Without stashing, a range ends wherever a gear of this or a lower stage updates.
+        Unless old weights are stashed for backward, a range ends at every optimizer update of this or an earlier stage.
         """
         stage, plan = self._stage, self._stage.plan
         if stage.is_top:
@@ -285,8 +290,8 @@ class SyncGearWorker(Worker):
         for gear, trainer in reversed(list(zip(stage.gears, stage.trainers, strict=True))):
             if gradient is not None and records:
                 record = records[gear - stage.gears[0]]
-                gradient = self._backward_gear(
-                    gear, trainer, record, gradient, count / self._samples_in_update(gear, number, microbatches)
+                gradient = self._backward_model_section(
+                    gear, trainer, record, gradient, count / self._samples_in_optimizer_step(gear, number, microbatches)
                 )
             for flag in flags:
                 trainer.flag_nonfinite(flag)
@@ -300,15 +305,15 @@ class SyncGearWorker(Worker):
                 trainer.update()
         return loss
 
-    def _backward_gear(
+    def _backward_model_section(
         self, gear: int, trainer: ModelSectionTrainer, record: ForwardRecord, gradient: Tensor, weight: float
     ) -> Tensor | None:
         """Run a model section's backward scaled by `weight`, and return the unscaled input gradient."""
         input_grad = trainer.backward(record, gradient if weight == 1 else gradient * weight)
         return input_grad if input_grad is None or weight == 1 else input_grad / weight
 
-    def _samples_in_update(self, gear: int, number: int, microbatches: Sequence[GearMicrobatch]) -> int:
-        """Return the number of samples in the update that includes micro-batch `number`."""
+    def _samples_in_optimizer_step(self, gear: int, number: int, microbatches: Sequence[GearMicrobatch]) -> int:
+        """Return how many samples contribute to the model section's optimizer step that covers micro-batch `number`."""
         due = self._stage.plan.update_points(gear, len(microbatches))
         if not due:
             return microbatches[number].num_samples
@@ -325,7 +330,9 @@ class SyncGearWorker(Worker):
                 compute = partial(stage.loss, targets=microbatch.local_rows(batch.targets))
                 record = trainer.forward(self._records[number][-1].input, needs_input_grad=False, compute=compute)
                 loss = record.output.detach()
-                weight = len(microbatch.local_sample_range) / self._samples_in_update(gear, number, microbatches)
+                weight = len(microbatch.local_sample_range) / self._samples_in_optimizer_step(
+                    gear, number, microbatches
+                )
                 trainer.backward(record, torch.full_like(loss, weight))
                 trainer.flag_nonfinite(loss - loss)
             if number + 1 in stage.plan.update_points(gear, len(microbatches)):

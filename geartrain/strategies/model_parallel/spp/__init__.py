@@ -81,9 +81,9 @@ class SPP(Strategy):
         replicate: several workers may share a stage.
         allow_idle: workers may have no stage, if that is faster.
         device_order: "min_cut": by recursive minimum cuts, as in the paper; "given": by rank.
-        plan: blocks and workers of each stage, as `blocks@workers`: "2@0/1@1+2"; none: `planned` chooses them.
+        plan: blocks and workers of each stage, as `blocks@workers`: "2@0/1@1+2"; none: `resolve_options` chooses them.
         order: with schedule=list, each stage's order of forward (F) and backward (B) passes, as in "F2BFB/FBFB"; none:
-            `planned` chooses it.
+            `resolve_options` chooses it.
 
     Costs, per micro-batch of b samples and stage boundary: the activations of b samples forward, and their gradients
     plus one scalar per message back, in one message per pair of replicas with samples in common. Per step, a replicated
@@ -259,7 +259,7 @@ class SPP(Strategy):
         return list_schedule(times, self.num_microbatches) if table is None else time_schedule(table, times)
 
     def _schedule_table(self, stages: int) -> ScheduleTable | None:
-        """Return the schedule table, or None if list scheduling still has to find it."""
+        """Return each pipeline stage's order of forward and backward passes, or None if it is not yet planned."""
         match self.schedule:
             case "gpipe":
                 return gpipe(stages, self.num_microbatches)

@@ -95,7 +95,7 @@ class SPPCostModel:
         return tuple(sum(layer.activation for layer in layers) for layers in self.layers)
 
     @cached_property
-    def _representative_ranks(self) -> tuple[int, ...]:
+    def _first_ranks_with_same_device(self) -> tuple[int, ...]:
         """For each worker, the lowest rank with the same device and speed."""
         first = dict[tuple[Device, float], int]()
         kinds = ((self.placement.device(rank), self.placement.speed(rank)) for rank in range(self.num_devices))
@@ -103,19 +103,19 @@ class SPPCostModel:
 
     @cached_property
     def _time_cache(self) -> dict[tuple[range, int, int], tuple[float, float]]:
-        """Cache for `_device_times`, which the search calls repeatedly with the same arguments."""
+        """Forward and backward seconds by (blocks, rank, samples), cached for the pipeline partition search."""
         return {}
 
     def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
         samples = -(-self.microbatch_size // len(ranks))
         times = []
-        for rank in sorted({self._representative_ranks[rank] for rank in ranks}):
+        for rank in sorted({self._first_ranks_with_same_device[rank] for rank in ranks}):
             if (blocks, rank, samples) not in self._time_cache:
-                self._time_cache[blocks, rank, samples] = self._device_times(blocks, rank, samples)
+                self._time_cache[blocks, rank, samples] = self._forward_backward_seconds(blocks, rank, samples)
             times.append(self._time_cache[blocks, rank, samples])
         return max(times, key=sum)
 
-    def _device_times(self, parts: range, rank: int, samples: int) -> tuple[float, float]:
+    def _forward_backward_seconds(self, parts: range, rank: int, samples: int) -> tuple[float, float]:
         """Return the forward and backward seconds of the given blocks on one rank."""
         device, speed, workload = self.placement.device(rank), self.placement.speed(rank), self.workload
         layers = [layer for part in parts for layer in self.layers[part]]
@@ -171,7 +171,7 @@ class SPPCostModel:
         return all(needed <= self.placement.device(rank).memory for rank in ranks)
 
     def memory(self, parts: Sequence[int], replicas: int) -> dict[str, int]:
-        """Return a worker's bytes by category, with the full model and all micro-batches in flight."""
+        """Return a worker's memory in bytes by category, if it holds the full model and all micro-batches at once."""
         size = self.numel(parts) * self.workload.element_size
         samples = self.num_microbatches * -(-self.microbatch_size // replicas)
         activation = sum(self._activation_bytes_per_block[part] for part in parts)
@@ -183,7 +183,10 @@ class SPPCostModel:
         }
 
     def scheduled_memory(self, plan: StagePlan, stage: int, row: Sequence[ScheduleOp]) -> dict[str, int]:
-        """Return a stage's bytes by category, keeping activations only from forward to backward in `row`."""
+        """Return a pipeline stage's peak memory in bytes by category, when it runs the passes in `row` in order.
+
+        A micro-batch's activations count only from its forward to its backward pass.
+        """
         replicas = len(plan.stages[stage].ranks)
         live = peak = 0.0
         for block in row:

@@ -25,7 +25,7 @@ from geartrain.training.core.optimizer_step import OptimizerStep
 
 
 class SPPWorker(Worker):
-    """Trains one stage. `model` is the full model; other stages' weights date from the last broadcast.
+    """Trains one pipeline stage. It holds the full model, but keeps only its own stage's weights up to date.
 
     Args:
         ctx, task: As in `Strategy.bind`.
@@ -55,7 +55,9 @@ class SPPWorker(Worker):
         groups = [ctx.group(stage.ranks) if len(stage.ranks) > 1 else None for stage in plan.stages]
         self._replicas = None if self._stage is None else groups[self._stage]
         self._stage_parameters = (
-            [] if self._stage is None else [p for chunk in self._local_chunks() for p in trainable_parameters(chunk)]
+            []
+            if self._stage is None
+            else [p for chunk in self._local_model_chunks() for p in trainable_parameters(chunk)]
         )
         self._optimizer = self._build_optimizer()
         self._counts_items, self._loss_weight = _loss_returns_item_count(task), 0.0
@@ -88,7 +90,10 @@ class SPPWorker(Worker):
         return loss.mean if loss.items is None else loss.mean * (loss.items / batch.num_samples)
 
     def _update(self) -> float:
-        """Take the optimizer step, on all workers, and return the global batch's items per sample."""
+        """Normalize the gradients and step the optimizer. Call on all workers.
+
+        Returns the divisor: the global batch's mean number of loss terms, such as tokens, per sample.
+        """
         items_per_sample = 1.0
         if self._counts_items:
             total = torch.tensor([self._loss_weight], device=self._ctx.device)
@@ -99,7 +104,7 @@ class SPPWorker(Worker):
         self._optimizer.step()
         return items_per_sample
 
-    def _local_chunks(self) -> list[nn.Module]:
+    def _local_model_chunks(self) -> list[nn.Module]:
         assert self._stage is not None, "only a worker with a stage has pieces"
         return self._chunks[self._stage :: len(self._plan.stages)]
 
@@ -157,7 +162,7 @@ class SPPWorker(Worker):
 
     @torch.no_grad()
     def _set_nonfinite_flag(self, nonfinite_flag: Tensor) -> None:
-        """Add 0 or NaN to the parameter element that the trainer checks, whichever stage owns it."""
+        """Signal a non-finite loss by adding NaN (otherwise 0) to the parameter element that the trainer monitors."""
         first_element(self._nonfinite_flag).view(1).add_(nonfinite_flag)
 
     # --- the whole model --------------------------------------------------------------------------------------------
@@ -174,7 +179,7 @@ class SPPWorker(Worker):
             return
         with uncharged(), torch.no_grad():
             for chunk, module in enumerate(self._chunks):
-                for tensor in _trained_tensors(module):
+                for tensor in _trainable_parameters_and_buffers(module):
                     dist.broadcast(tensor, group=self._ctx.workers, group_src=self._plan.ranks_of(chunk)[0])
 
     def state_dict(self) -> dict[str, Any]:
@@ -193,14 +198,17 @@ _STEP_END_TAG = 2**20
 """Tag of the end-of-step message, larger than all micro-batch tags."""
 
 
-def _trained_tensors(module: nn.Module) -> Iterator[Tensor]:
+def _trainable_parameters_and_buffers(module: nn.Module) -> Iterator[Tensor]:
     """Yield each trainable parameter and buffer of a model chunk once."""
     yield from (p.detach() for p in trainable_parameters(module))
     yield from module.buffers()
 
 
 def _loss_returns_item_count(task: Task) -> bool:
-    """Return whether the task's loss gives an item count. In a step, only the last stage would find out."""
+    """Return whether the task's loss also reports how many items, such as tokens, it averages over.
+
+    This runs an example batch, because during training only the last pipeline stage sees the loss.
+    """
     with uncharged():
         model = task.build_model(0).eval()
         return example_loss(task, model, task.example_batch(2).to(next(model.parameters()).device)).items is not None

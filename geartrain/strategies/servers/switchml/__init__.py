@@ -201,7 +201,7 @@ class SwitchML(Strategy):
         traffic = [self._traffic(numel, placement.num_workers) for numel in numels]
         path = self._path_to_switch(placement)
         network_times = [self._network_time(numel, path) for numel in numels]
-        codecs = [self._codec_time(numel, workload, placement, compute_model) for numel in numels]
+        codecs = [self._quantization_time(numel, workload, placement, compute_model) for numel in numels]
         seconds = [network_time + codec for network_time, codec in zip(network_times, codecs, strict=True)]
         exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
         sent = sum(traffic, Traffic())
@@ -218,7 +218,7 @@ class SwitchML(Strategy):
         )
 
     def _worker_memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
-        """Return a worker's bytes by category, with a padded copy of a bucket that ends mid-packet."""
+        """Return a worker's memory in bytes by category, including a gradient bucket copy padded to whole packets."""
         copied = numel * workload.element_size if numel % self.protocol_config.values_per_packet else 0
         gradients: GradientStorage = "kept" if self.overlap else "moved"
         return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=copied)
@@ -234,7 +234,7 @@ class SwitchML(Strategy):
         return tuple(notes)
 
     def _packet_counts(self, numel: int) -> tuple[int, int]:
-        """Return a bucket's numbers of data packets and of header-only packets."""
+        """Return how many data packets and exponent-only packets a worker sends for `numel` gradient values."""
         chunks = -(-numel // self.protocol_config.values_per_packet)
         return chunks, num_header_only_packets(chunks, self.slots, exponents_ahead=self.scale is None)
 
@@ -247,7 +247,7 @@ class SwitchML(Strategy):
         )
 
     def _path_to_switch(self, place: Placement) -> SwitchPath | None:
-        """Return the path to the switch when all workers send at once, or None for a single worker."""
+        """Return the round-trip time and bandwidth to the switch when all workers send; None for one worker."""
         workers = range(place.num_workers)
         if place.num_workers == 1:
             return None
@@ -272,7 +272,7 @@ class SwitchML(Strategy):
             exponents_ahead=self.scale is None,
         )
 
-    def _codec_time(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
+    def _quantization_time(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
         """Return the slowest worker's seconds for quantizing a bucket and dequantizing its sum."""
         if place.num_workers == 1:
             return 0.0
@@ -287,7 +287,10 @@ def _mtu(place: Placement) -> int | None:
 
 
 class _SwitchHooks(GradientSyncHooks):
-    """Finds unused parameters explicitly, because integers cannot carry the negative zeros that mark them."""
+    """Gradient hooks for in-switch aggregation, which separately detect the parameters that no worker used.
+
+    Other strategies mark a missing gradient with -0.0, but that marker is lost in the conversion to integers.
+    """
 
     def after_backward(self) -> None:
         used = [parameter.grad is not None for parameter in self._parameters]
@@ -335,7 +338,7 @@ class _SwitchService(Service):
 
 
 def _control_group(ctx: Context) -> dist.ProcessGroup:
-    """Create the process group for shutdown messages, which bypass the packet-serving task."""
+    """Create the process group on which workers tell the switch process that they have finished training."""
     group = ctx.group(range(ctx.world_size))
     assert group is not None, "every rank is in it"
     return group

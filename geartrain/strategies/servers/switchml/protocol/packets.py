@@ -59,7 +59,10 @@ def select_rows(array: NDArray[Any], index: Indices) -> NDArray[Any]:
 
 
 def first_occurrences(sequence: Indices) -> Indices | None:
-    """Return the first index of each distinct number, by value; None if already strictly ascending."""
+    """Return the indices that sort and deduplicate packet sequence numbers, keeping first occurrences.
+
+    Returns None if the numbers are already strictly ascending.
+    """
     if len(sequence) < 2 or bool((sequence[1:] > sequence[:-1]).all()):
         return None
     return np.unique(sequence, return_index=True)[1]

@@ -33,7 +33,7 @@ PacketPayloadArray = NDArray[Any]
 Int32Array = NDArray[np.int32]
 
 NO_EXPONENT = -(1 << 15)
-"""Placeholder for a chunk without an exponent."""
+"""Value of a packet header's exponent field when the packet carries no scaling exponent."""
 OVERFLOW_EXPONENT, NONFINITE_EXPONENT = (1 << 15) - 2, (1 << 15) - 1
 MIN_EXPONENT = -96
 """Lower clamp for exponents. Below it, the dequantization scale would leave the range of float32."""
@@ -41,7 +41,9 @@ INT32_MAX = (1 << 31) - 1
 
 
 class ChunkQuantizer(ABC):
-    """Base class for converting `(chunks, k)` arrays to int32, and their sums back.
+    """Base class for converting gradients to int32 so that a switch can add them, and the sums back to floats.
+
+    Arrays have shape `(num_packets, values_per_packet)`. One row is called a chunk.
 
     Attributes:
         sends_exponents_first: Whether workers must agree on a chunk's exponent before sending its integers.
@@ -51,11 +53,15 @@ class ChunkQuantizer(ABC):
 
     @abstractmethod
     def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
-        """Return this worker's exponent for each chunk. The switch takes the maximum over workers."""
+        """Return the scaling exponent for each packet's local values. The switch takes the maximum over workers."""
 
     @abstractmethod
     def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
-        """Convert chunks to int32, given the global exponents if sent ahead, otherwise the local ones."""
+        """Convert each packet's values to int32 for summation in the switch.
+
+        `exponents` has one scaling exponent per packet: the maximum over all workers if `sends_exponents_first` is set,
+        otherwise this worker's own.
+        """
 
     @abstractmethod
     def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
@@ -63,7 +69,7 @@ class ChunkQuantizer(ABC):
 
 
 class BlockFloatingPoint(ChunkQuantizer):
-    """Scales each chunk by its own power of two, as defined in the module docstring.
+    """Quantizes each packet's values to int32 with a power-of-two scale, chosen so that the sum cannot overflow.
 
     Args:
         num_workers: Number n of workers whose values are summed.
@@ -76,7 +82,7 @@ class BlockFloatingPoint(ChunkQuantizer):
         self._shift, self._dtype = (INT32_MAX // num_workers).bit_length() - 1, dtype
 
     def scale_factors(self, exponents: Int32Array) -> NDArray[Any]:
-        """Return the scaling factor f of each chunk."""
+        """Return, for each packet, the power of two by which its values are multiplied before rounding to int32."""
         return np.ldexp(np.ones(1, self._dtype), self._shift - exponents)
 
     def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
@@ -103,7 +109,7 @@ class BlockFloatingPoint(ChunkQuantizer):
 
 
 class FixedScaleQuantizer(ChunkQuantizer):
-    """Quantizes all chunks with one fixed factor, q = round(f x), so no exponents need to be agreed.
+    """Quantizes every value x to round(f x) with a fixed factor f, so workers need not agree on scales.
 
     A value above (2^31 - n)/(n f) could overflow the sum, and makes all workers raise `RunError`.
 

@@ -82,17 +82,17 @@ class RetransmissionTimer:
 
 
 def num_header_only_packets(num_chunks: int, slots: int, *, exponents_ahead: bool) -> int:
-    """Return the number of header-only packets for a tensor of `num_chunks` chunks."""
+    """Return how many packets carry only a scaling exponent, ahead of a tensor's `num_chunks` data packets."""
     return min(slots, num_chunks) if exponents_ahead else 0
 
 
 def burst_size(num_chunks: int, burst: int) -> int:
-    """Return the packets per burst: at most an eighth of the tensor, so that both directions overlap."""
+    """Return how many packets to send at once: at most an eighth of a tensor, so that sends and replies overlap."""
     return max(1, min(burst, -(-num_chunks // 8)))
 
 
 class SlidingWindowSender:
-    """Sliding-window state machine that aggregates one tensor on one worker.
+    """Streams one worker's tensor to the aggregating switch with a sliding window, and collects the sums.
 
     Args:
         worker: This worker's rank.
@@ -148,7 +148,7 @@ class SlidingWindowSender:
         return self._send(np.arange(min(self._extra or self._slots, self.num_packets)), now)
 
     def on_packets(self, rows: PacketRows, now: float) -> list[PacketRows]:
-        """Process result packets of equal length, and return the packets to send next."""
+        """Store the sums in equally long reply packets from the switch, and return the packets to send next."""
         where = first_occurrences(sequence_numbers(rows))
         rows = rows if where is None else rows[where]
         index = sequence_numbers(rows) - self._first
@@ -203,7 +203,7 @@ class SlidingWindowSender:
         return following[free]
 
     def _send(self, index: Indices, now: float) -> list[PacketRows]:
-        """Build the packets `index` in order, and mark them as in flight."""
+        """Build and return the packets with the numbers in `index`, and mark them as awaiting the switch's reply."""
         if not len(index):
             return []
         self._issued[index] = True

@@ -56,7 +56,7 @@ class SwitchReplies:
 
 
 class SwitchState:
-    """State machine of the aggregating switch. The module docstring gives the algorithm.
+    """State machine of a network switch that sums the workers' packets in a fixed set of buffers (slots).
 
     Args:
         num_workers: Number n of workers.
@@ -73,7 +73,7 @@ class SwitchState:
         self._newest = np.full((num_workers, slots), -1, np.int64)
 
     def on_packets(self, rows: PacketRows) -> SwitchReplies:
-        """Process packets of equal length and return the replies."""
+        """Add equally long packets from the workers to the switch's running sums, and return the replies to send."""
         replies = SwitchReplies()
         for worker, part in _group_packets_by_worker(rows, self._slots):
             if 0 <= worker < self._num_workers:
@@ -81,12 +81,12 @@ class SwitchState:
         return replies
 
     def missing_workers(self) -> list[int]:
-        """Return the workers that any partly aggregated slot is waiting for."""
+        """Return the workers whose packets the switch still needs to complete a partial sum."""
         begun = np.nonzero(self._count)
         return np.flatnonzero(~self._seen[begun].all(axis=0)).tolist() if len(begun[0]) else []
 
     def _process_worker_packets(self, worker: int, rows: PacketRows, replies: SwitchReplies) -> None:
-        """Process one worker's packets, which must have distinct slots."""
+        """Add one worker's packets to the switch's running sums. No two may use the same aggregation slot."""
         sequence = sequence_numbers(rows)
         slot, version = self._locate_slots(sequence)
         in_time = self._non_stale_packet_mask(worker, slot, sequence)
@@ -144,7 +144,7 @@ class SwitchState:
 
 
 def _group_packets_by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int, PacketRows]]:
-    """Yield (worker, packets) in batches in which no slot occurs twice."""
+    """Yield (worker, packets) batches in which no two packets use the same aggregation slot of the switch."""
     workers = rows[:, WORKER_HEADER_INDEX]
     for worker in np.unique(workers).tolist():
         part = rows[workers == worker]
@@ -160,7 +160,7 @@ def _group_packets_by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int
 
 
 def _first_packet_per_slot(rows: PacketRows, slots: int) -> Indices | None:
-    """Return the index of the first packet for each slot, or None if all slots are distinct."""
+    """Return the index of the first packet for each aggregation slot, or None if no two packets share a slot."""
     sequence = sequence_numbers(rows)
     if first_occurrences(sequence) is None and sequence[-1] - sequence[0] < slots:
         return None

@@ -42,8 +42,11 @@ from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 from geartrain.training.core.context import Context
 
 STRAGGLER_TIMEOUT = 300.0
-"""Seconds until the switch reports missing workers (our choice). Workers wait twice as long for it."""
-_MAX_TIMEOUT_RATIO = 100
+"""Seconds that the switch waits for a silent worker before it fails the run (our choice).
+
+Workers wait twice as long for a silent switch.
+"""
+_MAX_RETRANSMIT_BACKOFF_FACTOR = 100
 """Ratio of the maximum to the minimum retransmission timeout (our choice)."""
 _STRAGGLER_CHECK_SECONDS = 1.0  # seconds between checks for missing workers (our choice)
 
@@ -83,7 +86,7 @@ class ProtocolConfig:
 
 
 class PacketPort:
-    """Sends and receives packets in bursts, and injects losses from this rank's random stream.
+    """Sends and receives datagrams in bursts, and drops some at random to simulate packet loss.
 
     Attributes:
         slots: Number of slots in use.
@@ -131,7 +134,7 @@ class SwitchAllReduce:
     def __init__(self, ctx: Context, config: ProtocolConfig, switch: int) -> None:
         self._ctx, self._config, self._switch = ctx, config, switch
         self._port = PacketPort(ctx, config)
-        self._timer = RetransmissionTimer(config.timeout, _MAX_TIMEOUT_RATIO * config.timeout)
+        self._timer = RetransmissionTimer(config.timeout, _MAX_RETRANSMIT_BACKOFF_FACTOR * config.timeout)
         self.packets = 0
 
     def __call__(self, flat: Tensor, group: dist.ProcessGroup) -> None:
