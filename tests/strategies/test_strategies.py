@@ -78,6 +78,12 @@ def test_servers_reject_lbfgs(text):
         run(SimulatedEngine(), StepRunner(parse(text), WithOptimizer(torch.optim.LBFGS), 1, 8), 2)
 
 
+@pytest.mark.parametrize("text", ["fsdp", "parameter_server"])
+def test_lbfgs_error_does_not_suggest_another_strategy(text):
+    with pytest.raises(StrategyError, match=r"use a first-order optimizer$"):
+        parse(text).check_task(WithOptimizer(torch.optim.LBFGS), 2)
+
+
 @pytest.mark.parametrize("text", ["parameter_server", "parameter_server:servers=2,partition=tensors"])
 def test_per_tensor_partition_supports_adafactor(text):
     strategy, task = parse(text), WithOptimizer(torch.optim.Adafactor)

@@ -24,6 +24,7 @@ import gc
 import itertools
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
@@ -202,7 +203,12 @@ class RecordingGroup(ForwardingGroup):
 
     def poll_completed(self) -> None:
         """Record the completion of any in-flight collectives that have finished."""
-        self._in_flight = [work for work in self._in_flight if not work.is_completed()]
+        self._in_flight = [work for work in self._in_flight.copy() if not work.is_completed()]
+
+    def release(self, work: RecordedWork) -> None:
+        """Stop tracking a finished operation, whose handle keeps its buffers alive. Any thread may call this."""
+        with suppress(ValueError):
+            self._in_flight.remove(work)
 
 
 class RecordedWork(dist.Work):
@@ -257,6 +263,7 @@ class RecordedWork(dist.Work):
         if self._target is not None and self._host is not None:
             self._target.copy_(self._host)
         self._host = self._target = None
+        self._group.release(self)
         return done
 
     def is_completed(self) -> bool:

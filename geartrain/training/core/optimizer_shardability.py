@@ -39,11 +39,18 @@ _UNSHARDABLE_OPTIMIZER_MESSAGES = {
 }
 
 
+def reject_lbfgs(optimizer: Optimizer) -> None:
+    """Raise `StrategyError` for LBFGS, with which no strategy can train a task."""
+    if isinstance(optimizer, torch.optim.LBFGS):
+        raise StrategyError("LBFGS evaluates the loss several times in a step; use a first-order optimizer")
+
+
 def require_scope(optimizer: Optimizer, scope: OptimizerScope, what: str) -> None:
     """Raise `StrategyError` if sharding `optimizer` at granularity `scope`, such as by tensor, changes its update.
 
     `what` names the strategy in the error message.
     """
+    reject_lbfgs(optimizer)
     if has_step_hooks(optimizer):
         raise StrategyError(
             f"{what} cannot run the optimizer's step hooks, which expect the model's own parameters.\n"

@@ -10,12 +10,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
 from geartrain.training.core.backward import step_optimizer, step_optimizer_on_host
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.named_optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from geartrain.training.core.optimizer_shardability import supports_scope
+from geartrain.training.core.optimizer_shardability import reject_lbfgs, supports_scope
 from geartrain.training.task.definition import Task
 
 _CLIP_EPSILON = 1e-6  # as in torch.nn.utils.clip_grad_norm_
@@ -56,8 +55,7 @@ class OptimizerStep:
         self._named_parameters = dict(model.named_parameters())
         self.parameters = [p for p in self._named_parameters.values() if p.requires_grad]
         self.optimizer = task.build_optimizer(model) if self.parameters else torch.optim.SGD([{"params": []}])
-        if isinstance(self.optimizer, torch.optim.LBFGS):
-            raise StrategyError("LBFGS evaluates the loss several times in a step; use a first-order optimizer")
+        reject_lbfgs(self.optimizer)
         self.scheduler = task.build_scheduler(self.optimizer) if self.parameters else None
         mark_optimizer_stepped(self.optimizer)  # the first update may be skipped or deferred
         self.scaler, self.on_host = LossScaler.for_task(task), False

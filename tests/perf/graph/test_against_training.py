@@ -166,10 +166,6 @@ MEMORY_CASES = [
     ("deep", "pp=2,num_microbatches=2,schedule=zero_bubble"),
     ("moe", "dp_shard=2,ep=2"),
 ]
-KNOWN_MISSES = [
-    ("tied", 2, "dp_shard=2,param_shard=off,num_microbatches=2", 4),  # A finished collective's buffer is still alive.
-    ("moe", 2, "dp_shard=2,ep=2", 48),  # One rank receives 8 % more tokens than the average.
-]
 
 
 @pytest.mark.multi
@@ -182,6 +178,4 @@ def test_peak_memory_is_within_five_percent_of_real_processes():
     record = RealEngine().run(partial(measure_peaks, list(zip(strategies, tasks, strict=True))), CLUSTER, workers=2)
     measured = dict(zip(cases, map(max, *record.results), strict=True))
     predicted = {case: total_bytes(cost.memory) for case, cost in zip(cases, costs, strict=True)}
-    for case in KNOWN_MISSES:
-        assert predicted.pop(case) == pytest.approx(measured.pop(case), rel=0.08)
     assert predicted == pytest.approx(measured, rel=0.05)

@@ -29,6 +29,7 @@ from geartrain.distributed.parallel.apply_layout.dataflow import (
     BlockCall,
     ForwardTrace,
     intercept_blocks,
+    preserved_counters,
 )
 from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.distributed.parallel.layer_sharding.verification_model import copy_detached
@@ -282,7 +283,7 @@ def verify_partition(
     """
     runner = ChunkRunner(partition, device)
     hint = " under zero_bubble (schedule=1f1b may work)" if zero_bubble else ""
-    with runner.intercepting_blocks(model):
+    with preserved_counters(model), runner.intercepting_blocks(model):
         with _gradient_projections(model) as expected, fork_rng(0):
             expected["the loss"] = loss()
             expected["the loss"].backward()

@@ -27,7 +27,7 @@ from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, ge
 from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 from geartrain.training.attach.forward_order import ForwardUseTracker, group_consecutive, parameters_per_module
-from geartrain.training.authoring import Context, StrategyError
+from geartrain.training.authoring import Context
 from geartrain.training.core.buckets import (
     Bucket,
     BucketLayout,
@@ -35,6 +35,7 @@ from geartrain.training.core.buckets import (
     is_gradient_unused,
     trainable_parameters,
 )
+from geartrain.training.core.optimizer_shardability import reject_lbfgs
 
 CollectiveImplementation = Literal["native", "ring"]
 DeARExchange = Literal["native", "ring", "measured"]
@@ -137,8 +138,7 @@ class DeARReducer:
         exchange: DeARExchange,
         tuner: BayesianTuner | None,
     ) -> None:
-        if isinstance(optimizer, torch.optim.LBFGS):
-            raise StrategyError("LBFGS looks at all gradients at once; dear updates group by group.\n  use synchronous")
+        reject_lbfgs(optimizer)
         self._ctx, self._model, self._optimizer = ctx, model, optimizer
         self._bucket_size, self._modules_per_bucket, self.tuner = bucket_size, modules_per_bucket, tuner
         self.parameters = trainable_parameters(model)

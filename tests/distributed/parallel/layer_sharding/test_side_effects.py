@@ -6,6 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.strategies import parse
 from tests.distributed.parallel.reference import Recipe, ResidualMLP
 
@@ -113,3 +114,19 @@ def test_matches_plain_loop(case, options):
 def test_layout_that_would_change_the_result_is_rejected(case, options, reason):
     with pytest.raises(StrategyError, match=reason):
         parse(f"parallel:{options}").check_task(case.task(), 2)
+
+
+class CountsCalls(ResidualMLP):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("options", ["tp=2", "pp=2"])
+def test_verification_does_not_advance_counters(options):
+    task, layout, device = recipe(CountsCalls).task(), parse(f"parallel:{options}").layout(2), torch.device("cpu")
+    analysis = ModelAnalysis(task, build_meta_model(task, 0, device), layout, layout.pp, device)
+    analysis.verify_stages()
+    assert [layer.mlp.calls for layer in analysis.model.layers] == [0, 0]
