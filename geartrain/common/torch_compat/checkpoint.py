@@ -20,6 +20,7 @@ _METADATA_CLASSES = (
 METADATA_PICKLE_GLOBALS = frozenset(
     {
         "torch.Size",
+        "builtins.getattr",  # early Python 3.11 releases pickle enum members with it; the parser calls nothing
         "torch.serialization._get_layout",
         "torch.distributed.checkpoint.filesystem._StorageInfo",
         *(f"torch.distributed.checkpoint.metadata.{name}" for name in _METADATA_CLASSES),
