@@ -92,7 +92,7 @@ def load(words):
     with contextlib.suppress(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 
-cli._run = load
+cli._run_command = load
 cli.main([])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)

@@ -35,7 +35,7 @@ def small():
 def test_operations_are_recorded_in_order_by_phase(small):
     """A 16 x 16 linear layer on 4 samples with cross entropy and momentum matches a handwritten list."""
     step = [call for call in small.ops if "_to_copy" not in call.cost.name]
-    assert op_names(step, "forward") == ["addmm", "_log_softmax", "nll_loss_forward", "full_like"]
+    assert op_names(step, "forward") == ["addmm", "_log_softmax", "nll_loss_forward"]
     assert op_names(step, "backward") == ["nll_loss_backward", "_log_softmax_backward_data", "mm", "sum"]
     assert op_names(step, "update") == ["mul_", "add_", "add_"] * 2
 

@@ -125,14 +125,8 @@ class FakeRunner:
     """Minimal two-rank substitute for `BenchmarkRunner`."""
 
     def __init__(self, exact=False, here=True, shaped=False):
-        self.num_ranks, self.exact, self.is_local, self.has_shaped_links, self.engine, self.is_main_process = (
-            2,
-            exact,
-            here,
-            shaped,
-            "x",
-            True,
-        )
+        self.has_virtual_clock, self.is_local, self.has_shaped_links = exact, here, shaped
+        self.num_ranks, self.engine, self.is_main_process = 2, "x", True
 
 
 def make_data(site, hosts=("a", "a"), load=0.0, kind="cpu"):

@@ -35,7 +35,8 @@ def test_images_are_all_referenced_and_well_formed():
     for path in shown:
         root = ElementTree.parse(path).getroot()
         _, _, width, height = map(float, root.attrib["viewBox"].split())
-        for label in root.iter("{http://www.w3.org/2000/svg}text"):
+        # Altair positions labels by transforms and sizes the image to fit them.
+        for label in root.iterfind(".//{http://www.w3.org/2000/svg}text[@x]"):
             assert 0 <= float(label.attrib["x"]) <= width and 0 <= float(label.attrib["y"]) <= height, label.text
 
 

@@ -55,6 +55,7 @@ def test_parquet(folder, losses, tmp_path):
 
 
 @pytest.mark.filterwarnings("default")
+@pytest.mark.extended
 def test_tensorboard(folder, losses, tmp_path):
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

@@ -263,6 +263,7 @@ def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute
         return run_and_collect_logs(fabric, scheduler.run)
     finally:
         terminate_ranks(processes)
+        memory.close()
 
 
 def _start_proxies(

@@ -20,7 +20,8 @@ from geartrain.common.errors import RunError
 
 _MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 _MAX_MAPPING_BYTES = 1 << 45
-"""Bytes of address space to request first, out of the 2^47 that a process has."""
+"""Most bytes of address space to request, out of the 2^47 that a process has."""
+_MAX_REGION_BYTES = 1 << 37
 _MIN_MAPPING_BYTES = 1 << 30
 _ALIGNMENT_BYTES = 64
 
@@ -51,7 +52,7 @@ class SharedMemory:
     """
 
     def __init__(self, num_regions: int) -> None:
-        size = _MAX_MAPPING_BYTES
+        size = min(_MAX_MAPPING_BYTES, num_regions * _MAX_REGION_BYTES)
         while True:
             try:
                 self._map = mmap.mmap(-1, size, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
@@ -66,6 +67,15 @@ class SharedMemory:
         self.region_size = size // num_regions // mmap.PAGESIZE * mmap.PAGESIZE
         self._bytes = torch.frombuffer(self._map, dtype=torch.uint8)
         self._views: dict[SharedTensorRef, Tensor] = {}
+
+    def close(self) -> None:
+        """Release the mapping, which is unmapped as soon as no tensor views it.
+
+        The objects of a finished run form reference cycles. Waiting for the garbage collector would let repeated
+        simulations in one process exhaust its address space.
+        """
+        self._views.clear()
+        del self._bytes, self._map
 
     def view(self, packed: SharedTensorRef | SharedSparseRef) -> Tensor:
         """Return a new tensor that views the referenced shared memory."""

@@ -1,6 +1,8 @@
 """Tests simulating unmodified torchrun scripts: process isolation, virtual time and errors."""
 
+import mmap
 import time
+import weakref
 from pathlib import Path
 
 import pytest
@@ -526,3 +528,16 @@ for mode in (model.train, model.eval):
     simulate(text, ranks=1, compute=Roofline())
     training, evaluating = map(float, capsys.readouterr().out.split())
     assert evaluating == pytest.approx(training, rel=0.1)
+
+
+def test_finished_simulation_releases_its_shared_memory(simulate, monkeypatch):
+    mappings, create = [], mmap.mmap
+
+    def track(*args, **kwargs):
+        mapping = create(*args, **kwargs)
+        mappings.append(weakref.ref(mapping))
+        return mapping
+
+    monkeypatch.setattr(mmap, "mmap", track)
+    simulate(f"{PREAMBLE}dist.barrier()\n")
+    assert mappings and mappings[0]() is None
