@@ -14,6 +14,9 @@ from geartrain.perf.cluster import Cluster, Device, NodeGroup, Overrides
 TEST_MARKER_VAR = "GEARTRAIN_TESTS"
 os.environ.setdefault(TEST_MARKER_VAR, secrets.token_hex(8))  # inherited by every process that these tests start
 
+CAN_ADD_DELAYS = os.access("/dev/net/tun", os.R_OK | os.W_OK) or Path("/sys/module/sch_netem").exists()
+"""Whether this user can emulate latency, which needs tap devices or netem."""
+
 _PROBE_SCRIPT = (
     "from geartrain.engines.emulated.namespaces import unshare_netns, create_netns; unshare_netns(); create_netns()"
 )

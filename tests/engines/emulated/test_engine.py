@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -108,7 +109,8 @@ def test_injected_faults_slow_devices_and_cut_links():
     assert min(took for _, took, _ in first) < 0.08, "only the device that the event names is slowed down"
     narrow = max(took for begun, _, took in first if 0.8 < begun < 1.45)
     assert narrow >= 0.15  # 1 MB at 40 Mbit/s takes 200 ms, less what the bucket held; else 20 ms
-    assert max(took for begun, _, took in first if begun > 1.4) >= 0.2, "nothing gets through while the link is down"
+    starts = [begun for begun, _, _ in first if begun > 1.5]  # whole steps: the outage may begin during the barrier
+    assert max(end - start for start, end in pairwise(starts)) >= 0.2, "nothing gets through while the link is down"
 
 
 def test_background_task_takes_device_time():

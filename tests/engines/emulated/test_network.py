@@ -1,6 +1,7 @@
 """Tests the bandwidths, delays and counters of emulated networks, as root and unprivileged."""
 
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -17,7 +18,7 @@ from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.perf.cluster import LinkOverride, LinkSpec, Matrix, Placement, ServicePlacement, Star, TwoLevelTopology
 from geartrain.perf.cluster.overrides import Overrides
 from tests.engines.emulated import programs
-from tests.engines.emulated.support import cluster
+from tests.engines.emulated.support import CAN_ADD_DELAYS, cluster
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
@@ -31,7 +32,7 @@ def station():
 
 
 def build(station, topology, workers, services=(), **more):
-    return station.network(make_network_plan(Placement(cluster(topology, **more), workers, services)))
+    return station.get_network(make_network_plan(Placement(cluster(topology, **more), workers, services)))
 
 
 def measure_stream(station, network, source, target, size, folder, expected=0.0):
@@ -109,6 +110,7 @@ def test_traffic_to_switch_service_crosses_one_link(station, tmp_path):
     assert carried["node-1.up"][0] == pytest.approx(8_000_000, rel=0.05)
 
 
+@pytest.mark.skipif(not CAN_ADD_DELAYS, reason="needs netem or access to /dev/net/tun")
 def test_delays_are_added_and_measured(station, tmp_path):
     network = build(station, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="4 ms")), 2)
     assert network.info.delay_method in ("netem", "relay")
@@ -118,6 +120,7 @@ def test_delays_are_added_and_measured(station, tmp_path):
     assert measure_stream(station, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
 
 
+@pytest.mark.skipif(not CAN_ADD_DELAYS, reason="needs netem or access to /dev/net/tun")
 def test_each_pair_of_a_matrix_has_its_delay(station):
     latencies = (("-", "2 ms", "10 ms"), ("4 ms", "-", "20 ms"), ("10 ms", "20 ms", "-"))
     rates = (("-", "1 Gbit/s", "1 Gbit/s"),) * 1 + (("1 Gbit/s", "-", "1 Gbit/s"), ("1 Gbit/s", "1 Gbit/s", "-"))
@@ -168,6 +171,7 @@ AS_NOBODY = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
 WITHOUT_CAPABILITIES = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can drop privileges")
 def test_unprivileged_user_can_emulate(tmp_path):
     """Run as another user if that user can execute Python, otherwise with all capabilities dropped."""
     tmp_path.chmod(0o777)

@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 
 LISTENS = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # states in the kernel's tables
+INHERITED_VAR = "GEARTRAIN_TESTS_INHERITED_SOCKETS"
+"""Environment variable that lists sockets which were open before the run, and are ignored."""
 
 
 def listening(root):
@@ -15,7 +17,7 @@ def listening(root):
 
 
 def process_listen_addresses(pid):
-    owned = fd_targets(pid)
+    owned = set(fd_targets(pid)) - set(os.environ.get(INHERITED_VAR, "").split())
     for table, state in LISTENS.items():
         path = Path(f"/proc/{pid}/net", table)  # of the network that the process lives in
         for line in path.read_text().splitlines()[1:] if owned else ():

@@ -19,11 +19,12 @@ from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.engines.launch.cleanup import ProcessIdentity, find_run_processes, remove_stale_runs, run_registry_dir
 from geartrain.perf.cluster import LinkSpec, Placement, Star
 from tests.engines.emulated import programs
-from tests.engines.emulated.support import cluster, live_resources
+from tests.engines.emulated.support import CAN_ADD_DELAYS, cluster, live_resources
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
-PLAN = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="1 ms"))), 3))
+LATENCY = "1 ms" if CAN_ADD_DELAYS else "0 s"  # a delay may add a relay process, which must end too
+PLAN = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency=LATENCY))), 3))
 
 
 def wait_until(condition, seconds=10.0):

@@ -27,6 +27,12 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def ignore_sockets_of_earlier_tests(monkeypatch):
+    targets = (target for pid in listening.process_tree(os.getpid()) for target in listening.fd_targets(pid))
+    monkeypatch.setenv(listening.INHERITED_VAR, " ".join({name for name in targets if name.startswith("socket:")}))
+
+
 @dataclass(frozen=True)
 class ListSocketsProgram:
     """`main(ctx)`: where all processes of the run listen, after each kind of socket has been used.
