@@ -267,7 +267,9 @@ def assert_converges(text, workers, task, steps):
 @pytest.mark.multi
 @pytest.mark.parametrize("text", REAL_VARIANTS)
 def test_real_engine_matches_simulated_weights_and_traffic(text):
-    strategy, task = parse(text), integer_task(parse(text), awkward=True)
+    strategy = parse(text)
+    # With unused parameters SwitchML adds a native all-reduce, which would rule out the comparison of traffic.
+    task = integer_task(strategy, awkward=strategy.name != "switchml")
     main = StepRunner(strategy, task, steps=3, batch=8)
     record = run(real_engine(), main, 3)
     simulated = run(SIMULATED, main, 3)

@@ -121,7 +121,7 @@ class ABSSGD(Strategy):
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         """Redistribute the accumulated, not yet all-reduced gradients when the number of workers changes."""
         unsent = reshard_residuals(
-            [{key: state[key] for key in ("sums", "samples")} for state in states], rank, num_workers
+            [{key: state[key] for key in ("sums", "items")} for state in states], rank, num_workers
         )
         return {**states[0], **unsent}
 
