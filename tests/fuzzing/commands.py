@@ -25,8 +25,8 @@ from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing import mutations
 
 ROOT = Path(__file__).parents[2]
-CPU_TIME_LIMIT = 5.0
-"""Seconds of computing that a case may take."""
+CPU_TIME_LIMIT = 30.0
+"""CPU seconds after which a case counts as hung. Includes the first import of Transformers or Altair."""
 
 MODEL = """
 import torch
@@ -328,24 +328,23 @@ class CPUTimeExceeded(BaseException):
 
 
 @contextlib.contextmanager
-def cpu_time_limit(given, limit=CPU_TIME_LIMIT):
-    """Limit the enclosed code to `limit` seconds, naming `given` on failure."""
+def cpu_time_limit(given):
+    """Limit the enclosed code to `CPU_TIME_LIMIT` seconds, naming `given` on failure."""
     before = signal.signal(signal.SIGPROF, _too_long)
-    signal.setitimer(signal.ITIMER_PROF, limit)
+    signal.setitimer(signal.ITIMER_PROF, CPU_TIME_LIMIT)
     begin = time.process_time()
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, before)
-    assert time.process_time() - begin < limit, f"{given} computed for {time.process_time() - begin:.1f} s"
+    assert time.process_time() - begin < CPU_TIME_LIMIT, f"{given} computed for {time.process_time() - begin:.1f} s"
 
 
 def run(case, random, folder):
     """The arguments, the exit code and all that one mutated command prints; raises whatever it raises."""
     args = case(random, folder)
-    # A Transformers config that lost a key is still valid, and the default may be a large model that is slow to trace.
-    with cpu_time_limit(args, 60 if case is transformers_config else CPU_TIME_LIMIT):
+    with cpu_time_limit(args):
         return args, *call(args)
 
 
