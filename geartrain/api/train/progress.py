@@ -64,7 +64,7 @@ def _tail_progress_file(file: Path, show: _ShowStepFn, stop: threading.Event) ->
             stopped = stop.wait(_POLL_SECONDS)
             *lines, unfinished = (unfinished + stream.read()).split("\n")
             for step, loss, metrics in map(json.loads, lines):
-                text = "" if loss is None else f"loss {loss:.4f}"
+                text = "" if loss is None else f"loss {loss:.4f} (rank 0)"
                 show(step, f"{text}  evaluation: {format_metrics(metrics)}" if metrics else text, bool(metrics))
 
 
