@@ -2,6 +2,7 @@
 
 import os
 import sys
+from unittest import mock
 
 import pytest
 
@@ -76,6 +77,7 @@ def test_local_ranks_are_inferred_if_launcher_omits_them():
 @pytest.mark.parametrize(
     ("named", "used"), [(None, "eth0"), ("lo", "eth0"), ("ib0", "ib0")], ids=["none", "loopback", "another"]
 )
+@mock.patch.dict(os.environ)  # the code under test sets variables, which must not reach later tests
 def test_multi_node_launch_avoids_loopback(named, used, monkeypatch):
     for name in LOOPBACK_ENV:
         monkeypatch.delenv(name, raising=False)

@@ -88,6 +88,7 @@ def test_simulated_script_opens_no_port():
 @pytest.mark.parametrize("address", [None, "localhost"])
 def test_init_on_one_host_listens_only_on_loopback(address):
     def init():
+        os.environ.pop("GLOO_SOCKET_IFNAME", None)  # `init` respects an interface that the user chose
         if address:
             os.environ.update(RANK="0", WORLD_SIZE="1", MASTER_ADDR=address, MASTER_PORT=str(free_port()))
         dist.all_gather_object = None  # `init` must not unpickle what peers send.
