@@ -1,4 +1,4 @@
-"""Wrappers around private PyTorch APIs, checked against PyTorch 2.10 to 2.14.
+"""Wrappers around private PyTorch APIs, checked against PyTorch 2.10 to 2.15.
 
 If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fails first.
 

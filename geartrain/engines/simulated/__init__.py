@@ -4,7 +4,7 @@ from torch import __version__ as _installed
 
 from geartrain.common.errors import ConfigurationError
 
-MIN_TORCH_VERSION, MAX_TORCH_VERSION = (2, 10), (2, 14)
+MIN_TORCH_VERSION, MAX_TORCH_VERSION = (2, 10), (2, 15)
 """Range of PyTorch versions that the simulator, which uses private PyTorch APIs, was tested with."""
 
 
@@ -12,8 +12,8 @@ def check_torch_version(installed: str) -> None:
     """Raise `ConfigurationError` if the simulator was not tested with this PyTorch version."""
     if not MIN_TORCH_VERSION <= tuple(map(int, installed.split(".")[:2])) <= MAX_TORCH_VERSION:
         raise ConfigurationError(
-            f"the simulator works with PyTorch 2.10 to 2.14, and this is PyTorch {installed}.\n"
-            "  pip install 'torch>=2.10,<2.15'; attach, init, geartrain run and geartrain doctor work without it"
+            f"the simulator works with PyTorch 2.10 to 2.15, and this is PyTorch {installed}.\n"
+            "  pip install 'torch>=2.10,<2.16'; attach, init, geartrain run and geartrain doctor work without it"
         )
 
 

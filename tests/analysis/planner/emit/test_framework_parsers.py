@@ -70,9 +70,6 @@ def script_arguments(folder, layout, *arguments):
 
 @pytest.fixture
 def torchtitan_loader(monkeypatch, tmp_path):
-    # torchtitan 0.4 imports two names of PyTorch 2.15, which it uses only in training.
-    for name in ("analyze_pipeline_activation_liveness", "PipelineStageInfo"):
-        monkeypatch.setattr(f"torch.distributed.pipelining.{name}", object, raising=False)
     monkeypatch.syspath_prepend(tmp_path)
     yield pytest.importorskip("torchtitan.config.loader").ConfigLoader()
     sys.modules.pop("torchtitan_plan", None)
