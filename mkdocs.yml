@@ -33,84 +33,80 @@ extra_css:
 
 nav:
   - Home: index.md
-  - Quick start: quickstart.md
-  - In a notebook: notebook.md
-  - Glossary: glossary.md
-  - Predict a step: predict.md
-  - Train a model: train.md
-  - Sweep: sweep.md
-  - Plan a run: plan.md
-  - Memory: memory.md
-  - My model does not fit:
-      - does-not-fit.md
-      - The survey behind it: papers/dl-systems-survey.md
-  - Device time: device-time.md
-  - Model parallelism: parallelism.md
-  - Layout searches:
-      - OSDP: papers/osdp.md
-      - PaRO: papers/paro.md
-      - Galvatron: papers/galvatron.md
-      - DT-FM: papers/dt-fm.md
-  - The step graph: step-graph.md
-  - Simulate your script: simulate.md
-  - Emulate a cluster: emulate.md
-  - Accuracy on measured GPU runs: accuracy.md
-  - Accuracy of predictions: validate.md
-  - Studies:
-      - studies/index.md
-      - HWScaling: studies/hw-scaling.md
-      - UniversalPerf: studies/universal-perf.md
-      - LargeScaleArchs: studies/large-scale-archs.md
-      - LeadingEdge: studies/leading-edge.md
-  - Describe a cluster: clusters.md
-  - Calibrate a cluster: calibrate.md
-  - Read a report: report.md
-  - Strategies: strategies.md
-  - Tensor, context and expert parallelism: splitting.md
-  - Tested architectures: architectures.md
-  - Compression: compression.md
-  - ByteScheduler: papers/bytescheduler.md
-  - Choose a strategy: choose-a-strategy.md
-  - Speedups against the best baseline:
-      - baselines.md
-      - DASO: papers/daso.md
-      - SASG: papers/sasg.md
-      - AdaScale: papers/adascale.md
-      - ABS-SGD: papers/abs-sgd.md
-  - Write a strategy: write-a-strategy.md
-  - A strategy in your own loop: attach.md
-  - In Lightning: lightning.md
-  - With Hugging Face: hugging-face.md
-  - On a cluster: on-a-cluster.md
-  - Tasks: tasks.md
-  - Gear Training: papers/gear-training.md
-  - SPP: papers/spp.md
-  - Stanza: papers/stanza.md
-  - Graph neural networks:
-      - graphs.md
-      - DistGNN: papers/distgnn.md
-      - Sampled training: papers/gnn-characterization.md
-  - Sparse linear models:
-      - sparse-linear.md
-      - SymSGD: papers/symsgd.md
-      - HybridSGD: papers/hybridsgd.md
-  - Spiking networks:
-      - spiking.md
-      - On a manycore chip: papers/manycore-snn.md
-  - Parts of a model:
-      - One weird trick: papers/one-weird-trick.md
-      - MSfusion: papers/msfusion.md
-      - MsANN: papers/msann.md
-      - AMPNet: papers/ampnet.md
-      - Inter-operator parallelism: papers/inter-op.md
-  - Check a task or a strategy: check.md
-  - Workloads: workloads.md
-  - The command line: cli.md
-  - API reference: api.md
-  - Security: security.md
-  - Errors: errors.md
-  - Architecture: architecture.md
-  - Design decisions: decisions.md
+  - Tutorials:
+      - tutorials/quickstart.md
+      - tutorials/notebook.md
+  - How-to guides:
+      - simulate.md
+      - how-to/attach.md
+      - how-to/calibrate.md
+      - how-to/check.md
+      - how-to/choose-a-strategy.md
+      - how-to/does-not-fit.md
+      - how-to/emulate.md
+      - how-to/graphs.md
+      - how-to/hugging-face.md
+      - how-to/lightning.md
+      - how-to/on-a-cluster.md
+      - how-to/plan.md
+      - how-to/predict.md
+      - how-to/sparse-linear.md
+      - how-to/spiking.md
+      - how-to/sweep.md
+      - how-to/train.md
+      - how-to/write-a-strategy.md
+  - Reference:
+      - reference/api.md
+      - reference/architectures.md
+      - reference/cli.md
+      - reference/clusters.md
+      - reference/compression.md
+      - reference/errors.md
+      - reference/glossary.md
+      - reference/report.md
+      - reference/security.md
+      - reference/strategies.md
+      - reference/tasks.md
+      - reference/workloads.md
+      - reference/papers/msfusion.md
+      - reference/papers/abs-sgd.md
+      - reference/papers/distgnn.md
+      - reference/papers/inter-op.md
+      - reference/papers/bytescheduler.md
+      - reference/papers/spp.md
+      - reference/papers/manycore-snn.md
+      - reference/papers/hybridsgd.md
+      - reference/papers/gnn-characterization.md
+      - reference/papers/daso.md
+      - reference/papers/adascale.md
+      - reference/papers/paro.md
+      - reference/papers/msann.md
+      - reference/papers/galvatron.md
+      - reference/papers/gear-training.md
+      - reference/papers/stanza.md
+      - reference/papers/sasg.md
+      - reference/papers/ampnet.md
+      - reference/papers/one-weird-trick.md
+      - reference/papers/osdp.md
+      - reference/papers/dt-fm.md
+      - reference/papers/symsgd.md
+  - Explanation:
+      - explanation/accuracy.md
+      - explanation/architecture.md
+      - explanation/baselines.md
+      - explanation/device-time.md
+      - explanation/memory.md
+      - explanation/parallelism.md
+      - explanation/splitting.md
+      - explanation/step-graph.md
+      - explanation/validate.md
+      - explanation/studies/universal-perf.md
+      - explanation/studies/hw-scaling.md
+      - explanation/studies/large-scale-archs.md
+      - explanation/studies/index.md
+      - explanation/studies/leading-edge.md
+      - explanation/dl-systems-survey.md
+      - decisions.md
 
 markdown_extensions:
   - tables

@@ -2,7 +2,8 @@
 
     python benchmarks/fit_frameworks.py RUNS.csv [--write] [--plot docs/images/accuracy.png]
 
-docs/accuracy.md describes the columns. Each reported error is that of an ordinary prediction, with constants that were
+docs/explanation/accuracy.md describes the columns.
+Each reported error is that of an ordinary prediction, with constants that were
 fitted without the run's model. If a framework was measured on one model only, the run's configuration is left out.
 """
 

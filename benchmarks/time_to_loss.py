@@ -4,7 +4,7 @@
     python benchmarks/time_to_loss.py step-times      predicted step times of large models, without training
 
 Each learning rate is tuned by doubling or halving on seed 0, and then evaluated on three other seeds. The Markdown
-tables that this prints are in docs/baselines.md.
+tables that this prints are in docs/explanation/baselines.md.
 """
 
 from __future__ import annotations

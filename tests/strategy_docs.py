@@ -1,4 +1,4 @@
-"""Generates the strategy sections of README.md and docs/strategies.md from the classes.
+"""Generates the strategy sections of README.md and docs/reference/strategies.md from the classes.
 
 The table of effects on learning goes between `<!-- effects -->` and `<!-- end -->`. Strategies without a handwritten
 section get one before `<!-- more -->`.

@@ -1,6 +1,6 @@
 """Trains Transformers and timm models with every exact strategy, and compares the result with a plain PyTorch loop.
 
-The table in docs/architectures.md is the expected outcome of each case. To regenerate its rows, run
+The table in docs/reference/architectures.md is the expected outcome of each case. To regenerate its rows, run
 `python -m tests.test_architectures [ARCHITECTURE ...]`.
 """
 
@@ -18,7 +18,7 @@ from geartrain.strategies import general_strategies, parse
 from tests.architectures import ARCHITECTURES
 from tests.plain_loop import grouped_adamw, train_plain, warmup_decay
 
-PAGE = Path(__file__).parents[1] / "docs" / "architectures.md"
+PAGE = Path(__file__).parents[1] / "docs" / "reference/architectures.md"
 STEPS, BATCH, MAX_GRAD_NORM = 3, 4, 0.5
 STRATEGIES = {
     "single": 1,

@@ -37,7 +37,9 @@ from tests.printed_text import same_line
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
-PAGES = {path.name: path.read_text(encoding="utf-8") for path in [ROOT / "README.md", *sorted(DOCS.glob("*.md"))]}
+PAGES = {"README.md": (ROOT / "README.md").read_text(encoding="utf-8")} | {
+    path.relative_to(DOCS).as_posix(): path.read_text(encoding="utf-8") for path in sorted(DOCS.rglob("*.md"))
+}
 EXAMPLES = sorted((ROOT / "examples" / "clusters").glob("*.toml"))
 
 BLOCK = re.compile(r"^```(\w*)(?: title=\"([\w.]+)\")?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -111,7 +113,9 @@ def test_commands_and_their_flags_exist(page, workdir):
         }
         ours = words[: next((i for i, word in enumerate(words) if word.endswith(".py")), len(words))]
         assert {word for word in ours if word.startswith("--")} <= known, words
-        given = dict(itertools.pairwise(ours)) if page != "errors.md" else {}  # there, names are wrong on purpose
+        given = (
+            dict(itertools.pairwise(ours)) if page != "reference/errors.md" else {}
+        )  # there, names are wrong on purpose
         assert parse_list(given.get("--strategies", "single"))
         for cluster in given.get("--cluster", "local").split(","):
             assert (ROOT / cluster).is_file() if "/" in cluster else cluster in (*presets(), "lab.toml"), words
@@ -193,7 +197,7 @@ def prepare(workdir):
             if title:
                 (workdir / title).write_text(body)
     right = (ROOT / "examples/clusters/slow-device.toml").read_text()
-    assert MISTAKE[0] in right and f"`{MISTAKE[1]}`" in PAGES["clusters.md"]
+    assert MISTAKE[0] in right and f"`{MISTAKE[1]}`" in PAGES["reference/clusters.md"]
     (workdir / "lab.toml").write_text(right.replace(*MISTAKE))
 
 
@@ -214,7 +218,7 @@ def run_and_capture(command, capsys):
 def test_notebook_cell_output_matches_docs(workdir):
     """Cell by cell in one namespace; below a cell stands what it prints, or its last expression."""
     namespace = {}
-    blocks = [(language, body) for language, _, body in BLOCK.findall(PAGES["notebook.md"])]
+    blocks = [(language, body) for language, _, body in BLOCK.findall(PAGES["tutorials/notebook.md"])]
     for (language, cell), (other, output) in itertools.pairwise([*blocks, ("", "")]):
         if language != "python":
             continue
@@ -234,8 +238,8 @@ def run_notebook_cell(cell, namespace):
     tree = ast.parse(cell)
     last = tree.body.pop() if isinstance(tree.body[-1], ast.Expr) else None
     with contextlib.redirect_stdout(io.StringIO()) as printed:
-        exec(compile(tree, "notebook.md", "exec"), namespace)
-        value = eval(compile(ast.Expression(last.value), "notebook.md", "eval"), namespace) if last else None
+        exec(compile(tree, "tutorials/notebook.md", "exec"), namespace)
+        value = eval(compile(ast.Expression(last.value), "tutorials/notebook.md", "eval"), namespace) if last else None
     return printed.getvalue() + ("" if value is None else repr(value))
 
 
@@ -243,11 +247,11 @@ def test_every_error_has_a_heading():
     classes = [
         name for name, value in vars(errors).items() if inspect.isclass(value) and value.__module__ == errors.__name__
     ]
-    titles = re.findall(r"^##+ (\w+)$", PAGES["errors.md"], re.MULTILINE)
+    titles = re.findall(r"^##+ (\w+)$", PAGES["reference/errors.md"], re.MULTILINE)
     assert sorted(classes) == sorted(titles)
 
 
-@pytest.mark.parametrize("page", ["README.md", "strategies.md"])
+@pytest.mark.parametrize("page", ["README.md", "reference/strategies.md"])
 def test_generated_strategy_docs_are_up_to_date(page):
     text = strategy_docs.regenerate_page(PAGES[page])
     if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
@@ -257,7 +261,7 @@ def test_generated_strategy_docs_are_up_to_date(page):
 
 
 def test_every_strategy_and_option_is_documented():
-    parts = re.split(r"^## ", PAGES["strategies.md"], flags=re.MULTILINE)
+    parts = re.split(r"^## ", PAGES["reference/strategies.md"], flags=re.MULTILINE)
     for name, entry in STRATEGY_REGISTRY.items():
         part = next(part for part in parts if part.startswith(f"`{name}`\n"))
         for setting in dataclasses.fields(entry.kind):
@@ -265,32 +269,33 @@ def test_every_strategy_and_option_is_documented():
 
 
 def test_every_preset_is_documented():
-    assert set(presets()) <= set(re.findall(r"`([\w-]+)`", PAGES["clusters.md"]))
+    assert set(presets()) <= set(re.findall(r"`([\w-]+)`", PAGES["reference/clusters.md"]))
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_example_clusters_load_and_are_documented(path):
     assert load_cluster(path).name == path.stem
-    assert f"`examples/clusters/{path.name}`" in PAGES["clusters.md"]
+    assert f"`examples/clusters/{path.name}`" in PAGES["reference/clusters.md"]
 
 
 def test_cluster_snippets_match_example_files():
-    blocks = [body for language, _, body in BLOCK.findall(PAGES["clusters.md"]) if language == "toml"]
+    blocks = [body for language, _, body in BLOCK.findall(PAGES["reference/clusters.md"]) if language == "toml"]
     texts = [path.read_text(encoding="utf-8") for path in EXAMPLES]
     assert blocks and all(any(block in text for text in texts) for block in blocks)
     assert parse_cluster(blocks[0]).name == "slow-device"
 
 
 def test_architecture_paths_exist():
-    for paragraph in prose(PAGES["architecture.md"]).split("\n\n"):
+    for paragraph in prose(PAGES["explanation/architecture.md"]).split("\n\n"):
         table_folder = re.match(r"\| \w+ in `([\w/]+)`.*", paragraph)
         base = ROOT / "geartrain" / (table_folder[1] if table_folder else "")
         for path in re.findall(r"`([\w/]+(?:/|\.py))`", paragraph[table_folder.end() if table_folder else 0 :]):
             assert (base / path).exists() or (ROOT / path).exists(), path
 
 
-def test_index_links_every_page():
-    assert set(LINK.findall(PAGES["index.md"])) >= {page for page in PAGES if page not in ("README.md", "index.md")}
+def test_navigation_lists_every_page():
+    listed = re.findall(r"[\w/-]+\.md$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
+    assert sorted(listed) == sorted(PAGES.keys() - {"README.md"})
 
 
 @pytest.mark.multi
@@ -300,17 +305,17 @@ def test_the_site_builds_without_warnings(tmp_path):
     environment = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "site" / "quickstart.html").is_file()
+    assert (tmp_path / "site" / "index.html").is_file()
 
 
 def test_glossary_matches_report_hints():
-    rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|$", PAGES["glossary.md"], re.MULTILINE))
+    rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|$", PAGES["reference/glossary.md"], re.MULTILINE))
     assert {word: rows.get(word) for word in TERMS} == TERMS
 
 
 def documented_names():
     """Return the dotted names in the API reference."""
-    listed = set(re.findall(r"^::: (\S+)$", PAGES["api.md"], re.MULTILINE))
+    listed = set(re.findall(r"^::: (\S+)$", PAGES["reference/api.md"], re.MULTILINE))
     return listed | {f"{strategy_api.__name__}.{name}" for name in strategy_api.__all__}
 
 

@@ -13,7 +13,7 @@ from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.spec import Host
 from tests.test_docs import BLOCK, PAGES, ROOT, run_and_capture
 
-BLOCKS = BLOCK.findall(PAGES["does-not-fit.md"])
+BLOCKS = BLOCK.findall(PAGES["how-to/does-not-fit.md"])
 SCRIPTS = [body.replace("\\\n", " ").splitlines() for language, _, body in BLOCKS if language == "bash"]
 SIMULATED = "--engine simulated --cluster ethernet-10g"
 

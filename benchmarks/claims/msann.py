@@ -1,4 +1,4 @@
-"""Does multigrid training reach an autoencoder's error with a tenth of the weight updates? See docs/papers/msann.md."""
+"""Does multigrid training reach an autoencoder's error with a tenth of the weight updates?"""
 
 import itertools
 

@@ -2,7 +2,8 @@
 
     python docs/images/make.py runs/first/report.html
 
-docs/report.md says which run it is. One picture of the page's top, and one of each figure that the page on reports
+docs/reference/report.md says which run it is.
+One picture of the page's top, and one of each figure that the page on reports
 speaks of.
 """
 

@@ -17,7 +17,11 @@ from tests.engines.emulated.support import emulation_skip_reason
 from tests.faults.matrix import ENGINES, FAULTS, STRATEGIES, CellResult, Fault, run_cell
 
 ROOT = Path(__file__).parents[2]
-PAGE, TABLE, RESULTS_FILE = ROOT / "docs" / "errors.md", ROOT / "build" / "faults.md", ROOT / "build" / "faults.json"
+PAGE, TABLE, RESULTS_FILE = (
+    ROOT / "docs" / "reference/errors.md",
+    ROOT / "build" / "faults.md",
+    ROOT / "build" / "faults.json",
+)
 
 Cells = dict[tuple[str, str, str], CellResult | str]
 """Results keyed by `(fault, engine, strategy)`."""

@@ -1,7 +1,7 @@
 """Fuzz cases that run CLI commands in-process on mutated inputs.
 
 Each case writes its files to a folder and returns command arguments. A command may succeed or reject the input. An
-exception, an exit code not in docs/cli.md, or more than `CPU_TIME_LIMIT` seconds of CPU time is a failure.
+exception, an exit code not in docs/reference/cli.md, or more than `CPU_TIME_LIMIT` seconds of CPU time is a failure.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Definitions of the terms used in tables and reports, for tooltips and docs/glossary.md."""
+"""Definitions of the terms used in tables and reports, for tooltips and docs/reference/glossary.md."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TERMS: dict[str, str] = {
     "wait": "Time in which a worker waits for another rank that is not ready to communicate.",
     "workload": "A built-in model that is simulated for timing only. It does not train, so it has no loss.",
 }
-"""Definition of each term. A test checks that docs/glossary.md has the same text."""
+"""Definition of each term. A test checks that docs/reference/glossary.md has the same text."""
 
 COLUMN_DEFINITIONS: dict[str, str] = {
     "workers": "Ranks that train; servers are extra.",

@@ -109,7 +109,9 @@ def predict(
     ] = None,
     runs: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.csv", help="Predict each row of a table of runs instead (docs/accuracy.md)."),
+        typer.Option(
+            metavar="FILE.csv", help="Predict each row of a table of runs instead (docs/explanation/accuracy.md)."
+        ),
     ] = None,
     simulate: SimulateFlag = False,
     as_json: JsonFlag = False,

@@ -9,7 +9,7 @@ import pytest
 from geartrain.analysis.validation.published_results import load_published_results
 
 ROOT = Path(__file__).parents[3]
-STUDIES = ROOT / "docs" / "studies"
+STUDIES = ROOT / "docs" / "explanation" / "studies"
 PAPERS = ("hw-scaling", "large-scale-archs", "leading-edge", "universal-perf")
 PICTURES = ROOT / "docs" / "images" / "studies"
 

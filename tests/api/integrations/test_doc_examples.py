@@ -19,8 +19,8 @@ LAUNCHERS = {"python": [sys.executable], "torchrun": [sys.executable, "-m", "tor
 @pytest.mark.parametrize(
     ("page", "library", "reached"),
     [
-        ("lightning.md", "lightning", lambda words: words[0] == "accuracy" and float(words[1]) > 0.9),
-        ("hugging-face.md", "transformers", lambda words: words[0] == "loss" and float(words[1]) < 1),
+        ("how-to/lightning.md", "lightning", lambda words: words[0] == "accuracy" and float(words[1]) > 0.9),
+        ("how-to/hugging-face.md", "transformers", lambda words: words[0] == "loss" and float(words[1]) < 1),
     ],
 )
 def test_documented_example_runs(page, library, reached, tmp_path):

@@ -14,7 +14,7 @@ from tests.engines.launch.launching import ROOT, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("processes")]
 
-PAGE = (ROOT / "docs" / "on-a-cluster.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "how-to/on-a-cluster.md").read_text(encoding="utf-8")
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 SRUN = f"""#!{sys.executable}
 import sys

@@ -10,9 +10,9 @@ from geartrain.models.tasks.graph.networks import import_graph_library
 
 @pytest.mark.extended
 @pytest.mark.multi
-@pytest.mark.parametrize("guide", ["graphs.md", "sparse-linear.md", "spiking.md"])
+@pytest.mark.parametrize("guide", ["how-to/graphs.md", "how-to/sparse-linear.md", "how-to/spiking.md"])
 def test_guide_runs(guide, workdir):
-    if guide == "graphs.md":
+    if guide == "how-to/graphs.md":
         import_graph_library()
     page = (Path(__file__).parents[3] / "docs" / guide).read_text(encoding="utf-8")
     namespace = {}

@@ -1,4 +1,4 @@
-"""Tests that the example in docs/tasks.md runs and that the docs list all tasks and workloads."""
+"""Tests that the example in docs/reference/tasks.md runs and that the docs list all tasks and workloads."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,8 @@ from geartrain.models import PRESETS
 from geartrain.models.tasks import TASKS, get_task
 
 PAGE, WORKLOADS = (
-    (Path(__file__).parents[3] / "docs" / page).read_text(encoding="utf-8") for page in ("tasks.md", "workloads.md")
+    (Path(__file__).parents[3] / "docs" / page).read_text(encoding="utf-8")
+    for page in ("reference/tasks.md", "reference/workloads.md")
 )
 
 

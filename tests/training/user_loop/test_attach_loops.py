@@ -296,10 +296,10 @@ def test_incompatible_attach_arguments_raise():
 
 
 def test_non_attachable_strategies_give_a_reason():
-    """Also checks that docs/attach.md lists exactly these strategies."""
+    """Also checks that docs/how-to/attach.md lists exactly these strategies."""
     names = {name for name in general_strategies() if not parse(name).requirements.attachable}
     assert all(parse(name).attach_unsupported_reason or parse(name).roles(4).services for name in names)
-    section = (DOCS / "attach.md").read_text(encoding="utf-8").split("## Which strategies")[1].split("###")[0]
+    section = (DOCS / "how-to/attach.md").read_text(encoding="utf-8").split("## Which strategies")[1].split("###")[0]
     rows = [line.split("|")[1] for line in section.splitlines() if line.startswith("| `")]
     assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == names
 
