@@ -27,6 +27,7 @@ def simulate(
     real_clock: bool = False,
     seed: int | None = None,
     fake_cuda: bool = True,
+    steps: int | None = None,
 ) -> ScriptRun:
     """Run a torchrun script on a simulated cluster and report where its time goes.
 
@@ -39,6 +40,7 @@ def simulate(
         real_clock: Let the script see real time instead of virtual time.
         seed: Seed for the ranks' RNG states, to reproduce a run. Default: a new seed each time.
         fake_cuda: Give the script the cluster's GPUs, backed by the CPU. The host's GPUs are never used.
+        steps: Stop the script after this many optimizer steps. Default: run it to its end.
 
     Raises:
         ScriptError: If the script cannot be simulated.
@@ -61,5 +63,6 @@ def simulate(
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
+            steps=None if steps is None else user_args.require_int("steps", steps),
         )
         return ScriptRun(record, compute_model.report() + compute_model.cluster_notes(resolved_cluster))

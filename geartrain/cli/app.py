@@ -278,6 +278,7 @@ def simulate(
         str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file.")
     ] = "local",
     ranks: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
+    steps: Annotated[int | None, typer.Option(metavar="N", help="Stop the script after N optimizer steps.")] = None,
     trace: TraceFileFlag = None,
     overwrite: OverwriteFlag = False,
     compute: Annotated[
@@ -322,6 +323,7 @@ def simulate(
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
+            steps=steps,
             trace=trace,
             overwrite=overwrite,
             as_json=as_json,

@@ -119,6 +119,7 @@ FLAGS = {
         "--overwrite",
         "--ranks",
         "--real-clock",
+        "--steps",
         "--seed",
         "--trace",
         "-m",

@@ -31,6 +31,7 @@ def simulate(
     seed: int | None,
     module: bool,
     fake_cuda: bool,
+    steps: int | None,
     trace: Path | None,
     overwrite: bool,
     as_json: bool,
@@ -58,6 +59,7 @@ def simulate(
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
+            steps=steps,
         )
 
     code = run_and_report(run, trace, as_json)

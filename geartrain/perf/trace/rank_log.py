@@ -80,7 +80,12 @@ class StepLogEntry:
 
 @dataclass(slots=True)
 class RankLog:
-    """All events recorded by one rank. `end` is the time at which its main function ended."""
+    """All events recorded by one rank.
+
+    Attributes:
+        end: Time at which its main function ended.
+        step_ends: For a simulated script, the time at which the last optimizer update of each training step ended.
+    """
 
     rank: int
     role: str
@@ -90,6 +95,7 @@ class RankLog:
     steps: list[StepLogEntry] = field(default_factory=list)
     counts: dict[str, float] = field(default_factory=dict)
     end: float = 0.0
+    step_ends: list[float] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -217,7 +217,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             client.send(
                 "launch",
                 *launch_args,
-                (client.shared.optimizer_steps, integer_locals_in_user_frames(frame), joined),
+                (client.shared.steps.completed, integer_locals_in_user_frames(frame), joined),
                 stack=current_user_stack(),
             )
         return work

@@ -15,13 +15,12 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy.random  # which numpy itself would load in each rank
 import torch
 import torch.distributed
 import torch.multiprocessing
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from geartrain.common.errors import RankFailed, ScriptError
 from geartrain.common.seeding import derive_seed
@@ -59,6 +58,7 @@ class SimulatedScript:
         seed: Seed for the ranks' initial RNG states.
         real_clock: Whether to leave `time` unpatched.
         fake_cuda: Whether to give the script the cluster's GPUs as fake CUDA devices.
+        steps: Number of training steps after which to stop the script, or None to run it to its end.
     """
 
     main: MainModule
@@ -66,13 +66,14 @@ class SimulatedScript:
     seed: int
     real_clock: bool
     fake_cuda: bool
+    steps: int | None = None
 
 
 def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient, mode: OpTimingMode | None) -> None:
     """Run the script in this forked process, report the outcome and exit. Never returns."""
     set_main_client(client)
     set_current_rank_setup(setup)
-    rank, status = setup.rank, 1
+    rank = setup.rank
     notes: list[str] = []
     setattr(MissingDtypeWarning, "handler", notes.append)  # noqa: B010  (a warning would look like one of the script's)
     try:
@@ -85,16 +86,36 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
             if mode is not None:
                 stack.enter_context(mode)
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
+            # Added last, so that the other listeners see the final step.
+            client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
             _run_as_main(program, rank)
-        _run_exit_handlers()
-        _flush_output()
-        client.request("end", [*notes, *([gpu.finish()] if gpu is not None else [])])
-        status = 0
+        client.shared.steps.end_open_step()
+        if program.steps is not None:
+            notes.append(f"The script ended after {client.shared.steps.completed} of {program.steps} optimizer steps.")
+        _join_threads()
+        _finish_rank(client, notes)
     except BaseException as error:
         _flush_output()
         client.report_failure(error)
     finally:
-        os._exit(status)
+        os._exit(1)
+
+
+def _stop_at_step_limit(program: SimulatedScript, client: SchedulerClient, notes: Sequence[str]) -> None:
+    """End the process after the last requested step. An exception would not do, since the script may catch it."""
+    if client.shared.steps.completed == program.steps:
+        plural = "" if program.steps == 1 else "s"
+        _finish_rank(client, [*notes, f"Stopped the script after {program.steps} optimizer step{plural}."])
+
+
+def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
+    """Run the `atexit` handlers, report success to the scheduler and exit."""
+    atexit_module: Any = atexit
+    atexit_module._run_exitfuncs()
+    _flush_output()
+    gpu = client.shared.gpu
+    client.request("end", [*notes, *([gpu.finish()] if gpu is not None else [])])
+    os._exit(0)
 
 
 def _run_as_main(program: SimulatedScript, rank: int) -> None:
@@ -113,12 +134,10 @@ def _run_as_main(program: SimulatedScript, rank: int) -> None:
 register_entry_point(_run_as_main)
 
 
-def _run_exit_handlers() -> None:
-    """Join threads and run `atexit` handlers, as the interpreter does at shutdown."""
+def _join_threads() -> None:
+    """Wait for the script's threads, as the interpreter does at shutdown."""
     threading_module: Any = threading
     threading_module._shutdown()
-    atexit_module: Any = atexit
-    atexit_module._run_exitfuncs()
 
 
 def _flush_output() -> None:
@@ -157,7 +176,7 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
             if hasattr(module, store.__name__):
                 setattr(module, store.__name__, store)
     _reject_multiprocessing_spawn(rank)
-    register_optimizer_step_post_hook(lambda *_: _after_optimizer_step(client))
+    _track_training_steps(client)
     install_compile_hooks(None if program.real_clock else install_clock(client))
 
 
@@ -175,10 +194,16 @@ def _reset_exit_handlers() -> None:
         atexit.register(handler)
 
 
-def _after_optimizer_step(client: SchedulerClient) -> None:
-    """Count a training step, and add the compute time that it lost to overlapped collectives."""
+def _track_training_steps(client: SchedulerClient) -> None:
+    steps, gpu = client.shared.steps, client.shared.gpu
+    steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.end_time())
+    steps.after_update.append(lambda _: _add_overlap_delay(client))
+    steps.on_step_end.append(lambda _, end_time: get_client().send("record_step_end", end_time))
+
+
+def _add_overlap_delay(client: SchedulerClient) -> None:
+    """Add the compute time that this step lost to overlapped collectives."""
     shared = client.shared
-    shared.optimizer_steps += 1
     delay = shared.overlap.take_delay()
     if delay and shared.gpu is not None and shared.gpu.report.gpu_used:
         shared.gpu.streams.launch(0.0, delay)

@@ -270,6 +270,9 @@ class RankProxy:
             BlockedInterval(begin, end, op.key, self._sim_thread.name, op.kind)
         )
 
+    def do_record_step_end(self, end_time: float) -> None:
+        self._sim_thread.state.rank.log.step_ends.append(end_time)
+
     def do_missing_ranks(self, work_id: int, timeout: float) -> None:
         """Reply with the ranks that do not enter a collective within `timeout` seconds."""
         work = self._state.works[work_id]

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from geartrain.common.platforms import require_posix
+from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.diagnostics import FailureExplainer
@@ -34,6 +35,7 @@ def simulate_script(
     algorithms: Mapping[str, str] | None = None,
     module: bool = False,
     fake_cuda: bool = True,
+    steps: int | None = None,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -49,12 +51,15 @@ def simulate_script(
         algorithms: Algorithm for each collective type, overriding the size-based choice.
         module: Whether `script` is a module name, as with `python -m`.
         fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. The host's GPUs are never used.
+        steps: Stop the script after this many optimizer steps. Default: run it to its end.
 
     Raises:
         ScriptError: If the script cannot be simulated.
         DeadlockError, CollectiveMismatch, RankFailed: If the run fails. These carry the partial record.
     """
     require_posix("simulating a script")
+    if steps is not None:
+        check_int_range("--steps", steps, minimum=1)
     main = MainModule(script, tuple(args), module)
     main.check()
     placement = Placement(cluster, ranks)
@@ -66,7 +71,7 @@ def simulate_script(
     )
     environments = {rank: {**make_env(rank, nodes), "OMP_NUM_THREADS": "1"} for rank in range(ranks)}
     run_seed = int.from_bytes(os.urandom(4), "little") if seed is None else seed
-    program = SimulatedScript(main, environments, run_seed, real_clock, fake_cuda)
+    program = SimulatedScript(main, environments, run_seed, real_clock, fake_cuda, steps)
     return call_in_forkable_process(partial(_simulate, program, cluster, dict(algorithms or {}), compute))
 
 

@@ -32,6 +32,7 @@ from geartrain.engines.simulated.user_scripts.shared_memory import (
     SharedSparseRef,
     SharedTensorRef,
 )
+from geartrain.engines.simulated.user_scripts.training_steps import TrainingStepTracker
 
 if TYPE_CHECKING:
     from geartrain.engines.simulated.user_scripts.gpu_timing import SimulatedGpu
@@ -114,7 +115,7 @@ class RankProcessState:
         serialize_threads: Whether the strategy has started background tasks, so that every request must wait for a
             reply.
         copied_work_ids: See `RankRequest`.
-        optimizer_steps: Number of optimizer steps taken so far.
+        steps: Tracks the script's training steps.
         gpu: The rank's simulated GPU, if any.
         overlap: Tracks the collectives that slow down this rank's compute.
     """
@@ -124,7 +125,7 @@ class RankProcessState:
     thread_socket: socket.socket
     serialize_threads: bool = False
     copied_work_ids: list[int] = field(default_factory=list)
-    optimizer_steps: int = 0
+    steps: TrainingStepTracker = field(default_factory=TrainingStepTracker)
     gpu: SimulatedGpu | None = None
     overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
 

@@ -1,0 +1,99 @@
+"""Finds the training steps of an unmodified script from its calls to `Optimizer.step`.
+
+An *update* is an outermost call to `Optimizer.step`; the optimizers that a wrapper steps belong to its update. A
+*training step* is a sequence of updates that touches no parameter twice. So one iteration counts once whether it steps
+one optimizer, several (Muon and AdamW, a GAN), or the same one for each parameter group (DeepSpeed).
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+
+class TrainingStepTracker:
+    """Counts the training steps of one rank and notifies listeners.
+
+    A step normally ends right after its last update. If an expected update does not come, as with an optimizer that is
+    never used, the end is reported just before the next step's first update, with the time of the last update.
+
+    Attributes:
+        before_update, after_update: Called with the optimizer around each update.
+        on_step_end: Called with the number of completed steps and the step's end time in virtual seconds.
+        end_times: End time of each completed step.
+    """
+
+    def __init__(self) -> None:
+        self.before_update: list[Callable[[Optimizer], None]] = []
+        self.after_update: list[Callable[[Optimizer], None]] = []
+        self.on_step_end: list[Callable[[int, float], None]] = []
+        self.end_times: list[float] = []
+        self._registered_params: weakref.WeakKeyDictionary[Optimizer, set[int]] = weakref.WeakKeyDictionary()
+        self._updated_params: set[int] = set()
+        self._previous_step_params: set[int] = set()
+        self._nesting_depth = 0
+        self._last_update_time = 0.0
+        self._read_clock: Callable[[], float] = float
+
+    @property
+    def completed(self) -> int:
+        """The number of completed training steps."""
+        return len(self.end_times)
+
+    @property
+    def in_update(self) -> bool:
+        """Whether a call to `Optimizer.step` is running."""
+        return self._nesting_depth > 0
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The live optimizers of this process, including wrapped ones."""
+        return list(self._registered_params)
+
+    def install_hooks(self, read_clock: Callable[[], float]) -> None:
+        """Observe all optimizers of this process. `read_clock` returns the time at which the queued work ends."""
+        self._read_clock = read_clock
+        add_param_group = Optimizer.add_param_group
+
+        @functools.wraps(add_param_group)
+        def add_and_register(optimizer: Optimizer, param_group: dict[str, Any]) -> None:
+            add_param_group(optimizer, param_group)
+            self._registered_params.setdefault(optimizer, set()).update(map(id, param_group["params"]))
+
+        setattr(Optimizer, "add_param_group", add_and_register)  # noqa: B010  (mypy rejects assigning to a method)
+        register_optimizer_step_pre_hook(self._enter_update)
+        register_optimizer_step_post_hook(self._leave_update)
+
+    def end_open_step(self) -> None:
+        """End the current step if it has had an update."""
+        if not self._updated_params:
+            return
+        self._previous_step_params, self._updated_params = self._updated_params, set()
+        self.end_times.append(self._last_update_time)
+        for listener in self.on_step_end:
+            listener(self.completed, self._last_update_time)
+
+    def _enter_update(self, optimizer: Optimizer, *_: Any) -> None:
+        params = {id(param) for group in optimizer.param_groups for param in group["params"]}
+        if not self.in_update:
+            if not params.isdisjoint(self._updated_params):
+                self.end_open_step()
+            for listener in self.before_update:
+                listener(optimizer)
+        self._nesting_depth += 1
+        self._updated_params |= params
+
+    def _leave_update(self, optimizer: Optimizer, *_: Any) -> None:
+        self._nesting_depth -= 1
+        if self.in_update:
+            return
+        for listener in self.after_update:
+            listener(optimizer)
+        self._last_update_time = self._read_clock()
+        expected = self._previous_step_params or set[int]().union(*self._registered_params.values())
+        if expected <= self._updated_params:
+            self.end_open_step()
