@@ -21,7 +21,7 @@ CONTRACTS["Exchange"] = (Exchange, ExchangeChannel, PendingExchange)
 
 def table():
     """Contract -> the members in its row."""
-    section = re.search(r"^## The eight contracts,.*?(?=^## )", PAGE.read_text(encoding="utf-8"), re.M | re.S)[0]
+    section = re.search(r"^## Core interfaces.*?(?=^## )", PAGE.read_text(encoding="utf-8"), re.M | re.S)[0]
     rows = re.findall(r"^\| `(\w+)` \| (.*?) \|", section, re.M)
     return {name: re.findall(r"`([^`]+)`", members) for name, members in rows}
 
@@ -44,7 +44,7 @@ def test_all_contracts_are_in_the_table():
 
 @pytest.mark.parametrize("name", CONTRACTS)
 def test_interface_matches_documented_members(name):
-    """A change here is a decision: write it down in the table, with what forced it."""
+    """Changing an interface requires updating the table."""
     first, *parts = CONTRACTS[name]
     there = members(first) + [f"{part.__name__}.{member}" for part in parts for member in members(part)]
     assert sorted(table()[name]) == sorted(there)
