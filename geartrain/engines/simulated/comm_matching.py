@@ -188,6 +188,7 @@ class SimulatedGroupState:
     def __init__(self, fabric: Fabric, name: str, ranks: tuple[int, ...]) -> None:
         self.fabric, self.name, self.ranks, self.size = fabric, name, ranks, len(ranks)
         self.pending_collectives: dict[int, PendingCollective] = {}
+        self.gpu_owners: dict[tuple[int, int, int], int] = {}  # rank by (NCCL communicator, node, GPU index)
         self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
         self._running: deque[PendingCollective] = deque()
         self._sends: dict[tuple[int, int], list[PendingMessage]] = {}

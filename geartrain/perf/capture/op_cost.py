@@ -218,7 +218,8 @@ def _count_flop(
         return _nested_matmul_flop(op, args)
     if op.flop_formula is not None:
         density = math.prod(_stored_numel(t) / max(t.numel(), 1) for t in _iter_tensors(args) if t.is_sparse)
-        return density * float(op.flop_formula(*args, **kwargs, out_val=out))
+        operands = args[:-1] if op.name.endswith((".dtype", ".dtype_out")) else args  # formulas take no `out_dtype`
+        return density * float(op.flop_formula(*operands, **kwargs, out_val=out))
     if op.base_name == "_grouped_mm":  # each row or column is multiplied with the matrix of one group
         left, right = args[:2]
         return 2.0 * int(left.shape[-2:].numel() if right.dim() == 2 else left.numel()) * int(right.shape[-1])

@@ -23,7 +23,9 @@ torch_c: Any = torch._C
 BACKEND_NAME = "simulated_cuda"
 """Internal name of the fake device type, which appears in PyTorch's C++ error messages."""
 
-_CUDA_DEVICE_TYPE, _LAZY_DEVICE_TYPE = 1, 17  # numbers of device types
+_CPU_DEVICE_TYPE, _CUDA_DEVICE_TYPE, _LAZY_DEVICE_TYPE, _BACKEND_DEVICE_TYPE = 0, 1, 17, 20  # c10::DeviceType
+_EXCHANGE_STREAM_SLOT = 9  # among the virtual methods of c10::impl::DeviceGuardImplInterface
+_VTABLE_HEADER_SLOTS, _MAX_VTABLE_SLOTS = 2, 40
 
 _objects_kept_alive: list[Any] = []  # the core does not keep these alive
 
@@ -61,6 +63,7 @@ def register_backend() -> None:
     torch_c._acc.register_python_privateuseone_hook(_objects_kept_alive[0])
     torch_c._acc.register_python_privateuseone_device_guard(_objects_kept_alive[1])
     _install_cuda_guard()
+    _make_stream_guard_native()
 
 
 def kernel_registrar(namespace: str) -> Any:
@@ -76,9 +79,30 @@ def _install_cuda_guard() -> None:
     `_ensureCUDADeviceGuardSet` installs a no-op guard if the existing guard reports zero devices. A CPU-only build has
     no CUDA guard at all, so borrow the unused lazy-tensor guard, which reports zero.
     """
-    name = "libc10.dylib" if sys.platform == "darwin" else "libc10.so"
-    library = ctypes.CDLL(os.path.join(os.path.dirname(torch.__file__), "lib", name))
-    guards = (ctypes.c_void_p * (_LAZY_DEVICE_TYPE + 1)).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")
+    guards = _device_guard_registry()
     if not guards[_CUDA_DEVICE_TYPE]:
         guards[_CUDA_DEVICE_TYPE] = guards[_LAZY_DEVICE_TYPE]
     torch_c._ensureCUDADeviceGuardSet()
+
+
+def _make_stream_guard_native() -> None:
+    """Give the backend's device guard the CPU guard's `exchangeStream`, which also does nothing.
+
+    Autograd restores the stream in a destructor. The original method calls into Python, which aborts the process if an
+    exception from the backward pass is pending.
+    """
+    guards, word = _device_guard_registry(), ctypes.c_size_t
+    vtable_type, header_bytes = word * _MAX_VTABLE_SLOTS, _VTABLE_HEADER_SLOTS * ctypes.sizeof(word)
+    vtable_pointer = word.from_address(guards[_BACKEND_DEVICE_TYPE])
+    vtable = vtable_type.from_buffer_copy(vtable_type.from_address(vtable_pointer.value - header_bytes))
+    cpu_methods = vtable_type.from_address(word.from_address(guards[_CPU_DEVICE_TYPE]).value)
+    vtable[_VTABLE_HEADER_SLOTS + _EXCHANGE_STREAM_SLOT] = cpu_methods[_EXCHANGE_STREAM_SLOT]
+    _objects_kept_alive.append(vtable)
+    vtable_pointer.value = ctypes.addressof(vtable) + header_bytes
+
+
+def _device_guard_registry() -> Any:
+    """Return c10's array of device guard pointers, indexed by device type."""
+    name = "libc10.dylib" if sys.platform == "darwin" else "libc10.so"
+    library = ctypes.CDLL(os.path.join(os.path.dirname(torch.__file__), "lib", name))
+    return (ctypes.c_void_p * (_BACKEND_DEVICE_TYPE + 1)).in_dll(library, "_ZN3c104impl26device_guard_impl_registryE")

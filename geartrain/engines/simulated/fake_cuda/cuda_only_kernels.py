@@ -8,91 +8,28 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_cpu_flash_attention: Any = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default
-_cpu_flash_attention_backward: Any = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward.default
+# --- RMSNorm ---
 
 
-# --- attention --------------------------------------------------------------------------------------------------------
+def fused_rms_norm(batch: Tensor, shape: list[int], weight: Tensor | None, eps: float | None) -> tuple[Tensor, Tensor]:
+    """Return `batch` normalized over its trailing dimensions `shape`, and the reciprocal root mean square."""
+    upcast = batch.to(torch.promote_types(batch.dtype, torch.float32))
+    mean_square = upcast.pow(2).mean(list(range(-len(shape), 0)), keepdim=True)
+    rstd = torch.rsqrt(mean_square + (torch.finfo(upcast.dtype).eps if eps is None else eps))
+    return (upcast * rstd if weight is None else upcast * rstd * weight).to(batch.dtype).contiguous(), rstd
 
 
-def flash_attention(
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    dropout: float = 0.0,
-    causal: bool = False,
-    debug: bool = False,
-    *,
-    scale: Any = None,
-) -> tuple[Any, ...]:
-    """Implement `_scaled_dot_product_flash_attention`. Outputs that the CPU does not use are empty."""
-    out, logsumexp = _cpu_flash_attention(q, k, v, dropout, causal, scale=scale)
-    placeholder = torch.empty((), dtype=torch.int64)
-    return out, logsumexp, placeholder, placeholder, q.shape[2], k.shape[2], placeholder, placeholder, torch.empty(())
-
-
-def flash_attention_backward(
-    grad: Tensor,
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    out: Tensor,
-    logsumexp: Tensor,
-    cum_seq_q: Tensor,
-    cum_seq_k: Tensor,
-    max_q: int,
-    max_k: int,
-    dropout: float,
-    causal: bool,
-    seed: Tensor,
-    offset: Tensor,
-    *,
-    scale: Any = None,
-) -> tuple[Tensor, ...]:
-    """Return flash attention's gradients for the queries, keys and values, computed on the CPU."""
-    gradients: tuple[Tensor, ...] = _cpu_flash_attention_backward(
-        grad, q, k, v, out, logsumexp, dropout, causal, scale=scale
+def fused_rms_norm_backward(
+    grad: Tensor, batch: Tensor, shape: list[int], rstd: Tensor, weight: Tensor | None, needs_grad: list[bool]
+) -> tuple[Tensor | None, Tensor | None]:
+    """Return the gradients of RMSNorm's input and weight."""
+    grad, normalized = grad.to(rstd.dtype), batch * rstd
+    scaled = grad if weight is None else grad * weight
+    projection = (scaled * normalized).mean(list(range(-len(shape), 0)), keepdim=True)
+    return (
+        ((scaled - normalized * projection) * rstd).to(batch.dtype).contiguous() if needs_grad[0] else None,
+        (grad * normalized).sum_to_size(shape).to(weight.dtype) if weight is not None and needs_grad[1] else None,
     )
-    return gradients
-
-
-def efficient_attention(
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    bias: Tensor | None,
-    logsumexp: bool,
-    dropout: float = 0.0,
-    causal: bool = False,
-    *,
-    scale: Any = None,
-) -> tuple[Tensor, ...]:
-    """Implement `_scaled_dot_product_efficient_attention`. The unused dropout RNG outputs are empty."""
-    placeholder = torch.empty((), dtype=torch.int64)
-    return (*_cpu_flash_attention(q, k, v, dropout, causal, attn_mask=bias, scale=scale), placeholder, placeholder)
-
-
-def efficient_attention_backward(
-    grad: Tensor,
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    bias: Tensor | None,
-    out: Tensor,
-    logsumexp: Tensor,
-    seed: Tensor,
-    offset: Tensor,
-    dropout: float,
-    grad_input_mask: list[bool],
-    causal: bool = False,
-    *,
-    scale: Any = None,
-) -> tuple[Tensor | None, ...]:
-    """Return the gradients of the queries, keys and values, and None for the bias."""
-    gradients = _cpu_flash_attention_backward(
-        grad, q, k, v, out, logsumexp, dropout, causal, attn_mask=bias, scale=scale
-    )
-    return (*gradients, None)
 
 
 # --- SyncBatchNorm ---
@@ -179,7 +116,7 @@ def batch_norm_backward_elemt(
     )
 
 
-# --- matmuls with an output dtype ---
+# --- dtypes that only CUDA supports ---
 
 
 def _with_out_dtype(matmul: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -190,20 +127,24 @@ def _with_out_dtype(matmul: Callable[..., Tensor]) -> Callable[..., Tensor]:
     return run
 
 
+def _histc_any_dtype(values: Tensor, *args: Any) -> Tensor:
+    return torch.histc(values if values.is_floating_point() else values.double(), *args).to(values.dtype)
+
+
 KERNELS: dict[str, Callable[..., Any]] = {
-    "aten::_scaled_dot_product_flash_attention": flash_attention,
-    "aten::_scaled_dot_product_flash_attention_backward": flash_attention_backward,
-    "aten::_scaled_dot_product_efficient_attention": efficient_attention,
-    "aten::_scaled_dot_product_efficient_attention_backward": efficient_attention_backward,
+    "aten::_fused_rms_norm": fused_rms_norm,
+    "aten::_fused_rms_norm_backward": fused_rms_norm_backward,
+    "aten::histc": _histc_any_dtype,
     "aten::batch_norm_stats": batch_norm_stats,
     "aten::batch_norm_gather_stats_with_counts": batch_norm_gather_stats_with_counts,
     "aten::batch_norm_elemt": batch_norm_elemt,
     "aten::batch_norm_backward_reduce": batch_norm_backward_reduce,
     "aten::batch_norm_backward_elemt": batch_norm_backward_elemt,
-    "aten::mm.dtype": _with_out_dtype(torch.mm),
-    "aten::bmm.dtype": _with_out_dtype(torch.bmm),
-    "aten::addmm.dtype": _with_out_dtype(torch.addmm),
-    "aten::baddbmm.dtype": _with_out_dtype(torch.baddbmm),
+    **{
+        f"aten::{name}.{overload}": _with_out_dtype(getattr(torch, name))
+        for name in ("mm", "bmm", "addmm", "baddbmm")
+        for overload in ("dtype", "dtype_out")
+    },
     "aten::record_stream": lambda tensor, stream: None,
 }
 """CPU implementations of CUDA-only kernels, keyed by operator name and overload."""
@@ -228,37 +169,3 @@ def ctc_loss(
     lengths = input_lengths.tolist(), target_lengths.tolist()
     loss: Tensor = torch.ops.aten.ctc_loss.IntList(log_probs, targets, *lengths, blank, reduction, zero_infinity)
     return loss
-
-
-def attention(
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    mask: Tensor | None = None,
-    dropout: float = 0.0,
-    causal: bool = False,
-    *,
-    scale: float | None = None,
-    enable_gqa: bool = False,
-) -> Tensor:
-    """Run `scaled_dot_product_attention` with the kernel a GPU would select, fused if possible."""
-    backends = torch.backends.cuda
-    fused = backends.flash_sdp_enabled() or backends.mem_efficient_sdp_enabled() or backends.cudnn_sdp_enabled()
-    fits = q.dim() == k.dim() == v.dim() == 4 and q.shape[-1] == v.shape[-1] and q.numel() and k.numel()
-    same_heads = q.shape[:-2] == k.shape[:-2] == v.shape[:-2]
-    if not (fused and fits and same_heads) or dropout or (mask is not None and mask.requires_grad):
-        result: Tensor = torch._scaled_dot_product_attention_math(
-            q, k, v, mask, dropout, causal, scale=scale, enable_gqa=enable_gqa
-        )[0]
-        return result
-    ops: Any = torch.ops.aten
-    if mask is None and q.dtype in (torch.float16, torch.bfloat16):
-        fast: Tensor = ops._scaled_dot_product_flash_attention(q, k, v, dropout, causal, scale=scale)[0]
-        return fast
-    if mask is not None and mask.dtype is torch.bool:
-        mask = torch.zeros_like(mask, dtype=q.dtype).masked_fill_(~mask, float("-inf"))
-    grad = q.requires_grad or k.requires_grad or v.requires_grad
-    efficient: Tensor = ops._scaled_dot_product_efficient_attention(q, k, v, mask, grad, dropout, causal, scale=scale)[
-        0
-    ]
-    return efficient

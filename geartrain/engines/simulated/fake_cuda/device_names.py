@@ -18,6 +18,7 @@ _PLAIN_TENSOR_TYPES = (Tensor, torch.nn.Parameter)
 _OriginalDevice = torch.device
 _TensorBase: Any = torch_c.TensorBase
 _original_device_getter, _device_index = _TensorBase.device.__get__, _TensorBase.get_device
+_has_compatible_type = torch._has_compatible_shallow_copy_type
 _cuda_devices: list[torch.device] = [_OriginalDevice("cuda", index) for index in range(_MAX_DEVICES)]
 
 
@@ -25,6 +26,15 @@ def to_user_visible_device(device: Any) -> torch.device:
     """Return the "cuda" device for a fake backend device. Other devices are returned unchanged."""
     public_device: torch.device = _cuda_devices[device.index or 0] if device.type == BACKEND_NAME else device
     return public_device
+
+
+class _TensorProperty(property):
+    """A replacement for a built-in property of `Tensor`."""
+
+    def standing_in_for(self, original: Any) -> _TensorProperty:
+        """Pass the original getter to `__torch_function__`, since subclasses such as ShardedTensor look it up."""
+        vars(self)["__get__"] = original.__get__
+        return self
 
 
 class DeviceTranslator:
@@ -52,8 +62,9 @@ class DeviceTranslator:
     def install(self) -> None:
         """Patch the tensor properties and methods that report or change the device."""
         tensor: Any = Tensor
-        tensor.device, tensor.is_cuda = property(_user_visible_device), property(_is_cuda)
-        tensor.data = property(_TensorBase.data.__get__, self._set_tensor_data)
+        tensor.device = _TensorProperty(_user_visible_device).standing_in_for(_TensorBase.device)
+        tensor.is_cuda = property(_is_cuda)
+        tensor.data = _TensorProperty(_TensorBase.data.__get__, self._set_tensor_data).standing_in_for(_TensorBase.data)
         tensor.to, tensor.new_tensor = (
             self._with_device_translation(_TensorBase.to),
             self._with_device_translation(_TensorBase.new_tensor),
@@ -97,7 +108,7 @@ class DeviceTranslator:
     def _set_tensor_data(self, tensor: Tensor, data: Tensor) -> None:
         """Set `tensor.data`, which may change the device, as `Module.to` does for parameters."""
         old_index, new_index = _device_index(tensor), _device_index(data)
-        if old_index != new_index and type(tensor) in _PLAIN_TENSOR_TYPES and type(data) in _PLAIN_TENSOR_TYPES:
+        if old_index != new_index and _has_own_data(tensor) and _has_own_data(data):
             if old_index >= 0:
                 self._relabeler.mark_cpu(tensor)
             if new_index >= 0:
@@ -130,7 +141,15 @@ def _patched_tensor_type(self: Tensor, dtype: Any = None, non_blocking: bool = F
 
 def _can_assign_tensor_data(input: Tensor, from_: Tensor) -> bool:
     """Return whether `input.data = from_` is allowed. As with CUDA, the devices may differ."""
-    return type(input) in _PLAIN_TENSOR_TYPES and type(from_) in _PLAIN_TENSOR_TYPES and input.layout == from_.layout
+    if _has_own_data(input) and _has_own_data(from_):
+        return input.layout == from_.layout
+    return _has_compatible_type(input, from_)
+
+
+def _has_own_data(tensor: Tensor) -> bool:
+    """Return whether `tensor` is neither a meta tensor nor a subclass with `__torch_dispatch__`, such as DTensor."""
+    keys = torch_c._dispatch_keys(tensor)
+    return not (keys.has(torch_c.DispatchKey.Python) or keys.has(torch_c.DispatchKey.Meta))
 
 
 class _DeviceMetaclass(type):

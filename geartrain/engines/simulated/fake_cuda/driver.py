@@ -62,6 +62,8 @@ class FakeCudaDriver:
     Attributes:
         index: Index of the current device.
         used: Whether the script has used a GPU.
+        available: Whether PyTorch reports GPUs. A cluster without GPUs has them only once the script demands CUDA.
+        on_synchronize: Callbacks that complete pending communication before the host waits for a device.
     """
 
     def __init__(
@@ -69,6 +71,8 @@ class FakeCudaDriver:
     ) -> None:
         self.devices, self.streams, self.memory = devices, streams, memory
         self.index, self.used, self._on_first_use = 0, False, on_first_use
+        self.available = devices.name != "cpu"
+        self.on_synchronize: list[Callable[[], None]] = []
         self._current_streams: dict[int, int] = {}
 
     def install(self, generators: tuple[Any, ...]) -> None:
@@ -93,6 +97,8 @@ class FakeCudaDriver:
 
     def device_count(self) -> int:
         """Return the number of devices visible to the script."""
+        if not self.available:
+            return 0
         cuda: Any = torch.cuda
         visible = cuda._parse_visible_devices() if "CUDA_VISIBLE_DEVICES" in os.environ else None
         return self.devices.count if visible is None else min(len(visible), self.devices.count)
@@ -128,7 +134,7 @@ class FakeCudaDriver:
     def activate(self) -> None:
         """Activate the fake GPUs on first use. Later calls do nothing."""
         if not self.used:
-            self.used = True
+            self.used = self.available = True
             self._on_first_use()
 
     def _select_device(self, index: int) -> None:
@@ -150,6 +156,7 @@ class FakeCudaDriver:
     def _exchange_device(self, index: int) -> int:
         previous = self.index
         if index >= 0:
+            self.available = True
             self._select_device(index)
         return previous
 
@@ -168,6 +175,8 @@ class FakeCudaDriver:
         self._select_device(device_index)
 
     def _synchronize(self, index: int | None = None) -> None:
+        for callback in self.on_synchronize:
+            callback()
         self.streams.synchronize(self.index if index is None else index)
 
     # --- bindings ---
@@ -209,8 +218,8 @@ class FakeCudaDriver:
             "_cuda_memorySnapshot": lambda *args: {"segments": [], "device_traces": []},
             "_nccl_version": lambda: NCCL_VERSION[0] << 32 | NCCL_VERSION[1] << 16 | NCCL_VERSION[2],
             "_nccl_version_suffix": lambda: b"",
-            "_get_accelerator": lambda *checked: torch.device("cuda"),
-            "_accelerator_getAccelerator": lambda: torch.device("cuda"),
+            "_get_accelerator": lambda *checked: torch.device("cuda" if self.available else "cpu"),
+            "_accelerator_getAccelerator": lambda: torch.device("cuda") if self.available else None,
             "_accelerator_getDeviceIndex": lambda: self.index,
             "_accelerator_setDeviceIndex": self._set_device,
             "_accelerator_exchangeDevice": self._exchange_device,
@@ -229,10 +238,11 @@ class FakeCudaDriver:
 
     def _memory_info(self, index: int) -> tuple[int, int]:
         """(free, total) bytes of a device."""
-        total = self.devices.memory
-        return total - self.memory.device_stats(index).reserved, total
+        total, stats = self.devices.memory, self.memory.device_stats(index)
+        return max(0, total - stats.reserved - stats.other_ranks_bytes), total
 
     def _init(self) -> None:
+        self.available = True
         cuda: Any = torch.cuda
         cuda._get_device_properties = self._device_properties
 

@@ -14,6 +14,7 @@ from torch.utils._device import _device_constructors
 
 from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import (
+    attention,
     backend,
     cuda_only_kernels,
     events,
@@ -47,6 +48,11 @@ class FakeCudaReport:
         """Whether the script has used a GPU."""
         return self._driver.used
 
+    @property
+    def driver(self) -> FakeCudaDriver:
+        """The driver that manages the rank's fake GPUs."""
+        return self._driver
+
     def __str__(self) -> str:
         name = self._driver.devices.name
         if name == "cpu":
@@ -78,7 +84,7 @@ def install(
     """
     hide_host_gpus()
     backend.register_backend()
-    relabeler, memory, generators = DeviceRelabeler(), FakeCudaMemory(devices.memory), FakeCudaGenerators(devices.count)
+    relabeler, memory, generators = DeviceRelabeler(), FakeCudaMemory(devices), FakeCudaGenerators(devices.count)
     sparse = SparseKernels(relabeler, lambda: driver.index)
     _device_constructors()  # remembers the factories as they are, before they are wrapped
 
@@ -96,9 +102,9 @@ def install(
         storages.install(memory.on_resize)
         pinning.install()
         patches.register_torchscript_builtins(["device", "as_tensor", *pinned_memory.TENSOR_FACTORIES])
-        extra_kernels: dict[str, Any] = {**cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
+        extra_kernels: dict[str, Any] = {**attention.KERNELS, **cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
         FakeCudaKernels(
-            relabeler, extra_kernels, memory.on_alloc, lambda: driver.index, on_op, generators.wrap_random_kernel
+            relabeler, extra_kernels, memory, lambda: driver.index, on_op, generators.wrap_random_kernel
         ).register()
         sparse.register()
         patches.reject_strided_nested_ops()
@@ -108,7 +114,6 @@ def install(
             {
                 "torch._dynamo": patches.force_eager,
                 "torch.distributed": patches.patch_ddp,
-                "torch.distributed.tensor._random": patches.disable_dtensor_rng_tracking,
             }
         )
 
@@ -117,7 +122,7 @@ def install(
     driver.install(generators.devices)
     events.install(timeline)
     generators.install()
-    storages.patch_storage_creation()
+    storages.patch_storage_creation(memory.track_storage)
     pinning.activate_on_first_pin()
     device_class.install()
     patches.register_torchscript_builtins(["device", *pinned_memory.TENSOR_FACTORIES])

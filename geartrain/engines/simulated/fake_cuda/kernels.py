@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from geartrain.engines.simulated.fake_cuda import cuda_only_kernels, device_checks
+from geartrain.engines.simulated.fake_cuda import attention, cuda_only_kernels, device_checks
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar, torch_c
+from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
 from geartrain.engines.simulated.fake_cuda.tensor_device_override import DeviceRelabeler
 
 KernelFn = Callable[..., Any]
@@ -42,7 +43,7 @@ class FakeCudaKernels:
     Args:
         relabeler: Changes the device of a tensor.
         extra_kernels: Kernels that the CPU lacks, by name ("aten::mm.dtype"). They take and return CPU tensors.
-        on_alloc: Called with each result that has its own storage.
+        memory: Tracks the storages of results.
         current_device: Returns the index of the current device.
         on_op: Called after each operator.
         wrap_random: Wraps a random kernel so that it uses the right generator.
@@ -52,18 +53,18 @@ class FakeCudaKernels:
         self,
         relabeler: DeviceRelabeler,
         extra_kernels: Mapping[str, KernelFn],
-        on_alloc: Callable[[Tensor], None],
+        memory: FakeCudaMemory,
         current_device: Callable[[], int],
         on_op: OpCallback | None = None,
-        wrap_random: Callable[[KernelFn], KernelFn] = lambda kernel: kernel,
+        wrap_random: Callable[[KernelFn, KernelFn], KernelFn] = lambda kernel, output_device: kernel,
     ) -> None:
         self._relabeler, self._extra_kernels, self._on_alloc, self._current_device = (
             relabeler,
             extra_kernels,
-            on_alloc,
+            memory.on_alloc,
             current_device,
         )
-        self._on_op, self._wrap_random = on_op, wrap_random
+        self._memory, self._on_op, self._wrap_random = memory, on_op, wrap_random
 
     def make_kernel(self, op: Any) -> KernelFn:
         """Build the fake CUDA kernel for `op`."""
@@ -80,7 +81,7 @@ class FakeCudaKernels:
             returns_view = any(r.alias_info for r in schema.returns)
             kernel = self._functional_kernel(call, returns_view, device_checks.requires_same_device(schema.name))
         if torch.Tag.nondeterministic_seeded in op.tags:
-            kernel = self._wrap_random(kernel)
+            kernel = self._wrap_random(kernel, self._output_device)
         return self._with_op_callback(op, kernel) if self._on_op else kernel
 
     def _with_op_callback(self, op: Any, kernel: KernelFn) -> KernelFn:
@@ -103,13 +104,17 @@ class FakeCudaKernels:
             for name in torch_c._dispatch_get_all_op_names():
                 namespace, _, op_name = name.partition("::")
                 composed = has_kernel(name, "CompositeImplicitAutograd") and not has_kernel(name, "CPU")
-                if namespace == "aten" and op_name not in PASSTHROUGH_OPS and not composed:
+                if (
+                    namespace == "aten"
+                    and op_name not in PASSTHROUGH_OPS
+                    and (not composed or name in self._extra_kernels)
+                ):
                     for key in _DISPATCH_KEYS:
                         aten.impl(op_name, key, self._lazy_kernel(op_name), False)
         for key in _DISPATCH_KEYS:
             others.fallback(key, self._fallback_kernel(), False)
         for key in ("PrivateUse1", "AutogradPrivateUse1"):
-            aten.impl("scaled_dot_product_attention", key, cuda_only_kernels.attention, False)
+            aten.impl("scaled_dot_product_attention", key, attention.scaled_dot_product_attention, False)
             aten.impl("ctc_loss.Tensor", key, cuda_only_kernels.ctc_loss, False)
 
     def _lazy_kernel(self, name: str) -> KernelFn:
@@ -121,7 +126,11 @@ class FakeCudaKernels:
             if cached is None:
                 base, _, overload = name.partition(".")
                 cached = self.make_kernel(getattr(getattr(torch.ops.aten, base), overload or "default"))
-            return cached(*args, **kwargs)
+            try:
+                return cached(*args, **kwargs)
+            except RuntimeError as error:
+                self._memory.check_failed_host_allocation(error, self._output_device(args, kwargs))
+                raise
 
         return kernel
 
@@ -254,6 +263,7 @@ class FakeCudaKernels:
                 call(target, *cpu_args, **{name: to_cpu_arg(arg) for name, arg in kwargs.items()})
             finally:
                 self._relabeler.mark_cuda(target, index)
+            self._on_alloc(target)
             return target
 
         return run
@@ -304,7 +314,7 @@ class FakeCudaKernels:
             index = _device_index(target)
             self._relabeler.mark_cpu(target)
             _aten_set_tensor(target, cpu_view)
-            self._relabeler.mark_cuda(target, index)
+            self._on_alloc(self._relabeler.mark_cuda(target, index))
 
 
 def _relabel_unless_cpu(to_device: KernelFn, result: Any, index: int, returns_view: bool) -> Any:

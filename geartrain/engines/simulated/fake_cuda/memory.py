@@ -7,6 +7,7 @@ memory is the peak allocation since the cache was last emptied.
 
 from __future__ import annotations
 
+import re
 import weakref
 from typing import Any
 
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_node_usage
 
 _ALLOCATION_GRANULARITY_BYTES = 512
 _storage_of = torch_c.TensorBase.untyped_storage
@@ -22,7 +24,8 @@ _storage_of = torch_c.TensorBase.untyped_storage
 class _StorageRef(weakref.ref[Any]):
     """Weak reference to a live storage, with its device index and size in bytes."""
 
-    __slots__ = ("device_index", "nbytes")
+    __slots__ = ("device_index", "nbytes", "storage_id")
+    storage_id: int
     device_index: int
     nbytes: int
 
@@ -31,67 +34,102 @@ class FakeCudaMemory:
     """Tracks the allocations on each fake CUDA device.
 
     Args:
-        total: Capacity of one device, in bytes.
+        devices: The GPUs of the rank's node. All ranks that use a GPU share its capacity.
     """
 
-    def __init__(self, total: int) -> None:
-        self._total = total
-        self._live_storages: dict[int, _StorageRef] = {}  # by identity: a storage that is gone has no hash
+    def __init__(self, devices: FakeGpuSpec) -> None:
+        self._spec, self._total = devices, devices.memory
+        self._node_usage = devices.node_usage or allocate_node_usage(devices.count)
+        self._live_storages: dict[int, _StorageRef] = {}  # by `id` of the storage
         self._devices: dict[int, _DeviceMemoryStats] = {}
 
     def device_stats(self, index: int) -> _DeviceMemoryStats:
         """Return the memory statistics of device `index`."""
         stats = self._devices.get(index)
         if stats is None:
-            stats = self._devices[index] = _DeviceMemoryStats()
+            spec = self._spec
+            start = spec.physical_index(index) * spec.count
+            stats = _DeviceMemoryStats(self._node_usage[start : start + spec.count], spec.local_index)
+            self._devices[index] = stats
         return stats
 
     def on_alloc(self, tensor: Tensor) -> None:
-        """Record the storage of a new CUDA tensor. Raises `torch.OutOfMemoryError` if it does not fit."""
+        """Record the storage of a CUDA tensor, if it is new or was resized."""
         storage = _storage_of(tensor)
-        ref = _StorageRef(storage, self._on_free)
-        ref.device_index = tensor.get_device()
-        ref.nbytes = -(-storage.nbytes() // _ALLOCATION_GRANULARITY_BYTES) * _ALLOCATION_GRANULARITY_BYTES
-        stats = self.device_stats(ref.device_index)
-        if stats.current + ref.nbytes > self._total:
-            raise self._oom_error(ref, stats)
-        self._live_storages[id(ref)] = ref
-        stats.allocate(ref.nbytes)
-
-    def _oom_error(self, request: _StorageRef, stats: _DeviceMemoryStats) -> torch.OutOfMemoryError:
-        requested, total, in_use = (f"{size / 2**30:.2f} GiB" for size in (request.nbytes, self._total, stats.current))
-        return torch.OutOfMemoryError(
-            f"CUDA out of memory. Tried to allocate {requested}. GPU "
-            f"{request.device_index} has a total capacity of {total}, of "
-            f"which {in_use} is allocated by PyTorch."
-        )
-
-    def _on_free(self, ref: _StorageRef) -> None:
-        del self._live_storages[id(ref)]
-        self._devices[ref.device_index].free(ref.nbytes)
+        self.track_storage(storage, tensor.get_device(), storage.nbytes())
 
     def on_resize(self, storage: Any, nbytes: int) -> None:
-        """Record a storage resize, as when FSDP frees unsharded parameters."""
-        for ref in self._live_storages.values():
-            if ref() is storage:
-                stats, blocks = (
-                    self._devices[ref.device_index],
-                    -(-nbytes // _ALLOCATION_GRANULARITY_BYTES) * _ALLOCATION_GRANULARITY_BYTES,
-                )
-                stats.free(ref.nbytes)
-                stats.allocate(blocks)
-                ref.nbytes = blocks
+        """Record a storage resize, as when FSDP frees unsharded parameters. CPU storages are ignored."""
+        ref = self._live_storages.get(id(storage))
+        if ref is not None:
+            self.track_storage(storage, ref.device_index, nbytes)
+
+    def track_storage(self, storage: Any, index: int, nbytes: int) -> None:
+        """Record that `storage` takes `nbytes` on GPU `index`. Raises `torch.OutOfMemoryError` if it does not fit."""
+        nbytes = -(-nbytes // _ALLOCATION_GRANULARITY_BYTES) * _ALLOCATION_GRANULARITY_BYTES
+        ref = self._live_storages.get(id(storage))
+        if ref is None:
+            ref = self._live_storages[id(storage)] = _StorageRef(storage, self._on_free)
+            ref.storage_id, ref.device_index, ref.nbytes = id(storage), index, 0
+        if nbytes == ref.nbytes:
+            return
+        stats = self.device_stats(ref.device_index)
+        if nbytes:  # a resize allocates the new block before it frees the old one
+            self._check_fits(ref.device_index, nbytes)
+            stats.allocate(nbytes)
+        if ref.nbytes:
+            stats.free(ref.nbytes)
+        ref.nbytes = nbytes
+
+    def check_failed_host_allocation(self, error: RuntimeError, index: int) -> None:
+        """Raise `torch.OutOfMemoryError` if `error` is about an allocation that is too large for the GPU as well."""
+        request = re.search(r"DefaultCPUAllocator: .* allocate (\d+) bytes", str(error))
+        if request and index >= 0:
+            self._check_fits(index, int(request[1]))
+
+    def _check_fits(self, index: int, nbytes: int) -> None:
+        stats = self.device_stats(index)
+        if stats.current + stats.other_ranks_bytes + nbytes > self._total:
+            raise self._oom_error(index, nbytes, stats) from None
+
+    def _oom_error(self, index: int, nbytes: int, stats: _DeviceMemoryStats) -> torch.OutOfMemoryError:
+        message = (
+            f"CUDA out of memory. Tried to allocate {_format_bytes(nbytes)}. GPU {index} has a total capacity of "
+            f"{_format_bytes(self._total)}, of which {_format_bytes(stats.current)} is allocated by PyTorch."
+        )
+        if stats.other_ranks_bytes:
+            message += (
+                f" Other ranks hold {_format_bytes(stats.other_ranks_bytes)} on this GPU: "
+                "call torch.cuda.set_device(LOCAL_RANK), and pass map_location to torch.load."
+            )
+        return torch.OutOfMemoryError(message)
+
+    def _on_free(self, ref: _StorageRef) -> None:
+        del self._live_storages[ref.storage_id]
+        if ref.nbytes:
+            self._devices[ref.device_index].free(ref.nbytes)
+
+
+def _format_bytes(nbytes: int) -> str:
+    return f"{nbytes / 2**30:.2f} GiB" if nbytes > 2**30 else f"{nbytes / 2**20:.2f} MiB"
 
 
 class _DeviceMemoryStats:
     """Allocator statistics of one device, in bytes and allocation counts."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_by_rank: memoryview, local_rank: int) -> None:
+        self._bytes_by_rank, self._local_rank = bytes_by_rank, local_rank
         self.current = self.peak = self.reserved = self.reserved_peak = self.allocated = self.freed = 0
         self.count = self.count_peak = self.allocations = self.frees = 0
 
+    @property
+    def other_ranks_bytes(self) -> int:
+        """Bytes that the node's other ranks hold on this device."""
+        return sum(self._bytes_by_rank) - self._bytes_by_rank[self._local_rank]
+
     def allocate(self, nbytes: int) -> None:
         self.current += nbytes
+        self._bytes_by_rank[self._local_rank] = self.current
         self.allocated += nbytes
         self.allocations += 1
         self.count += 1
@@ -102,6 +140,7 @@ class _DeviceMemoryStats:
 
     def free(self, nbytes: int) -> None:
         self.current -= nbytes
+        self._bytes_by_rank[self._local_rank] = self.current
         self.freed += nbytes
         self.frees += 1
         self.count -= 1

@@ -2,10 +2,11 @@
 
 A test compares `PATCHED_ATTRIBUTES` with what `install` really replaces. These changes are not attributes:
 
-* `backend` registers the PrivateUse1 device, and writes a CUDA device guard into libc10's registry.
+* `backend` registers the PrivateUse1 device, writes a CUDA device guard into libc10's registry, and replaces one
+  virtual method of its own guard.
 * `kernels`, `sparse`, `autocast`, `pinned` and `patches` register dispatcher kernels.
-* `relabel` overwrites the device of tensors in memory.
-* `patches` extends TorchScript's table of builtins, and replaces the code of DTensor's `is_rng_supported_mesh`.
+* `tensor_device_override` overwrites the device of tensors and generators in memory.
+* `patches` extends TorchScript's table of builtins.
 * `driver` hides the host's GPUs, and `import_hooks` adds a finder to `sys.meta_path`.
 """
 
@@ -50,7 +51,7 @@ PATCHED_ATTRIBUTES = {
         "torch": " ".join(TENSOR_FACTORIES),
         "torch.Tensor": " ".join(["pin_memory", "is_pinned", *TENSOR_FACTORY_METHODS]),
     },
-    "rng": {"torch": "Generator", "torch.random": "_manual_seed_impl"},
+    "rng": {"torch": "Generator"},
     "storages": {"torch.Tensor": "untyped_storage", "torch.UntypedStorage": "__new__ to device resize_"},
 }
 """The PyTorch attributes that fake CUDA replaces, as {patching module: {patched object: names}}.

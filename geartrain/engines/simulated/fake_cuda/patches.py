@@ -85,12 +85,6 @@ def force_eager(dynamo: Any) -> None:
     dynamo.set_stance("force_eager")
 
 
-def disable_dtensor_rng_tracking(dtensor_random: Any) -> None:
-    """Make DTensor sample as it does on the CPU, since per-shard RNG needs a real CUDA generator."""
-    supported = dtensor_random.is_rng_supported_mesh
-    supported.__code__ = (lambda device_mesh: False).__code__  # other modules have imported it by name
-
-
 def patch_ddp(distributed: Any) -> None:
     """Disable DDP's device timers and provide the pinned memory it needs to find unused parameters."""
     if not distributed.is_available():

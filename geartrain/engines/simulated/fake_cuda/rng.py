@@ -1,109 +1,129 @@
 """Random number generators of the fake CUDA devices.
 
-A real GPU has its own generator, which gives different numbers than the CPU for the same seed. Here both share the CPU
-generator in program order, so a run reproduces the same script on the CPU. Once the script seeds a device or sets its
-state separately, that device gets an independent generator. Streams that the script separates (the same data on all
-ranks but different dropout) thus stay separate.
+As with CUDA's Philox generator, the state is a seed and an offset, independent of the CPU generator. DTensor relies on
+this to give each shard its own offset. An operator draws from a CPU generator that is seeded with a hash of the state,
+so the values differ from those of the CPU and of a real GPU.
 """
 
 from __future__ import annotations
 
+import hashlib
+import struct
 from collections.abc import Callable
 from typing import Any, Self
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
 
+from geartrain.common.torch_compat import without_dispatch_modes
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
+from geartrain.engines.simulated.fake_cuda.tensor_device_override import mark_generator_cuda
 
 _OriginalGenerator: Any = torch_c.Generator
 _cpu_generator = torch.default_generator
+_STATE_LAYOUT = struct.Struct("=QQ")  # seed, offset
+_OFFSET_STEP = 4  # Philox yields four values per counter
+
+# The dispatcher passes kernels a new Python object for a generator, so look it up by its C++ address.
+_generators_by_address: WeakValueDictionary[int, Generator] = WeakValueDictionary()
 
 
 class Generator(torch_c.Generator):  # type: ignore[misc]
-    """A CPU generator that reports a CUDA device."""
+    """Replacement for `torch.Generator("cuda")`."""
 
-    def __new__(cls, device: Any = "cpu") -> Self:
+    _offset = 0
+
+    def __new__(cls, device: Any = "cuda") -> Self:
         generator: Self = super().__new__(cls, "cpu")
-        generator.reported_device = torch.device(device)
+        index = torch.device(device).index
+        mark_generator_cuda(generator, torch.cuda.current_device() if index is None else index)
+        _generators_by_address[generator._cdata] = generator
         return generator
 
-    reported_device: torch.device
-
-    @property
-    def device(self) -> torch.device:
-        if self.reported_device.type == "cuda" and self.reported_device.index is None:
-            return torch.device("cuda", torch.cuda.current_device())
-        return self.reported_device
-
-
-class DeviceGenerator(Generator):
-    """A device's default generator, which shares the CPU generator until it is seeded separately."""
-
-    is_seeded_separately = False
-
     def manual_seed(self, seed: int) -> Self:
-        if self.is_seeded_separately or seed != _cpu_generator.initial_seed():
-            self.is_seeded_separately = True
-            super().manual_seed(seed)
+        super().manual_seed(seed)
+        self._offset = 0
         return self
 
     def seed(self) -> int:
-        self.is_seeded_separately = True
+        self._offset = 0
         return int(super().seed())
 
-    def initial_seed(self) -> int:
-        return int(super().initial_seed() if self.is_seeded_separately else _cpu_generator.initial_seed())
+    def get_offset(self) -> int:
+        return self._offset
+
+    def set_offset(self, offset: int) -> Self:
+        if offset % _OFFSET_STEP:
+            raise RuntimeError(f"offset must be a multiple of {_OFFSET_STEP}")
+        self._offset = offset % 2**64
+        return self
 
     def get_state(self) -> Tensor:
-        return super().get_state() if self.is_seeded_separately else _cpu_generator.get_state()
+        with without_dispatch_modes():
+            return torch.frombuffer(bytearray(self._packed_state()), dtype=torch.uint8).clone()
 
     def set_state(self, new_state: Tensor) -> Self:
-        self.is_seeded_separately = not torch.equal(new_state, _cpu_generator.get_state())
-        if self.is_seeded_separately:
-            super().set_state(new_state)
-        return self
+        if new_state.dtype is not torch.uint8 or not new_state.is_cpu:
+            raise TypeError("RNG state must be a torch.ByteTensor")
+        if new_state.numel() != _STATE_LAYOUT.size:
+            raise RuntimeError("RNG state is wrong size")
+        with without_dispatch_modes():
+            seed, offset = _STATE_LAYOUT.unpack(bytes(new_state.tolist()))
+        return self.manual_seed(seed).set_offset(offset)
+
+    def clone_state(self) -> Generator:
+        return Generator(self.device).set_state(self.get_state())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Generator, (str(self.device),), self.get_state()
+
+    __setstate__ = set_state
+
+    def _packed_state(self) -> bytes:
+        return _STATE_LAYOUT.pack(self.initial_seed(), self._offset)
+
+    def run_kernel(self, kernel: Callable[[], Any]) -> Any:
+        """Run a CPU kernel with this generator's next random values, and leave the CPU generator unchanged."""
+        cpu_state = _cpu_generator.get_state()
+        seed = int.from_bytes(hashlib.blake2b(self._packed_state(), digest_size=8).digest())
+        seeded_state = _cpu_generator.manual_seed(seed).get_state()
+        try:
+            return kernel()
+        finally:
+            if not torch.equal(seeded_state, _cpu_generator.get_state()):  # attention without dropout draws nothing
+                self.set_offset(self._offset + _OFFSET_STEP)
+            _cpu_generator.set_state(cpu_state)
 
 
 class FakeCudaGenerators:
     """The default generators of a rank's devices."""
 
     def __init__(self, count: int) -> None:
-        self.devices = tuple(DeviceGenerator(torch.device("cuda", index)) for index in range(count))
+        self.devices = tuple(Generator(torch.device("cuda", index)) for index in range(count))
 
     def install(self) -> None:
-        """Let `torch.Generator` accept "cuda", and make fake GPUs share the CPU RNG again after `torch.manual_seed`."""
+        """Let `torch.Generator` accept "cuda", and seed the devices with the seed of the process."""
         namespace: Any = torch
         namespace.Generator = _GeneratorMetaclass(
             "Generator", (), {"__module__": "torch", "__doc__": _OriginalGenerator.__doc__}
         )
-        seed = namespace.random._manual_seed_impl
+        torch.cuda.manual_seed_all(_cpu_generator.initial_seed())
 
-        def seed_all(value: int) -> Any:
-            generator = seed(value)
-            for device in self.devices:
-                device.is_seeded_separately = False
-            return generator
-
-        namespace.random._manual_seed_impl = seed_all
-
-    def wrap_random_kernel(self, kernel: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a random operator to use the current fake GPU's own RNG if it was seeded separately from the CPU's."""
+    def wrap_random_kernel(self, kernel: Callable[..., Any], output_device: Callable[..., int]) -> Callable[..., Any]:
+        """Make a random operator draw from its `generator` argument, or else from that of its output's device."""
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            requested = kwargs.get("generator")
-            device = requested if isinstance(requested, DeviceGenerator) else self.devices[torch.cuda.current_device()]
-            if requested is device:
-                del kwargs["generator"]
-            if not device.is_seeded_separately or requested not in (None, device):
+            index = output_device(args, kwargs)
+            if index < 0:
                 return kernel(*args, **kwargs)
-            cpu_state = _cpu_generator.get_state()
-            _cpu_generator.set_state(_OriginalGenerator.get_state(device))
-            try:
-                return kernel(*args, **kwargs)
-            finally:
-                _OriginalGenerator.set_state(device, _cpu_generator.get_state())
-                _cpu_generator.set_state(cpu_state)
+            passed = next((arg for arg in (*args, *kwargs.values()) if isinstance(arg, _OriginalGenerator)), None)
+            generator = self.devices[index] if passed is None else _generators_by_address.get(passed._cdata)
+            if generator is None:
+                raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+            cpu_args = [None if arg is passed else arg for arg in args]
+            cpu_kwargs = {name: None if arg is passed else arg for name, arg in kwargs.items()}
+            return generator.run_kernel(lambda: kernel(*cpu_args, **cpu_kwargs))
 
         return run
 
@@ -113,4 +133,5 @@ class _GeneratorMetaclass(type):
     __subclasscheck__ = _OriginalGenerator.__subclasscheck__
 
     def __call__(cls, device: Any = "cpu") -> Any:
-        return Generator(device) if torch.device(device).type == "cuda" else _OriginalGenerator(device)
+        is_cuda = device is not None and torch.device(device).type == "cuda"
+        return Generator(device) if is_cuda else _OriginalGenerator(device)

@@ -19,11 +19,22 @@ _original_device_getter, _new_storage, _original_resize = (
 )
 
 
-def patch_storage_creation() -> None:
-    """Patch the creation of storages on a device, which loading a checkpoint relies on."""
+def patch_storage_creation(track_storage: Callable[[Any, int, int], None]) -> None:
+    """Patch the creation of storages on a device, which loading a checkpoint relies on.
+
+    Args:
+        track_storage: Called with each new GPU storage, its device index and its size in bytes.
+    """
+
+    def new_storage(cls: Any, *args: Any, **kwargs: Any) -> Any:
+        created = _patched_storage_new(cls, *args, **kwargs)
+        if created.device.type == "cuda":
+            track_storage(created, created.device.index, created.nbytes())
+        return created
+
     storage: Any = torch.UntypedStorage
     storage.__new__, storage.to, storage.device = (
-        _patched_storage_new,
+        new_storage,
         _patched_storage_to,
         property(_patched_storage_device),
     )
@@ -69,6 +80,7 @@ def _patched_storage_new(cls: Any, *args: Any, device: Any = None, **kwargs: Any
     cuda_device = None if device is None else _resolve_cuda_device(device)
     if cuda_device is None:
         return _new_storage(cls, *args, **kwargs, **({} if device is None else {"device": device}))
+    torch.cuda._lazy_init()
     storage = _new_storage(cls, *args, **kwargs)
     storage.home = cuda_device
     return storage

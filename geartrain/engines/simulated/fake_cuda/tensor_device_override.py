@@ -11,6 +11,7 @@ Builds on which this fails are rejected.
 from __future__ import annotations
 
 import ctypes
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,9 +19,10 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
-_PRIVATEUSE1_TYPE = 20
+_CUDA_TYPE, _PRIVATEUSE1_TYPE = 1, 20
 _CPU_DEVICE_BITS = 0xFF00  # type 0, index -1
 _MAX_TENSOR_IMPL_WORDS = 24  # stays within a TensorImpl
+_MAX_GENERATOR_IMPL_WORDS = 16
 
 # Views of the entire address space. Indexing takes 0.05 microseconds; a ctypes object per address takes ten times that.
 _address_space_u64 = (ctypes.c_uint64 * (1 << 59)).from_address(0)
@@ -69,6 +71,18 @@ class DeviceRelabeler:
         self.mark_cpu(sample)
         if not (moved and sample.get_device() == -1 and _dispatch_key_bits(sample) == keys and sample[1, 2] == 5.0):
             raise _unsupported_build_error()
+
+
+def mark_generator_cuda(generator: Any, index: int) -> None:
+    """Relabel a CPU generator as that of GPU `index`, so that CPU operators reject it."""
+    impl = generator._cdata >> 1
+    for field in range(impl + 4, impl + 4 * _MAX_GENERATOR_IMPL_WORDS, 4):  # each word after the vtable pointer
+        if _address_space_u16[field] == _CPU_DEVICE_BITS:
+            _address_space_u16[field] = _CUDA_TYPE | index << 8
+            if generator.device.type == "cuda":
+                return
+            _address_space_u16[field] = _CPU_DEVICE_BITS
+    raise _unsupported_build_error()
 
 
 def _unsupported_build_error() -> ConfigurationError:

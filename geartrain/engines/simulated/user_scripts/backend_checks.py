@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import Buffer, Parameter
 
-from geartrain.common.torch_compat import CollectiveCall
+from geartrain.common.torch_compat import CollectiveCall, reduce_op_name
 
 
 def device_types(backend: str) -> list[torch.device]:
@@ -30,6 +30,8 @@ def check_devices(tensors: Sequence[Tensor], backend: str) -> None:
 
 def check_collective_supported(call: CollectiveCall, backend: str) -> None:
     """Raise the backend's error if it does not support this collective call."""
+    if call.op is not None and "nccl" not in backend and reduce_op_name(call.op) == "premul_sum":
+        raise RuntimeError("Cannot use ReduceOp.PREMUL_SUM with Gloo")
     for item in call.items:
         for tensor in (*item.inputs, *item.outputs):
             reject_dtensor(call.kind, tensor)

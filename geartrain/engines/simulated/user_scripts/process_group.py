@@ -28,6 +28,7 @@ from geartrain.common.torch_compat import (
 )
 from geartrain.common.usercode.stack_frames import integer_locals_in_user_frames, is_called_from_file
 from geartrain.engines.simulated import collective_results
+from geartrain.engines.simulated.fake_cuda import as_cpu_view
 from geartrain.engines.simulated.user_scripts.backend_checks import (
     check_collective_supported,
     check_devices,
@@ -74,6 +75,32 @@ class SchedulerBackedWork(dist.Work):
         self._request_lock = threading.Lock()  # a future may be completed by another thread than the one that waits
         self._source = -1
         self._future: Any = None
+        self._queue: dict[int, SchedulerBackedWork] = {}
+        self._completes_earlier = False
+
+    def join_queue(self, queue: dict[int, SchedulerBackedWork], completes_earlier: bool) -> None:
+        """Stay in a group's `queue` until completion, which implies that of earlier entries if `completes_earlier`."""
+        self._queue, self._completes_earlier = queue, completes_earlier
+        queue[self.number] = self
+
+    @property
+    def runs_on_stream(self) -> bool:
+        """Whether this is an NCCL operation that the host need not wait for."""
+        return self._gpu is not None and not self._blocks_host
+
+    def writes_to(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether an output of this operation overlaps one of `tensors`."""
+        written = [_address_range(output) for outputs in self._outputs for output in outputs]
+        return any(max(a, c) < min(b, d) for a, b in map(_address_range, tensors) for c, d in written)
+
+    def deliver_outputs(self) -> None:
+        """Write the outputs without blocking a stream, unless another thread is already waiting for them."""
+        if self._request_lock.acquire(blocking=False):
+            try:
+                if not self._done:
+                    self._finish(self._request_result(None))
+            finally:
+                self._request_lock.release()
 
     def wait(self, timeout: Any = None) -> bool:
         """Block in virtual time until the operation completes. Raises `RuntimeError` on timeout."""
@@ -143,6 +170,11 @@ class SchedulerBackedWork(dist.Work):
             self._future.set_result(self._result)
 
     def _finish(self, outcome: WorkResult) -> None:
+        self._queue.pop(self.number, None)
+        if self._completes_earlier:
+            for earlier in list(self._queue.values()):
+                if earlier.number < self.number and (earlier.runs_on_stream or self._blocks_host):
+                    earlier.deliver_outputs()
         self._done = True
         self._source, self._end_time = outcome.source, outcome.end_time
         shared = get_client().shared
@@ -171,13 +203,24 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         self._ranks, self._group_id = ranks, next(_handle_ids)
         self._timeout = timeout if timeout is not None and timeout < MIN_IGNORED_TIMEOUT else None
         self._backend = "gloo"
+        self._pending_collectives: dict[int, SchedulerBackedWork] = {}
+        self._nccl_devices: set[int] = set()
         get_client().send("enter_group", self._group_id, name, ranks, group_rank)
 
     def set_requested_backend(self, backend: str) -> None:
         """Adopt the semantics of the requested backend. With gloo, creating a group blocks for all ranks."""
         self._backend = backend
+        gpu = get_client().shared.gpu
+        if gpu is not None and "nccl" in backend:
+            gpu.report.driver.available = True
+            gpu.report.driver.on_synchronize.append(self._wait_for_nccl_collectives)
         if "gloo" in backend:
             get_client().request("join_group", self._group_id)
+
+    def _wait_for_nccl_collectives(self) -> None:
+        for work in list(self._pending_collectives.values()):
+            if work.runs_on_stream:
+                work.wait()
 
     @property
     def _device_types(self) -> list[torch.device]:
@@ -189,8 +232,6 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
     def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> dist.Work:
         check_collective_supported(call, self._backend)
         client = get_client()
-        if call.op is not None:
-            call.op = reduce_op_name(call.op)
         result = [tensor for item in call.items for tensor in item.outputs]
         gpu = self._find_gpu([*result, *(tensor for item in call.items for tensor in item.inputs)])
         if gpu is not None:
@@ -200,7 +241,9 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         outputs = [item.outputs for item in call.items]
         blocks_host = call.kind == "barrier" or "nccl" not in self._backend
         work = SchedulerBackedWork(outputs, result, self._timeout, gpu, blocks_host)
+        self._enqueue_collective(work, call)
         with torch.no_grad(), without_dispatch_modes():
+            _resolve_reduce_op(call)
             pack = (
                 _shape_only_ref
                 if call.kind == "broadcast" and call.root != self.group_rank
@@ -222,6 +265,23 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             )
         return work
 
+    def _enqueue_collective(self, work: SchedulerBackedWork, call: CollectiveCall) -> None:
+        """Order a collective after the group's earlier ones. NCCL always does so, and gloo only for a barrier."""
+        if work.runs_on_stream:
+            inputs = [tensor for item in call.items for tensor in item.inputs]
+            for earlier in list(self._pending_collectives.values()):
+                if earlier.writes_to(inputs):
+                    earlier.deliver_outputs()
+        work.join_queue(self._pending_collectives, work.runs_on_stream or call.kind == "barrier")
+
+    def _create_communicator(self, gpu: SimulatedGpu, index: int) -> None:
+        """On this group's first use of GPU `index`, have the scheduler check that no other rank uses the same one."""
+        if index not in self._nccl_devices:
+            self._nccl_devices.add(index)
+            first_rank_of_node = get_client().sim_thread.rank - gpu.devices.local_index
+            claim = len(self._nccl_devices), first_rank_of_node, gpu.devices.physical_index(index)
+            get_client().send("claim_gpu", self._group_id, *claim, stack=current_user_stack())
+
     def _find_gpu(self, tensors: Sequence[Tensor]) -> SimulatedGpu | None:
         """Return the GPU that holds `tensors`, or None. An NCCL barrier also runs on the GPU."""
         gpu = get_client().shared.gpu
@@ -229,6 +289,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             check_devices(tensors, self._backend)
         if gpu is None or not (any(tensor.is_cuda for tensor in tensors) or (not tensors and self._backend == "nccl")):
             return None
+        if tensors and "nccl" in self._backend:
+            self._create_communicator(gpu, tensors[0].get_device())
         return gpu
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -262,6 +324,24 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         with nullcontext() if gpu is None else gpu.use_stream_time():
             client.send("post", self._group_id, work.number, packed, is_send, peer, tag, stack=current_user_stack())
         return work
+
+
+def _resolve_reduce_op(call: CollectiveCall) -> None:
+    """Replace `call.op` with its name. PREMUL_SUM becomes a sum of inputs that are scaled by this rank's factor."""
+    if call.op is None:
+        return
+    op, call.op = call.op, reduce_op_name(call.op)
+    if call.op == "premul_sum":
+        _, factor = op.__getstate__()
+        factor = as_cpu_view(factor).reshape(()) if isinstance(factor, Tensor) else factor
+        call.op = "sum"
+        for item in call.items:
+            item.inputs = [tensor * factor for tensor in item.inputs]
+
+
+def _address_range(tensor: Tensor) -> tuple[int, int]:
+    start = 0 if tensor.is_sparse else tensor.data_ptr()
+    return start, start and start + tensor.nbytes
 
 
 def _shape_only_ref(tensor: Tensor) -> SharedTensorRef:

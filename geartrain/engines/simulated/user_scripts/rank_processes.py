@@ -23,7 +23,7 @@ from geartrain.common.usercode.stack_frames import SourceLocation, user_stack
 from geartrain.engines.launch.child_processes import ChildProcess, is_stopped, stop_processes
 from geartrain.engines.simulated.desync_detector import DesyncDetector
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.fake_cuda import FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_node_usage
 from geartrain.engines.simulated.hang_detector import IDLE_TIMEOUT
 from geartrain.engines.simulated.hide_host_gpus import write_output
 from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
@@ -46,6 +46,7 @@ from geartrain.engines.simulated.user_scripts.scheduler_client import (
 )
 from geartrain.engines.simulated.user_scripts.shared_memory import SharedMemory, SharedMemoryRegion
 from geartrain.perf.capture.op_cost import OpCostCache
+from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.compute.offload import host_resources_per_rank
 from geartrain.perf.trace.rank_log import RankLog, RunRecord
@@ -153,13 +154,27 @@ def fork_ranks(
     # Do this before forking, so that the ranks share the memory it uses.
     disable_compile_for_package("geartrain.engines.simulated")
     traceback.format_stack()  # caches the source files on the stack, which PyTorch reads when seeded
+    gpus = _describe_gpus(program, fabric.placement)
     try:
         for rank in range(fabric.placement.num_ranks):
-            processes.append(_fork_rank(partial(_run_child, program, fabric, compute, rank), rank, memory, processes))
+            processes.append(
+                _fork_rank(partial(_run_child, program, fabric, compute, gpus[rank], rank), rank, memory, processes)
+            )
     except BaseException:
         terminate_ranks(processes)
         raise
     return processes
+
+
+def _describe_gpus(program: SimulatedScript, placement: Placement) -> list[FakeGpuSpec]:
+    """Return the GPUs that each rank sees. The ranks of a node share one table of memory use."""
+    specs, usage_by_node = [], dict[str, memoryview]()
+    for rank in range(placement.num_ranks):
+        env = program.environment[rank]
+        count = max(placement.cluster.node(placement.node(rank))[0].devices_per_node, int(env["LOCAL_WORLD_SIZE"]))
+        usage = usage_by_node.setdefault(env["GROUP_RANK"], allocate_node_usage(count))
+        specs.append(FakeGpuSpec.from_device(placement.device(rank), count, int(env["LOCAL_RANK"]), usage))
+    return specs
 
 
 def _fork_rank(
@@ -187,6 +202,7 @@ def _run_child(
     program: SimulatedScript,
     fabric: Fabric,
     compute: ComputeModel | None,
+    devices: FakeGpuSpec,
     rank: int,
     connection: Connection,
     shared: RankProcessState,
@@ -208,11 +224,6 @@ def _run_child(
             mode = OpTimingMode(fabric.scheduler, sim_thread, costs, op_times, speed_sampler)
         shared.overlap.factor = fabric.overlap_slowdown
         if program.fake_cuda:
-            devices_per_node = placement.cluster.node(placement.node(rank))[0].devices_per_node
-            local_rank, local_world_size = (
-                int(program.environment[rank][name]) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")
-            )
-            devices = FakeGpuSpec.from_device(device, max(devices_per_node, local_world_size), local_rank)
             shared.gpu = SimulatedGpu(client, get_client, devices, costs, op_times, speed_sampler, mode, shared.overlap)
         run_rank(program, RankSetup(placement, rank, program.seed, speed_sampler), client, mode)
     finally:

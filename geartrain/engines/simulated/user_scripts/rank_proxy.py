@@ -18,8 +18,9 @@ from typing import Any
 
 from torch import Tensor
 
+from geartrain.common.errors import ScriptError
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall
-from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location
 from geartrain.engines.simulated.desync_detector import CollectiveCallSite, DesyncDetector
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.process_group import SimulatedGroup, SimulatedWork, make_group
@@ -200,6 +201,17 @@ class RankProxy:
         """Block until all ranks of the group have created it."""
         group = self._state.groups[group_id]
         self._fabric.scheduler.wait(group.group_state.join(group.group_rank))
+
+    def do_claim_gpu(self, group_id: int, communicator: int, node: int, index: int) -> None:
+        """Fail the run if another rank of an NCCL communicator uses GPU `index` of the same node."""
+        rank = self._sim_thread.rank
+        owner = self._state.groups[group_id].group_state.gpu_owners.setdefault((communicator, node, index), rank)
+        if owner != rank:
+            location = "".join(f"\n      {format_source_location(frame)}" for frame in self._last_stack[-1:])
+            raise ScriptError(
+                f"Duplicate GPU detected: ranks {owner} and {rank} both use cuda:{index} with NCCL{location}\n"
+                '  change:  call torch.cuda.set_device(int(os.environ["LOCAL_RANK"])) first'
+            )
 
     def do_launch(
         self,

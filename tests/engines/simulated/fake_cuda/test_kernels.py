@@ -27,7 +27,6 @@ OPERATIONS = {
         x[None], x[None], x[None], attn_mask=torch.ones(4, 4, dtype=torch.bool, device=x.device).tril()
     ),
     "loss": lambda x: F.cross_entropy(x.flatten(0, 1), torch.arange(12, device=x.device) % 6, label_smoothing=0.1),
-    "dropout": lambda x: F.dropout(x, 0.5),
     "complex": lambda x: torch.fft.rfft(x).abs(),
 }
 

@@ -1,4 +1,6 @@
-"""Tests that fake CUDA devices share the CPU generator until they are seeded separately."""
+"""Tests that fake CUDA devices have generators that behave like CUDA's."""
+
+import copy
 
 import pytest
 import torch
@@ -10,16 +12,22 @@ from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 pytestmark = pytest.mark.multi
 
 
-def _draws(device):
-    torch.manual_seed(5)
-    torch.cuda.manual_seed_all(5)
-    found = [torch.rand(2), torch.randn(3, device=device), torch.randint(9, (3,)), F.dropout(torch.ones(9).to(device))]
-    return [value.tolist() for value in found]
+def test_each_device_has_its_own_generator():
+    def work(rank):
+        cpu_state = torch.manual_seed(5).get_state()
+        first, second, other_gpu = (torch.rand(4, device=index).tolist() for index in (0, 0, 1))
+        assert first == other_gpu != second
+        assert torch.equal(torch.get_rng_state(), cpu_state)
+        assert torch.rand(4).tolist() != first
+        generator = torch.cuda.default_generators[0]
+        assert generator.get_state().view(torch.int64).tolist() == [5, generator.get_offset()] == [5, 8]
+        assert torch.rand(4, device=0, generator=copy.deepcopy(generator.set_offset(4))).tolist() == second
+        with pytest.raises(RuntimeError, match="Expected a 'cuda' device type for generator"):
+            torch.rand(4, device=0, generator=torch.Generator())
+        with pytest.raises(RuntimeError, match="Expected a 'cpu' device type for generator"):
+            torch.rand(4, generator=generator)
 
-
-def test_random_values_match_cpu():
-    here, there = with_fake_gpus(lambda rank: (_draws("cpu"), _draws("cuda")))
-    assert here == there
+    with_fake_gpus(work)
 
 
 def test_device_seed_does_not_affect_cpu_generator():
@@ -35,7 +43,7 @@ def test_device_seed_does_not_affect_cpu_generator():
 
     (first, data, together), (second, same, again) = (with_fake_gpus(work, seed) for seed in (1, 2))
     assert first != second
-    assert data == same == together == again
+    assert data == same != together == again
 
 
 def test_rng_state_can_be_saved_and_restored():
@@ -51,7 +59,7 @@ def test_rng_state_can_be_saved_and_restored():
         return (
             torch.equal(y.detach(), x.grad),
             torch.equal(first, torch.rand(3, device=0)),
-            torch.equal(drawn.cpu(), torch.rand(2, generator=torch.Generator().manual_seed(1))),
+            torch.equal(drawn, torch.rand(2, device="cuda", generator=generator.manual_seed(1))),
             str(generator.device),
             isinstance(torch.default_generator, torch.Generator),
         )

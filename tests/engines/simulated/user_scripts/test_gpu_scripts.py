@@ -36,8 +36,7 @@ with torch.device("meta"):
 model.to_empty(device="cuda")
 torch.manual_seed(0)
 model.reset_parameters()
-torch.manual_seed(0)
-print(torch.equal(model.weight.to_local().cpu(), torch.randn(4, 4)))
+print(len(model.weight.full_tensor().detach().unique(dim=0)) == 8)
 """
     simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
     assert capsys.readouterr().out.splitlines() == ["[0] True", "[1] True"]
@@ -137,7 +136,7 @@ for name in ("fsdp", "fsdp:cpu_offload=true"):
     worker = parse(name).bind(context, task)
     batches = task.batches(context.rank, context.num_workers, 16, 0)
     losses = [worker.step(batches).loss for _ in range(2)]
-    kept = worker.state_dict()["model"]["head.weight"]["part"].device.type
+    kept = worker.state_dict()["model"]["head.weight"].device.type
     worker.assemble()
     found.append((losses, [parameter.detach().cpu() for parameter in worker.model.parameters()]))
     worker.close()
