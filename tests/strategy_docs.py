@@ -1,45 +1,111 @@
-"""Generates the strategy sections of README.md and docs/reference/strategies.md from the classes.
+"""Generates the parts of the docs that come from the strategy classes.
 
-The table of effects on learning goes between `<!-- effects -->` and `<!-- end -->`. Strategies without a handwritten
-section get one before `<!-- more -->`.
+Generated text stands between `<!-- generated -->` (in README.md, `<!-- effects -->`) and `<!-- end -->`. The rest of a
+page is written by hand. To update the pages, run
+
+    GEARTRAIN_REWRITE_DOCS=1 pytest tests/test_docs.py -k generated_strategy_docs
 """
 
+import inspect
 import re
+import textwrap
+from collections.abc import Mapping
 
 from geartrain.cli.commands.show_strategy import describe_strategy
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
-from geartrain.training.core.strategy_parse import describe_options as values
+from geartrain.training.core.strategy_options import option_types
+
+FOLDER = "reference/strategies"
+NEW_PAGE = """# `{name}`
+
+```bash
+geartrain compare --task digits --cluster ethernet-1g --ranks 4 \\
+    --strategies ddp,{name}
+```
+
+<!-- generated -->
+<!-- end -->
+"""
+
+
+def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
+    """Return the up-to-date text of every page with a generated part. A new strategy gets a new page."""
+    index = f"{FOLDER}/index.md"
+    updated = {
+        "README.md": replace_block(pages["README.md"], effects_table(), marker="effects"),
+        index: replace_block(pages[index], strategy_index()),
+    }
+    for name in STRATEGY_REGISTRY:
+        page = f"{FOLDER}/{name}.md"
+        text = pages.get(page, NEW_PAGE.format(name=name))
+        lists_differences = "\n## How we differ" in replace_block(text, "")
+        updated[page] = replace_block(text, strategy_sections(name, with_differences=not lists_differences))
+    return updated
+
+
+def replace_block(text: str, content: str, marker: str = "generated") -> str:
+    begin, end = f"<!-- {marker} -->", "<!-- end -->"
+    return re.sub(f"{begin}.*?{end}", lambda _: f"{begin}\n\n{content}\n\n{end}", text, flags=re.DOTALL)
+
+
+def names_with_effect(effect: str) -> list[str]:
+    return [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.effect == effect]
 
 
 def effects_table() -> str:
     """Return a Markdown table of strategies grouped by their effect on learning."""
-    names = {
-        effect: [f"`{name}`" for name, entry in STRATEGY_REGISTRY.items() if entry.kind.effect == effect]
-        for effect in EFFECT_DESCRIPTIONS
-    }
-    rows = [f"| {effect} | {what} | {', '.join(names[effect])} |" for effect, what in EFFECT_DESCRIPTIONS.items()]
+    rows = [
+        f"| {effect} | {description} | {', '.join(f'`{name}`' for name in names_with_effect(effect))} |"
+        for effect, description in EFFECT_DESCRIPTIONS.items()
+    ]
     return "\n".join(["| effect | what is learned | strategies |", "|---|---|---|", *rows])
 
 
-def strategy_section(name: str) -> str:
-    """Return a Markdown section generated from a strategy's class."""
-    told, allowed = describe_strategy(STRATEGY_REGISTRY[name].kind()), values(STRATEGY_REGISTRY[name].kind)
-    parts = [f"## `{name}`", f"**Rule.** {told['rule']}"]
-    if allowed:
-        rows = [f"| `{key}` | {allowed[key]} | {told['options'][key]['meaning']} |" for key in allowed]
-        parts.append("\n".join(["| option | values | |", "|---|---|---|", *rows]))
-    parts += [f"**{word}.** {told[key]}" for word, key in (("Cost", "cost"), ("When", "when to use")) if told[key]]
-    return "\n\n".join([*parts, f"Source: {told['paper']}."])
+def strategy_index() -> str:
+    """Return links to all strategy pages, with one section per effect on learning."""
+    parts = []
+    for effect, description in EFFECT_DESCRIPTIONS.items():
+        links = [f"- [`{name}`]({name}.md): {STRATEGY_REGISTRY[name].summary}" for name in names_with_effect(effect)]
+        parts += [f"## {effect.capitalize()}", f"{description.capitalize()}.", "\n".join(links)]
+    return "\n\n".join(parts)
 
 
-def regenerate_page(text: str) -> str:
-    """Return the page with its tables updated and missing sections added."""
-    text = re.sub(
-        "<!-- effects -->.*?<!-- end -->",
-        f"<!-- effects -->\n\n{effects_table()}\n\n<!-- end -->",
-        text,
-        flags=re.DOTALL,
+def source_path(strategy_class: type) -> str:
+    """Return the strategy's module or package, relative to the repository."""
+    is_package = inspect.getfile(strategy_class).endswith("__init__.py")
+    return strategy_class.__module__.replace(".", "/") + ("/" if is_package else ".py")
+
+
+def docstring_to_markdown(text: str) -> str:
+    """Fence indented paragraphs, and unwrap the others so that a line starting with a minus sign is not a list."""
+    return "\n\n".join(
+        f"```text\n{textwrap.dedent(paragraph)}\n```" if paragraph.startswith("    ") else " ".join(paragraph.split())
+        for paragraph in text.rstrip().split("\n\n")
     )
-    missing = [name for name in STRATEGY_REGISTRY if f"\n## `{name}`\n" not in text]
-    return text.replace("<!-- more -->", "\n\n".join([*map(strategy_section, missing), "<!-- more -->"]))
+
+
+def strategy_sections(name: str, *, with_differences: bool) -> str:
+    """Return the sections of a strategy's page that come from its docstring and attributes."""
+    strategy_class = STRATEGY_REGISTRY[name].kind
+    strategy = strategy_class()
+    info, types = describe_strategy(strategy), option_types(strategy_class)
+    rule, prefix, differences = info["rule"].partition("Differs from the paper")
+    options = [
+        f"- **`{key}`** ({types[key]}; default `{option['value']}`): {option['meaning']}"
+        for key, option in info["options"].items()
+    ]
+    support = [
+        f"- Effect on learning: [{strategy.effect}](index.md#{strategy.effect})",
+        f"- Works in [your own loop](../../how-to/attach.md): {'yes' if strategy.requirements.attachable else 'no'}",
+        f"- If a worker fails: {info['lost worker']}",
+        f"- With another number of workers: {info['resize']}",
+    ]
+    sections = {
+        "Algorithm": docstring_to_markdown(rule + (prefix + differences if with_differences else "")),
+        "When to use it": docstring_to_markdown(info["when to use"]) + "\n\n" + "\n".join(support),
+        "Options": "\n".join(options),
+        "Cost": docstring_to_markdown(info["cost"]),
+        "Source": f"{info['paper']}.\n\n`gt.{strategy_class.__name__}` is defined in `{source_path(strategy_class)}`.",
+    }
+    return "\n\n".join(f"## {heading}\n\n{text}" for heading, text in sections.items() if text)
