@@ -31,81 +31,74 @@ plugins:
 extra_css:
   - images/site.css
 
+# The strategy index links to these pages.
+not_in_nav: reference/strategies/*
+
 nav:
   - Home: index.md
+  - Install: how-to/install.md
   - Tutorials:
+      - tutorials/train.md
+      - tutorials/compare.md
+      - tutorials/plan.md
       - tutorials/quickstart.md
       - tutorials/notebook.md
   - How-to guides:
-      - simulate.md
-      - how-to/attach.md
-      - how-to/calibrate.md
-      - how-to/check.md
-      - how-to/choose-a-strategy.md
-      - how-to/does-not-fit.md
-      - how-to/emulate.md
-      - how-to/graphs.md
-      - how-to/hugging-face.md
-      - how-to/lightning.md
-      - how-to/on-a-cluster.md
-      - how-to/plan.md
-      - how-to/predict.md
-      - how-to/sparse-linear.md
-      - how-to/spiking.md
-      - how-to/sweep.md
-      - how-to/train.md
-      - how-to/write-a-strategy.md
+      - Train:
+          - how-to/train.md
+          - how-to/does-not-fit.md
+          - how-to/on-a-cluster.md
+          - how-to/attach.md
+          - how-to/lightning.md
+          - how-to/hugging-face.md
+          - how-to/graphs.md
+          - how-to/sparse-linear.md
+          - how-to/spiking.md
+      - Compare:
+          - how-to/choose-a-strategy.md
+          - how-to/compare.md
+          - how-to/write-a-strategy.md
+      - Plan:
+          - how-to/plan.md
+          - how-to/predict.md
+          - how-to/sweep.md
+          - how-to/calibrate.md
+      - Debug:
+          - simulate.md
+          - how-to/check.md
+          - how-to/emulate.md
   - Reference:
-      - reference/api.md
-      - reference/architectures.md
+      - reference/papers.md
+      - Strategies:
+          - reference/strategies/index.md
+          - reference/compression.md
+          - reference/architectures.md
       - reference/cli.md
-      - reference/clusters.md
-      - reference/compression.md
-      - reference/errors.md
-      - reference/glossary.md
-      - reference/report.md
-      - reference/security.md
-      - reference/strategies.md
+      - reference/api.md
       - reference/tasks.md
       - reference/workloads.md
-      - reference/papers/msfusion.md
-      - reference/papers/abs-sgd.md
-      - reference/papers/distgnn.md
-      - reference/papers/inter-op.md
-      - reference/papers/bytescheduler.md
-      - reference/papers/spp.md
-      - reference/papers/manycore-snn.md
-      - reference/papers/hybridsgd.md
-      - reference/papers/gnn-characterization.md
-      - reference/papers/daso.md
-      - reference/papers/adascale.md
-      - reference/papers/paro.md
-      - reference/papers/msann.md
-      - reference/papers/galvatron.md
-      - reference/papers/gear-training.md
-      - reference/papers/stanza.md
-      - reference/papers/sasg.md
-      - reference/papers/ampnet.md
-      - reference/papers/one-weird-trick.md
-      - reference/papers/osdp.md
-      - reference/papers/dt-fm.md
-      - reference/papers/symsgd.md
+      - reference/clusters.md
+      - reference/report.md
+      - reference/errors.md
+      - reference/security.md
+      - reference/glossary.md
   - Explanation:
       - explanation/accuracy.md
-      - explanation/architecture.md
       - explanation/baselines.md
-      - explanation/device-time.md
-      - explanation/memory.md
+      - explanation/validate.md
       - explanation/parallelism.md
       - explanation/splitting.md
+      - explanation/memory.md
+      - explanation/device-time.md
       - explanation/step-graph.md
-      - explanation/validate.md
-      - explanation/studies/universal-perf.md
-      - explanation/studies/hw-scaling.md
-      - explanation/studies/large-scale-archs.md
-      - explanation/studies/index.md
-      - explanation/studies/leading-edge.md
-      - explanation/dl-systems-survey.md
+      - Studies:
+          - explanation/studies/index.md
+          - explanation/studies/hw-scaling.md
+          - explanation/studies/universal-perf.md
+          - explanation/studies/large-scale-archs.md
+          - explanation/studies/leading-edge.md
+          - explanation/dl-systems-survey.md
+      - explanation/architecture.md
       - decisions.md
 
 markdown_extensions:

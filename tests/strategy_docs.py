@@ -103,9 +103,9 @@ def strategy_sections(name: str, *, with_differences: bool) -> str:
     ]
     sections = {
         "Algorithm": docstring_to_markdown(rule + (prefix + differences if with_differences else "")),
+        "Cost": docstring_to_markdown(info["cost"]),
         "When to use it": docstring_to_markdown(info["when to use"]) + "\n\n" + "\n".join(support),
         "Options": "\n".join(options),
-        "Cost": docstring_to_markdown(info["cost"]),
         "Source": f"{info['paper']}.\n\n`gt.{strategy_class.__name__}` is defined in `{source_path(strategy_class)}`.",
     }
     return "\n\n".join(f"## {heading}\n\n{text}" for heading, text in sections.items() if text)

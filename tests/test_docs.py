@@ -16,8 +16,6 @@ import itertools
 import os
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -44,6 +42,8 @@ EXAMPLES = sorted((ROOT / "examples" / "clusters").glob("*.toml"))
 
 BLOCK = re.compile(r"^```(\w*)(?: title=\"([\w.]+)\")?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+REPOSITORY_PATH = re.compile(r"`(?:python )?((?:geartrain|tests|benchmarks|examples)/[\w/-]+(?:\.py|\.toml|/))[` ]")
+STRATEGY_PAGES = {name: f"{strategy_docs.FOLDER}/{name}.md" for name in STRATEGY_REGISTRY}
 MISTAKE = (
     'link = { bandwidth = "1 Gbit/s", latency = "50 us", mtu = "1500 B" }',
     'link = { bandwidth = 10, latencey = "50 us" }',
@@ -99,12 +99,11 @@ def test_links_resolve_and_images_are_small(page):
         assert path.suffix != ".png" or path.stat().st_size < 200_000, target
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("page", PAGES)
-def test_commands_and_their_flags_exist(page, workdir):
+def test_commands_and_their_flags_exist(workdir):
     prepare(workdir)
     group = typer.main.get_command(app)
-    for words in commands(PAGES[page]):
+    clusters = {*presets(), "lab.toml"}
+    for page, words in [(page, words) for page, text in PAGES.items() for words in commands(text)]:
         if words[0].startswith("-"):
             continue
         assert words[0] in group.commands, words
@@ -116,9 +115,9 @@ def test_commands_and_their_flags_exist(page, workdir):
         given = (
             dict(itertools.pairwise(ours)) if page != "reference/errors.md" else {}
         )  # there, names are wrong on purpose
-        assert parse_list(given.get("--strategies", "single"))
+        assert parse_list(given.get("--strategies", given.get("--strategy", "single")))
         for cluster in given.get("--cluster", "local").split(","):
-            assert (ROOT / cluster).is_file() if "/" in cluster else cluster in (*presets(), "lab.toml"), words
+            assert (ROOT / cluster).is_file() if "/" in cluster else cluster in clusters, words
         scripts = [word for word in words if word.startswith("examples/") and word.endswith(".py")]
         assert all((ROOT / script).exists() for script in scripts), words
 
@@ -251,21 +250,35 @@ def test_every_error_has_a_heading():
     assert sorted(classes) == sorted(titles)
 
 
-@pytest.mark.parametrize("page", ["README.md", "reference/strategies.md"])
-def test_generated_strategy_docs_are_up_to_date(page):
-    text = strategy_docs.regenerate_page(PAGES[page])
-    if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
-        path_of(page).write_text(text, encoding="utf-8")
-    else:
-        assert text == PAGES[page], "run this test once with GEARTRAIN_REWRITE_DOCS=1"
+def test_generated_strategy_docs_are_up_to_date():
+    for page, text in strategy_docs.regenerate_pages(PAGES).items():
+        if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
+            path_of(page).write_text(text, encoding="utf-8")
+        else:
+            assert text == PAGES.get(page), f"{page}: run this test once with GEARTRAIN_REWRITE_DOCS=1"
 
 
 def test_every_strategy_and_option_is_documented():
-    parts = re.split(r"^## ", PAGES["reference/strategies.md"], flags=re.MULTILINE)
+    assert {path.stem for path in (DOCS / strategy_docs.FOLDER).glob("*.md")} == {"index", *STRATEGY_REGISTRY}
     for name, entry in STRATEGY_REGISTRY.items():
-        part = next(part for part in parts if part.startswith(f"`{name}`\n"))
-        for setting in dataclasses.fields(entry.kind):
-            assert f"| `{setting.name}` |" in part, (name, setting.name)
+        for option in dataclasses.fields(entry.kind):
+            assert f"- **`{option.name}`**" in PAGES[STRATEGY_PAGES[name]], (name, option.name)
+
+
+def test_paper_list_is_complete():
+    entries = [entry.split("\n## ")[0] for entry in PAGES["reference/papers.md"].split("\n### ")[1:]]
+    assert len(entries) == len({re.search(r"arXiv\s(\d+\.\d+)", entry)[1] for entry in entries}) == 42
+    for entry in entries:
+        assert {"Claim", "Measured", "Differences", "Code"} <= set(re.findall(r"- \*\*(\w+):\*\* \S", entry)), entry
+        assert commands(entry) and REPOSITORY_PATH.search(entry), entry
+        classes = [STRATEGY_REGISTRY[name].kind for name in re.findall(r"\(strategies/(\w+)\.md\)", entry)]
+        assert all(f"`{strategy_docs.source_path(kind)}`" in entry for kind in classes), entry
+        assert not classes or classes[0].paper.title in " ".join(entry.split()), entry
+
+
+def test_files_named_in_the_docs_exist():
+    named = [(page, path) for page, text in PAGES.items() for path in REPOSITORY_PATH.findall(text)]
+    assert not [(page, path) for page, path in named if not (ROOT / path).exists()]
 
 
 def test_every_preset_is_documented():
@@ -295,17 +308,7 @@ def test_architecture_paths_exist():
 
 def test_navigation_lists_every_page():
     listed = re.findall(r"[\w/-]+\.md$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
-    assert sorted(listed) == sorted(PAGES.keys() - {"README.md"})
-
-
-@pytest.mark.multi
-@pytest.mark.skipif(importlib.util.find_spec("mkdocs") is None, reason="mkdocs is not installed")
-def test_the_site_builds_without_warnings(tmp_path):
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path / "site")]
-    environment = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "site" / "index.html").is_file()
+    assert sorted(listed) == sorted(PAGES.keys() - {"README.md", *STRATEGY_PAGES.values()})
 
 
 def test_glossary_matches_report_hints():

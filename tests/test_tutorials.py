@@ -46,4 +46,4 @@ def test_page_runs_and_writes_its_files(page, workdir):
 def test_check_finds_the_mistakes_that_the_guide_suggests(removed, check, workdir):
     (workdir / "broken.py").write_text((workdir / "slowmo.py").read_text().replace(removed, ""))
     report = gt.check("digits", strategies=["broken.py:SlowMo"])
-    assert any(check in line and "differs" in line for line in str(report).splitlines()), report
+    assert {outcome.check for outcome in report.outcomes if outcome.status == "differs"} == {check}

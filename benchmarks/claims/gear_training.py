@@ -1,6 +1,6 @@
 """Compares the time to accuracy of gear training with tuned baselines, for a heavy encoder below a light head.
 
-Prints the table of docs/reference/papers/gear-training.md and writes its figures. Takes a few CPU minutes:
+Prints the table of docs/reference/strategies/gear.md and writes its figures. Takes a few CPU minutes:
 
     python benchmarks/claims/gear_training.py --bandwidth "1 Gbit/s" --figures docs/images
 """

@@ -1,4 +1,4 @@
-"""Do four narrow participants with private data beat the best of them alone? See docs/reference/papers/msfusion.md."""
+"""Do four narrow participants with private data beat the best of them alone?"""
 
 from collections.abc import Sequence
 

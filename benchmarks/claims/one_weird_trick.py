@@ -1,4 +1,4 @@
-"""Step times and large-batch accuracy of `one_weird_trick`. See docs/reference/papers/one-weird-trick.md."""
+"""Step times and large-batch accuracy of `one_weird_trick`. See docs/reference/strategies/one_weird_trick.md."""
 
 import itertools
 

@@ -1,6 +1,7 @@
 """Predicts and simulates Stanza and five other strategies for three CNNs on eight V100 GPUs at 10 Gbit/s.
 
-Prints the table of docs/reference/papers/stanza.md. The runs are timing-only and deterministic, so they need no seeds.
+Prints the table of docs/reference/strategies/stanza.md.
+The runs are timing-only and deterministic, so they need no seeds.
 """
 
 from __future__ import annotations

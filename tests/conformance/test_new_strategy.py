@@ -115,6 +115,9 @@ def test_new_strategy_is_simulated_by_predict_and_plan(run):
 
 
 def test_new_strategy_appears_in_generated_docs():
-    page = strategy_docs.regenerate_page("<!-- effects --><!-- end -->\n<!-- more -->")
-    assert "`spp`, `gathered` |" in page
-    assert "## `gathered`" in page and "| `backwards` | true or false (false) | add them up from the last" in page
+    pages = strategy_docs.regenerate_pages(
+        {"README.md": "<!-- effects --><!-- end -->", "reference/strategies/index.md": "<!-- generated --><!-- end -->"}
+    )
+    assert "`spp`, `gathered` |" in pages["README.md"]
+    assert "(gathered.md)" in pages["reference/strategies/index.md"]
+    assert "**`backwards`** (true or false; default `false`): add them up" in pages["reference/strategies/gathered.md"]
