@@ -37,6 +37,7 @@ class MainModule:
         main: Any = types.ModuleType("__main__")
         if self.is_module:
             sys.path.insert(0, "")
+            sys.argv = ["-m", *self.arguments]  # finding the module imports its packages, which may read the arguments
             spec = _find_runnable_module(self.name)
             loader: Any = spec.loader
             code, path = loader.get_code(spec.name), str(spec.origin)

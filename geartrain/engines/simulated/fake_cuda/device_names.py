@@ -182,7 +182,8 @@ class TorchDevicePatch:
         """
         namespace: Any = torch
         namespace.device = self._class
-        namespace.compile = self._patched_compile
+        if namespace.compile is self._compile:  # otherwise keep the wrapper that a library has put around ours
+            namespace.compile = self._patched_compile
 
     @property
     def _patched_compile(self) -> Callable[..., Any]:

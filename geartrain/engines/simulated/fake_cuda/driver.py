@@ -20,6 +20,10 @@ from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import events
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.graphs.capture import (
+    check_not_capturing,
+    graph_state,
+)
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
 
 CUDA_VERSION = "12.6"
@@ -175,6 +179,7 @@ class FakeCudaDriver:
         self._select_device(device_index)
 
     def _synchronize(self, index: int | None = None) -> None:
+        check_not_capturing("torch.cuda.synchronize()")
         for callback in self.on_synchronize:
             callback()
         self.streams.synchronize(self.index if index is None else index)
@@ -198,7 +203,7 @@ class FakeCudaDriver:
             "_cuda_getCurrentRawStream": lambda index: self._current_streams.get(index, 0),
             "_cuda_getDefaultStream": lambda index: (0, index, events.CUDA_DEVICE_TYPE),
             "_cuda_setStream": self._set_stream,
-            "_cuda_isCurrentStreamCapturing": lambda: False,
+            "_cuda_isCurrentStreamCapturing": lambda: graph_state.capture is not None,
             "_cuda_synchronize": self._synchronize,
             "_cuda_sleep": lambda cycles: self.streams.launch(0.0, cycles / 1.4e9),
             "_cuda_ipc_collect": lambda: None,

@@ -10,6 +10,10 @@ import torch
 from geartrain.common.errors import ScriptError
 from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
 from geartrain.engines.simulated.fake_cuda import unsupported
+from geartrain.engines.simulated.fake_cuda.graphs.capture import (
+    capturable,
+    check_not_capturing,
+)
 
 CUDA_DEVICE_TYPE = 1  # PyTorch's number for CUDA
 
@@ -59,6 +63,7 @@ class Stream(torch.Stream):
     def wait_event(self, event: Any) -> None:
         event.wait(self)
 
+    @capturable
     def wait_stream(self, stream: Any) -> None:
         timeline.wait(timeline.end_time(stream.key), self.key, timeline.wait_causes.get(stream.key))
 
@@ -71,6 +76,7 @@ class Stream(torch.Stream):
         return timeline.end_time(self.key) <= timeline.host.now
 
     def synchronize(self) -> None:
+        check_not_capturing("synchronize()")
         timeline.block_until(timeline.end_time(self.key), self.key)
 
     def __eq__(self, other: object) -> bool:
@@ -103,10 +109,12 @@ class Event(torch.Event):
         self.time: float | None = None
         self._cause: Any = None
 
+    @capturable
     def record(self, stream: Any = None) -> None:
         key = timeline.current if stream is None else stream.key
         self.time, self._cause = timeline.end_time(key), timeline.wait_causes.get(key)
 
+    @capturable
     def wait(self, stream: Any = None) -> None:
         if self.time is not None:
             timeline.wait(self.time, None if stream is None else stream.key, self._cause)
@@ -115,6 +123,7 @@ class Event(torch.Event):
         return self.time is None or self.time <= timeline.host.now
 
     def synchronize(self) -> None:
+        check_not_capturing("synchronize()")
         if self.time is not None:
             timeline.block_until(self.time)
 

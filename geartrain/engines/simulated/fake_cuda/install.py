@@ -26,7 +26,10 @@ from geartrain.engines.simulated.fake_cuda import (
 from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
 from geartrain.engines.simulated.fake_cuda.device_names import DeviceTranslator, TorchDevicePatch
 from geartrain.engines.simulated.fake_cuda.driver import FakeCudaDriver, hide_host_gpus
+from geartrain.engines.simulated.fake_cuda.fallbacks.flex_attention import patch_flex_attention
+from geartrain.engines.simulated.fake_cuda.fallbacks.registry import install_library_fallbacks
 from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec
+from geartrain.engines.simulated.fake_cuda.graphs.api import install_cuda_graphs
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.fake_cuda.kernels import FakeCudaKernels, OpCallback
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
@@ -114,6 +117,7 @@ def install(
             {
                 "torch._dynamo": patches.force_eager,
                 "torch.distributed": patches.patch_ddp,
+                "torch.nn.attention.flex_attention": patch_flex_attention,
             }
         )
 
@@ -126,7 +130,8 @@ def install(
     pinning.activate_on_first_pin()
     device_class.install()
     patches.register_torchscript_builtins(["device", *pinned_memory.TENSOR_FACTORIES])
-    patches.reject_cuda_graphs()
+    install_cuda_graphs(timeline, relabeler)
+    install_library_fallbacks()
     patches.reject_data_parallel()
     patches.reject_strided_nested_creation()
     patches.allow_cpu_synchronize()

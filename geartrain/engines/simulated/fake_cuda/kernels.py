@@ -16,6 +16,9 @@ from torch.nn import Parameter
 
 from geartrain.engines.simulated.fake_cuda import attention, cuda_only_kernels, device_checks
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar, torch_c
+from geartrain.engines.simulated.fake_cuda.graphs.capture import (
+    capturable_kernel,
+)
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
 from geartrain.engines.simulated.fake_cuda.tensor_device_override import DeviceRelabeler
 
@@ -82,6 +85,7 @@ class FakeCudaKernels:
             kernel = self._functional_kernel(call, returns_view, device_checks.requires_same_device(schema.name))
         if torch.Tag.nondeterministic_seeded in op.tags:
             kernel = self._wrap_random(kernel, self._output_device)
+        kernel = capturable_kernel(op, kernel)
         return self._with_op_callback(op, kernel) if self._on_op else kernel
 
     def _with_op_callback(self, op: Any, kernel: KernelFn) -> KernelFn:

@@ -16,6 +16,9 @@ from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_node_usage
+from geartrain.engines.simulated.fake_cuda.graphs.capture import (
+    graph_state,
+)
 
 _ALLOCATION_GRANULARITY_BYTES = 512
 _storage_of = torch_c.TensorBase.untyped_storage
@@ -55,6 +58,8 @@ class FakeCudaMemory:
 
     def on_alloc(self, tensor: Tensor) -> None:
         """Record the storage of a CUDA tensor, if it is new or was resized."""
+        if graph_state.replaying:
+            return  # a CUDA graph reuses the memory of its capture
         storage = _storage_of(tensor)
         self.track_storage(storage, tensor.get_device(), storage.nbytes())
 
@@ -63,6 +68,8 @@ class FakeCudaMemory:
         ref = self._live_storages.get(id(storage))
         if ref is not None:
             self.track_storage(storage, ref.device_index, nbytes)
+            if graph_state.capture is not None:
+                graph_state.capture.on_storage_resize(storage, nbytes)
 
     def track_storage(self, storage: Any, index: int, nbytes: int) -> None:
         """Record that `storage` takes `nbytes` on GPU `index`. Raises `torch.OutOfMemoryError` if it does not fit."""

@@ -7,7 +7,7 @@ A test compares `PATCHED_ATTRIBUTES` with what `install` really replaces. These 
 * `kernels`, `sparse`, `autocast`, `pinned` and `patches` register dispatcher kernels.
 * `tensor_device_override` overwrites the device of tensors and generators in memory.
 * `patches` extends TorchScript's table of builtins.
-* `driver` hides the host's GPUs, and `import_hooks` adds a finder to `sys.meta_path`.
+* `driver` hides the host's GPUs, and `import_hooks` and `fallbacks` add finders to `sys.meta_path`.
 """
 
 from geartrain.engines.simulated.fake_cuda.pinned_memory import TENSOR_FACTORIES, TENSOR_FACTORY_METHODS
@@ -34,6 +34,11 @@ PATCHED_ATTRIBUTES = {
         "torch.cuda": "Stream Event ExternalStream",
         "torch.cuda.streams": "Stream Event ExternalStream",
     },
+    "fallbacks": {"torch.nn.attention.flex_attention": "flex_attention_hop _FLEX_ATTENTION_DISABLE_COMPILE_DEBUG"},
+    "graphs": {
+        "torch.cuda": "CUDAGraph graph",
+        "torch.cuda.graphs": "CUDAGraph graph _cuda_isCurrentStreamCapturing _graph_pool_handle",
+    },
     "patches": {
         "torch._C": "_broadcast_coalesced _scatter",
         "torch._C._nested": "nested_tensor",
@@ -42,8 +47,7 @@ PATCHED_ATTRIBUTES = {
         "torch.autograd.graph": "_engine_run_backward",
         "torch.autograd.profiler": "_supported_activities",
         "torch.backends.cudnn": "is_available is_acceptable version",
-        "torch.cuda": "CUDAGraph graph make_graphed_callables synchronize",
-        "torch.cuda.graphs": "CUDAGraph graph make_graphed_callables _cuda_isCurrentStreamCapturing",
+        "torch.cuda": "synchronize",
         "torch.distributed": "Reducer",
         "torch.distributed.Logger": "set_runtime_stats_and_log",
     },

@@ -13,17 +13,6 @@ from geartrain.engines.simulated.fake_cuda import pinned_memory, unsupported
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar
 
 
-def reject_cuda_graphs() -> None:
-    """Make the CUDA graph APIs raise, since the fake device cannot capture graphs."""
-    cuda: Any = torch.cuda
-    cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
-    suggestion = "run the model without capturing it"
-    for name in ("CUDAGraph", "graph", "make_graphed_callables"):
-        cuda.__dict__[name] = cuda.graphs.__dict__[name] = unsupported.unsupported_class(
-            name, "captures a CUDA graph", suggestion
-        )
-
-
 def reject_data_parallel() -> None:
     """Make `torch.nn.DataParallel` raise, since it runs one thread per GPU."""
     core: Any = torch._C

@@ -96,6 +96,13 @@ class Generator(torch_c.Generator):  # type: ignore[misc]
             _cpu_generator.set_state(cpu_state)
 
 
+def resolve_generator(argument: Any) -> Any:
+    """Return the generator that a kernel's `generator` argument stands for. None is the current device's."""
+    if argument is None:
+        return torch.cuda.default_generators[torch.cuda.current_device()]
+    return _generators_by_address.get(argument._cdata, argument)
+
+
 class FakeCudaGenerators:
     """The default generators of a rank's devices."""
 

@@ -11,15 +11,17 @@ from geartrain.common.usercode.stack_frames import innermost_user_location
 
 _CUSTOM_KERNEL_HINTS = (
     (
-        r"No module named 'flash_attn",
-        "torch.nn.functional.scaled_dot_product_attention computes the same; where the script can be told to use that, "
-        "modules of this name that have only the names it imports are enough",
+        r"(No module named|cannot import name .* from) 'flash_attn",
+        "use flash_attn_func, flash_attn_varlen_func or scaled_dot_product_attention, which are simulated",
     ),
     (
         r"No module named 'triton|active drivers",
         "use PyTorch's own operations, or run Triton's kernels by its interpreter",
     ),
-    (r"No module named '(apex|transformer_engine|xformers|fused_\w+)", "use the modules of torch.nn and torch.optim"),
+    (
+        r"(No module named|cannot import name .* from) '(apex|transformer_engine|xformers|fused_\w+)",
+        "use the modules of torch.nn and torch.optim",
+    ),
     (r"No module named '(cupy|pycuda|numba\.cuda|bitsandbytes)", "use PyTorch's own operations"),
     (r"CUDA_HOME|nvcc|\.cu\b", "use PyTorch's own operations instead of kernels in CUDA"),
 )
@@ -41,6 +43,13 @@ def unsupported_class(name: str, action: str, suggestion: str) -> type:
         raise ScriptError(unsupported_message(action, suggestion))
 
     return type(name, (), {"__new__": raise_unsupported})
+
+
+def reject_options(function: str, options: dict[str, Any]) -> None:
+    """Raise `ScriptError` if any of the `options`, which the fallback for `function` lacks, is turned on."""
+    for name, value in options.items():
+        if value is not None and (not isinstance(value, int | float) or value):
+            raise ScriptError(unsupported_message(f"passes {name} to {function}", f"leave out {name}"))
 
 
 def unsupported_message(action: str, suggestion: str) -> str:

@@ -19,6 +19,11 @@ from geartrain.common.torch_compat import TENSOR_ITEM_OP
 from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
+from geartrain.engines.simulated.fake_cuda.fallbacks.attention_cost import masked_attention_cost
+from geartrain.engines.simulated.fake_cuda.graphs.capture import (
+    capturable,
+    graph_state,
+)
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.perf.capture import compute_accounting
@@ -87,7 +92,7 @@ class SimulatedGpu:
         """Queue the estimated duration of an operator that has just run on the current simulated CUDA stream."""
         if compute_accounting.is_op_timing_paused():
             return
-        op_cost = self._costs(op, args, kwargs, result)
+        op_cost = masked_attention_cost(op, args, kwargs, as_cpu_view) or self._costs(op, args, kwargs, result)
         if op_cost is not ZERO_COST:
             self.charge(self._apply_tf32(op, op_cost) if self._supports_tf32 and op_cost.dtype == "fp32" else op_cost)
         if (
@@ -97,6 +102,7 @@ class SimulatedGpu:
         ):
             self.streams.block_until(self.streams.end_time())  # the host needs the result
 
+    @capturable
     def charge(self, op_cost: OpCost) -> None:
         """Queue an operator's estimated time on the current stream."""
         op_times, streams, slowdown = self._op_times, self.streams, self._speed_sampler.slowdown
@@ -107,7 +113,7 @@ class SimulatedGpu:
             streams.launch(0.0, op_times.op_seconds(op_cost) * slowdown)
             return
         for launch in op_times.kernel_launches(op_cost):
-            done = streams.launch(launch.host * slowdown, launch.device * slowdown)
+            done = streams.launch(0.0 if graph_state.replaying else launch.host * slowdown, launch.device * slowdown)
             if launch.blocking:
                 streams.block_until(done)
 

@@ -29,12 +29,16 @@ from geartrain.common.torch_compat import (
 from geartrain.common.usercode.stack_frames import integer_locals_in_user_frames, is_called_from_file
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.fake_cuda import as_cpu_view
+from geartrain.engines.simulated.fake_cuda.graphs.capture import (
+    graph_state,
+)
 from geartrain.engines.simulated.user_scripts.backend_checks import (
     check_collective_supported,
     check_devices,
     device_types,
     reject_dtensor,
 )
+from geartrain.engines.simulated.user_scripts.captured_work import CapturedWork, capture_collective
 from geartrain.engines.simulated.user_scripts.futures import LazyFuture, resolve_future_if_blocked
 from geartrain.engines.simulated.user_scripts.gpu_timing import SimulatedGpu
 from geartrain.engines.simulated.user_scripts.scheduler_client import WorkResult, current_user_stack, get_client
@@ -234,6 +238,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         client = get_client()
         result = [tensor for item in call.items for tensor in item.outputs]
         gpu = self._find_gpu([*result, *(tensor for item in call.items for tensor in item.inputs)])
+        if gpu is not None and graph_state.capture is not None:
+            return capture_collective(call, self._launch_replayed)
         if gpu is not None:
             call.items = [
                 CollectiveBuffers(gpu.cpu_views(item.inputs), gpu.cpu_views(item.outputs)) for item in call.items
@@ -264,6 +270,9 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
                 stack=current_user_stack(),
             )
         return work
+
+    def _launch_replayed(self, call: CollectiveCall) -> dist.Work:
+        return self.launch(call, lambda group: NotImplemented)  # this group forwards nothing
 
     def _enqueue_collective(self, work: SchedulerBackedWork, call: CollectiveCall) -> None:
         """Order a collective after the group's earlier ones. NCCL always does so, and gloo only for a barrier."""
@@ -311,9 +320,11 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
         return self._post_p2p(tensor, False, source, tag)
 
-    def _post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int) -> SchedulerBackedWork:
+    def _post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int) -> dist.Work:
         reject_dtensor("send" if is_send else "recv", tensor)
         gpu, client = self._find_gpu([tensor]), get_client()
+        if gpu is not None and graph_state.capture is not None:
+            return CapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
         (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])
         work = SchedulerBackedWork(
             [] if is_send else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend

@@ -29,6 +29,7 @@ from geartrain.common.torch_compat.compiler import KernelParameter, compiler_pat
 from geartrain.common.usercode.exit_guard import describe_exit_status
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.common.usercode.stack_frames import format_source_location, register_entry_point, user_stack
+from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.engines.simulated.user_scripts.context import RankSetup, set_current_rank_setup
@@ -114,7 +115,7 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     atexit_module._run_exitfuncs()
     _flush_output()
     gpu = client.shared.gpu
-    client.request("end", [*notes, *([gpu.finish()] if gpu is not None else [])])
+    client.request("end", [*notes, fallback_note(), *([gpu.finish()] if gpu is not None else [])])
     os._exit(0)
 
 

@@ -14,6 +14,8 @@ from typing import Any
 
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from geartrain.engines.simulated.fake_cuda.graphs.capture import capturable
+
 
 class TrainingStepTracker:
     """Counts the training steps of one rank and notifies listeners.
@@ -77,6 +79,7 @@ class TrainingStepTracker:
         for listener in self.on_step_end:
             listener(self.completed, self._last_update_time)
 
+    @capturable
     def _enter_update(self, optimizer: Optimizer, *_: Any) -> None:
         params = {id(param) for group in optimizer.param_groups for param in group["params"]}
         if not self.in_update:
@@ -87,6 +90,7 @@ class TrainingStepTracker:
         self._nesting_depth += 1
         self._updated_params |= params
 
+    @capturable
     def _leave_update(self, optimizer: Optimizer, *_: Any) -> None:
         self._nesting_depth -= 1
         if self.in_update:

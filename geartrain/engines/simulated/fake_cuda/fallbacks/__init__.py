@@ -1,0 +1,1 @@
+"""PyTorch implementations of fused GPU kernels: FlashAttention, FlexAttention and the extensions of other libraries."""
