@@ -5,6 +5,7 @@ Errors in user code are reported with their source line; see `report_user_errors
 
 from __future__ import annotations
 
+import importlib.util
 import inspect
 import linecache
 import os
@@ -32,6 +33,7 @@ _ENGINE_INTERNAL_PATHS = tuple(
 _UNSHARED_LOCALS_REFCOUNT = 3
 """Reference count of an `f_locals` dict that only its frame and the inspecting code hold."""
 _STACK_WALK_STOP_FUNCTIONS: set[CodeType] = set()
+_USER_PACKAGE_DIRS: list[str] = []
 _LIBRARY_DIRS = (
     _PACKAGE_DIR,
     str(Path(torch.__file__ or "").resolve().parent) + os.sep,
@@ -47,7 +49,17 @@ def _resolve_filename(filename: str) -> str:
 def is_user_file(filename: str) -> bool:
     """Return whether a file is user code rather than part of Python or an installed package."""
     name = _resolve_filename(filename)
-    return not name.startswith("<") and not name.startswith(_LIBRARY_DIRS)
+    if name.startswith(_LIBRARY_DIRS):
+        return name.startswith(tuple(_USER_PACKAGE_DIRS))
+    return not name.startswith("<")
+
+
+def register_user_package(module: str) -> None:
+    """Treat the installed package that contains `module` as user code, because it is the program being run."""
+    package = module.partition(".")[0]
+    spec = None if not package or package in sys.modules else importlib.util.find_spec(package)
+    if spec is not None:
+        _USER_PACKAGE_DIRS.extend(_resolve_filename(path) + os.sep for path in spec.submodule_search_locations or ())
 
 
 def is_geartrain_file(filename: str) -> bool:

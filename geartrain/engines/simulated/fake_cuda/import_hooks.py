@@ -35,7 +35,10 @@ class _PatchingFinder(importlib.abc.MetaPathFinder):
         patch = self._patches.pop(name, None)  # so that `find_spec` below does not recurse
         if patch is None:
             return None
-        spec = importlib.util.find_spec(name)
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._patches[name] = patch  # the caller may only be checking that the module exists
         if spec is not None and spec.loader is not None:
             spec.loader = _PatchingLoader(spec.loader, patch)
         return spec
@@ -46,6 +49,9 @@ class _PatchingLoader(importlib.abc.Loader):
 
     def __init__(self, loader: Any, patch: ModulePatch) -> None:
         self._loader, self._patch = loader, patch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
         module: ModuleType | None = self._loader.create_module(spec)

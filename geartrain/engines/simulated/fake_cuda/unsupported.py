@@ -16,7 +16,7 @@ _CUSTOM_KERNEL_HINTS = (
     ),
     (
         r"No module named 'triton|active drivers",
-        "use PyTorch's own operations, or run Triton's kernels by its interpreter",
+        "use PyTorch's own operations",
     ),
     (
         r"(No module named|cannot import name .* from) '(apex|transformer_engine|xformers|fused_\w+)",

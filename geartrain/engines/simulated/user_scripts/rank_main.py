@@ -28,7 +28,12 @@ from geartrain.common.torch_compat import Store, override_rendezvous, redirect_g
 from geartrain.common.torch_compat.compiler import KernelParameter, compiler_patches
 from geartrain.common.usercode.exit_guard import describe_exit_status
 from geartrain.common.usercode.main_module import MainModule
-from geartrain.common.usercode.stack_frames import format_source_location, register_entry_point, user_stack
+from geartrain.common.usercode.stack_frames import (
+    format_source_location,
+    register_entry_point,
+    register_user_package,
+    user_stack,
+)
 from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.op_timing import OpTimingMode
@@ -158,6 +163,8 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
     _reset_exit_handlers()
     multiprocessing.set_start_method(None, force=True)
     os.environ.update(program.environment[rank])
+    if program.main.is_module:
+        register_user_package(program.main.name)
     prefix = f"[{rank}] " if len(program.environment) > 1 else ""
     streams: Any = sys
     streams.stdout, streams.stderr = (

@@ -19,6 +19,10 @@ from geartrain.engines.simulated.fake_cuda.fallbacks.flash_attn import (
     FLASH_ATTN_VERSION,
     replace_flash_implementations,
 )
+from geartrain.engines.simulated.fake_cuda.fallbacks.triton_kernels import (
+    hide_triton_from_transformers,
+    reject_triton_launches,
+)
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 
 _CONTENTS = APEX_MODULES | FLASH_ATTN_MODULES
@@ -32,6 +36,8 @@ def install_library_fallbacks() -> None:
         {
             "deepspeed.ops.op_builder.builder": patch_deepspeed_builder,
             "torch.nn.attention": replace_flash_implementations,
+            "transformers.utils.import_utils": hide_triton_from_transformers,
+            "triton": reject_triton_launches,
         }
     )
 
