@@ -72,6 +72,7 @@ class ProcessGroupTable:
         self.pg_backend_config: dict[Any, str] = {}
         self.tags_to_pg: dict[str, list[Any]] = {}
         self.pg_to_tag: dict[Any, str] = {}
+        self.pg_flight_recorder_hooks: dict[Any, Any] = {}
         self.pg_coalesce_state: dict[Any, list[Any]] = {}
         self.comms: list[Any] = []
 
@@ -214,6 +215,8 @@ def register_backend(name: str, create: Callable[[ProcessGroupArgs], dist.Proces
             return group
 
         dist.Backend.register_backend(name, make, extended_api=True, devices=["cpu", "cuda"])
+        if hasattr(c10d, "_FR_SELF_RECORDING_BACKENDS"):  # PyTorch 2.15's flight recorder needs a C++ backend
+            c10d._FR_SELF_RECORDING_BACKENDS = {*c10d._FR_SELF_RECORDING_BACKENDS, name}
 
 
 GroupWrapper = Callable[[dist.ProcessGroup, str, tuple[int, ...]], PythonProcessGroup]

@@ -145,9 +145,6 @@ class PythonProcessGroup(dist.ProcessGroup):
     def getBackendName(self) -> str:
         return "geartrain"
 
-    def getGroupName(self) -> str:
-        return self.registered_name  # read by the hooks that PyTorch 2.15 attaches to each new group
-
     def rank(self) -> int:
         return self.group_rank
 

@@ -61,7 +61,8 @@ class FakeCudaMemory:
         if graph_state.replaying:
             return  # a CUDA graph reuses the memory of its capture
         storage = _storage_of(tensor)
-        self.track_storage(storage, tensor.get_device(), storage.nbytes())
+        if not hasattr(storage, "is_borrowed"):
+            self.track_storage(storage, tensor.get_device(), storage.nbytes())
 
     def on_resize(self, storage: Any, nbytes: int) -> None:
         """Record a storage resize, as when FSDP frees unsharded parameters. CPU storages are ignored."""

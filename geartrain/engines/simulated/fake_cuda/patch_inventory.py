@@ -56,7 +56,11 @@ PATCHED_ATTRIBUTES = {
         "torch.Tensor": " ".join(["pin_memory", "is_pinned", *TENSOR_FACTORY_METHODS]),
     },
     "rng": {"torch": "Generator"},
-    "storages": {"torch.Tensor": "untyped_storage", "torch.UntypedStorage": "__new__ to device resize_"},
+    "storages": {
+        "torch._C": "_construct_storage_from_data_pointer",
+        "torch.Tensor": "untyped_storage",
+        "torch.UntypedStorage": "__new__ to device resize_",
+    },
 }
 """The PyTorch attributes that fake CUDA replaces, as {patching module: {patched object: names}}.
 

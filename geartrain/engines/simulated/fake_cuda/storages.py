@@ -11,6 +11,7 @@ from torch import Tensor
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
 _storage_of = torch_c.TensorBase.untyped_storage
+_original_storage_from_pointer = torch_c._construct_storage_from_data_pointer
 _StorageBase: Any = torch_c.StorageBase
 _original_device_getter, _new_storage, _original_resize = (
     _StorageBase.device.__get__,
@@ -54,6 +55,14 @@ def install(on_resize: Callable[[Any, int], None]) -> None:
     tensor: Any = Tensor
     storage: Any = torch.UntypedStorage
     tensor.untyped_storage, storage.resize_ = _storage_with_cuda_device, resize
+    torch_c._construct_storage_from_data_pointer = _storage_from_pointer
+
+
+def _storage_from_pointer(pointer: int, device: torch.device, nbytes: int) -> Any:
+    """Return a storage for memory that it does not own, such as the null storage of a recomputed activation."""
+    storage = _original_storage_from_pointer(pointer, torch.device("cpu") if device.type == "cuda" else device, nbytes)
+    storage.home, storage.is_borrowed = _resolve_cuda_device(device), True
+    return storage
 
 
 def _storage_with_cuda_device(self: Tensor) -> Any:

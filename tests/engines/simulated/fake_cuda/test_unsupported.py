@@ -13,8 +13,6 @@ from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 @pytest.mark.parametrize(
     ("ask", "words"),
     [
-        (lambda: torch.cuda.CUDAGraph(), ["captures a CUDA graph", "without capturing"]),
-        (lambda: torch.cuda.graph(None), ["captures a CUDA graph"]),
         (lambda: torch.nested.nested_tensor([torch.ones(2)], device="cuda") * 2, ["old layout", "torch.jagged"]),
         (lambda: torch.cuda.ExternalStream(7), ["another CUDA library", "torch.cuda.Stream()"]),
     ],
