@@ -26,6 +26,7 @@ def simulate(
     module: bool = False,
     real_clock: bool = False,
     seed: int | None = None,
+    repeatable: bool = False,
     fake_cuda: bool = True,
     steps: int | None = None,
 ) -> ScriptRun:
@@ -38,7 +39,9 @@ def simulate(
         workers: Number of ranks.
         module: Treat `script` as a module name, like `python -m`.
         real_clock: Let the script see real time instead of virtual time.
-        seed: Seed for the ranks' RNG states, to reproduce a run. Default: a new seed each time.
+        seed: Seed for the ranks' RNG states. Default: a new seed each time.
+        repeatable: Give the same times in every run: leave out the CPU time of data loaders and Python code, which is
+            measured on this machine, and let `seed` default to 0.
         fake_cuda: Give the script the cluster's GPUs, backed by the CPU. The host's GPUs are never used.
         steps: Stop the script after this many optimizer steps. Default: run it to its end.
 
@@ -60,7 +63,8 @@ def simulate(
             ranks,
             compute=with_eager_timing(compute_model, resolved_cluster),
             real_clock=real_clock,
-            seed=seed,
+            seed=0 if repeatable and seed is None else seed,
+            measure_host=not repeatable,
             module=module,
             fake_cuda=fake_cuda,
             steps=None if steps is None else user_args.require_int("steps", steps),

@@ -8,11 +8,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.analysis.diagnosis.results import StepDiagnosis
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page, wrap_text
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, ScriptError
 from geartrain.common.output_files import check_output_files
 from geartrain.common.resource_limits import check_can_start_ranks
+from geartrain.common.units import format_time
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import pretty_json, write_trace
 from geartrain.perf.trace.summary import summarise, summary_table
@@ -37,23 +39,61 @@ class ScriptRun(Result):
         return break_down_run(self.record)
 
     @cached_property
+    def diagnosis(self) -> StepDiagnosis:
+        """The steady-state step time, its ranked causes with their source lines and gains, and the straggler."""
+        from geartrain.analysis.diagnosis.diagnose import diagnose_script_run  # imports PyTorch
+
+        return diagnose_script_run(self.record, self.time_breakdown)
+
+    @property
+    def step_time(self) -> float | None:
+        """The mean seconds per training step after warm-up, or None if the script took fewer than two steps."""
+        return self.diagnosis.step_time
+
+    @cached_property
     def summary(self) -> dict[str, Any]:
         """The run's summary statistics, as `geartrain simulate --json` prints them. `time` is the slowest rank's."""
-        return summarise(self.record, self.time_breakdown)
+        straggler = self.diagnosis.straggler
+        totals = summarise(self.record, self.time_breakdown, straggler.rank if straggler else None)
+        return {**totals, **asdict(self.diagnosis)}
 
     @property
     def time(self) -> float:
         """The seconds until the last rank finished, in virtual time if the run was simulated."""
-        return float(self.summary["time"])
+        return max((rank.total.time for rank in self.time_breakdown.ranks), default=0.0)
 
-    def display_items(self) -> Iterator[DisplayItem]:
-        """Yield the report: time per rank, the slowest rank's bottleneck, restarts and findings."""
-        yield summary_table(self.summary)
-        yield Paragraph(self.summary["sentence"])
-        yield from (Paragraph(f"Restart: {restart}") for restart in self.record.restarts)
-        yield from (Paragraph(f"Noticed: {finding}") for finding in self.record.findings)
-        yield from (Paragraph(note) for note in self.record.notes)
-        yield from (Paragraph(note, "dim") for note in self.notes)
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
+        diagnosis, record = self.diagnosis, self.record
+        yield Paragraph(wrap_text(diagnosis.format_headline(self.time)), "bold")
+        yield Paragraph(self._describe_run(), label="Run")
+        yield from diagnosis.straggler_paragraphs()
+        yield from diagnosis.cause_paragraphs(self.time, details)
+        if details:
+            yield summary_table(self.summary)
+        for rank, cause in record.lost.items():
+            yield Paragraph(wrap_text(f"Rank {rank} {cause}; the others continued."))
+        yield from (Paragraph(wrap_text(f"Restart: {restart}")) for restart in record.restarts)
+        yield from (Paragraph(f"Noticed: {finding}") for finding in record.findings)
+        if record.virtual:
+            yield Paragraph(wrap_text(self._describe_measured_times()), "dim")
+        for note in (*diagnosis.caveats, *record.notes, *self.notes):
+            yield Paragraph(note if "\n" in note else wrap_text(note), "dim")
+
+    def _describe_run(self) -> str:
+        diagnosis, num_ranks = self.diagnosis, len(self.record.logs)
+        ranks = f"{num_ranks} {self.record.engine} rank{'' if num_ranks == 1 else 's'}"
+        if diagnosis.step_time is None:
+            return f"{ranks}; a step time needs at least 2 optimizer steps"
+        return (
+            f"{ranks}, {diagnosis.steps} steps ({diagnosis.warmup_steps} as warm-up), {format_time(self.time)} in total"
+        )
+
+    def _describe_measured_times(self) -> str:
+        measured = [f"{name} ({format_time(time)})" for name, time in self.diagnosis.measured_on_host.items()]
+        if not measured:
+            return "No host time was measured on this machine; all of it is modeled."
+        return f"CPU time measured on this machine: {', '.join(measured)}. The rest is modeled."
 
     def as_json(self) -> dict[str, Any]:
         """Return the data that `geartrain simulate --json` prints."""
@@ -70,13 +110,13 @@ class ScriptRun(Result):
         return {"run.json": pretty_json(self.summary), "ranks.csv": as_csv(self.records())}
 
     def to_html(self) -> str:
-        return render_result_page("Where the time of the script went", self.display_items())
+        return render_result_page("Where the time of the script went", self.display_items(details=True))
 
     def trace(self, file: str | Path, *, overwrite: bool = False) -> Path:
         """Write a timeline (.json or .json.gz) for https://ui.perfetto.dev and return its path."""
         with use_argument_names_in_errors():
             check_output_files([Path(file)], overwrite)
-        write_trace(file, self.record, self.time_breakdown)
+        write_trace(file, self.record, self.time_breakdown, {"diagnosis": asdict(self.diagnosis)})
         return Path(file)
 
 

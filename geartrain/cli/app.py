@@ -43,6 +43,7 @@ app = typer.Typer(
 # Everything after the script name is passed to the script, even if it looks like one of our flags.
 _SCRIPT_CONTEXT_SETTINGS = {"allow_extra_args": True, "allow_interspersed_args": False, "ignore_unknown_options": True}
 
+DetailsFlag = Annotated[bool, typer.Option("--details", help="Show the full tables.")]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 TrustFlag = Annotated[
     bool,
@@ -293,8 +294,11 @@ def simulate(
     ] = False,
     seed: Annotated[
         int | None,
-        typer.Option(metavar="N", help="Random seed, to repeat a run. Default: a new one each time."),
+        typer.Option(metavar="N", help="Random seed. Default: a new one each time."),
     ] = None,
+    repeatable: Annotated[
+        bool, typer.Option("--repeatable", help="Give the same times in every run: measure no host work, fix the seed.")
+    ] = False,
     module: Module = False,
     fake_cuda: Annotated[
         bool,
@@ -304,6 +308,7 @@ def simulate(
             show_default=False,
         ),
     ] = True,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a torchrun script on a simulated cluster, and show where its time goes.
@@ -320,6 +325,7 @@ def simulate(
             ranks=ranks,
             compute=compute,
             real_clock=real_clock,
+            repeatable=repeatable,
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
@@ -327,6 +333,7 @@ def simulate(
             trace=trace,
             overwrite=overwrite,
             as_json=as_json,
+            details=details,
         )
     )
 
@@ -366,6 +373,7 @@ def emulate(
         typer.Option("--clean", help="Remove processes and networks left by crashed runs, then run SCRIPT if given."),
     ] = False,
     timeout: TimeoutFlag = None,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a torchrun script as real processes on this machine, with the cluster's bandwidth and latency.
@@ -387,6 +395,7 @@ def emulate(
             trace=trace,
             overwrite=overwrite,
             as_json=as_json,
+            details=details,
         )
     )
 
@@ -413,6 +422,7 @@ def run(
     module: Module = False,
     timeout: TimeoutFlag = None,
     max_restarts: MaxRestartsFlag = 0,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a torchrun script on this machine, and show where its time goes. Options go before SCRIPT."""
@@ -429,6 +439,7 @@ def run(
             timeout=timeout,
             max_restarts=max_restarts,
             as_json=as_json,
+            details=details,
         )
     )
 

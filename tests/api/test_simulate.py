@@ -27,7 +27,7 @@ def test_simulate_reports_time_and_traffic(workdir):
     found = gt.simulate("train.py", [250_000], cluster="ethernet-1g", workers=2, compute="constant:0 s")
     assert [one["bytes_sent"] for one in found.records()] == [1_000_000, 1_000_000]
     assert found.time == pytest.approx(1e6 / 1.25e8, rel=0.02)  # a ring of two sends everything once
-    assert "longest stall" in repr(found)
+    assert repr(found).startswith("8.1 ms in total, slowed most by exposed all_reduce\n")
     with gzip.open(found.trace(workdir / "run.json.gz")) as file:
         assert json.load(file)["otherData"]["virtual"]
 

@@ -193,8 +193,10 @@ def test_run_ends_with_a_summary(script, capsys):
     lines = [line.rstrip() for line in out.splitlines()]
     assert code == 0 and given["ranks"] == 2
     assert lines[0] == "the script's output"
-    assert lines[1] == "simulated: 10 s of virtual time on 2 rank(s)"
-    assert lines[-1].startswith("Slowest is rank 1: 10 s, 70% of it computing")
+    assert lines[1].startswith("10 s in total, slowed most by")
+    assert lines[3].startswith("Straggler rank 1 ") and "exposed comm." not in out
+    detailed = run_cli(capsys, "run", "--details", path)[1]
+    assert "exposed comm." in detailed and max(map(len, detailed.splitlines())) <= 80
 
 
 def test_arguments_after_script_are_passed_through(script, capsys):
@@ -223,7 +225,7 @@ def test_interrupted_script_reports_partial_results(script, capsys, tmp_path):
     given["record"] = record(rank(0, blocked=[BlockedInterval(0.0, 1.0, None, "", "sleep")]))
     given["record"].interrupted = "SIGINT"
     code, out, err = run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
-    assert code == 130 and "Slowest is rank 0" in out and "SIGINT" in err
+    assert code == 130 and " s in total" in out and "SIGINT" in err
     assert (tmp_path / "t.json").exists()
 
 

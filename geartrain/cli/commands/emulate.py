@@ -26,6 +26,7 @@ def emulate(
     trace: Path | None,
     overwrite: bool,
     as_json: bool,
+    details: bool,
 ) -> int:
     """Run a script in network namespaces with throttled links, print a summary, and return the exit code."""
     if clean:
@@ -52,7 +53,7 @@ def emulate(
         print_notes(*describe_emulation(record.emulation))
         return record
 
-    return run_and_report(run, trace, as_json)
+    return run_and_report(run, trace, as_json, details)
 
 
 def _remove_stale_runs() -> None:

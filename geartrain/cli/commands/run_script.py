@@ -13,8 +13,6 @@ from geartrain.cli.output import print_json, print_notes, stdout_console, try_wr
 from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.run_files import write_trace
-from geartrain.perf.trace.time_breakdown import RunBreakdown, break_down_run
 
 DEFAULT_NUM_RANKS = 2
 """Default number of processes for `geartrain run`."""
@@ -30,11 +28,13 @@ def simulate(
     real_clock: bool,
     seed: int | None,
     module: bool,
+    repeatable: bool,
     fake_cuda: bool,
     steps: int | None,
     trace: Path | None,
     overwrite: bool,
     as_json: bool,
+    details: bool,
 ) -> int:
     """Run a script in virtual time, print a summary, and return the exit code."""
     check_script(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
@@ -56,13 +56,14 @@ def simulate(
             ranks,
             compute=with_eager_timing(compute_model, resolved_cluster),
             real_clock=real_clock,
-            seed=seed,
+            seed=0 if repeatable and seed is None else seed,
+            measure_host=not repeatable,
             module=module,
             fake_cuda=fake_cuda,
             steps=steps,
         )
 
-    code = run_and_report(run, trace, as_json)
+    code = run_and_report(run, trace, as_json, details)
     print_notes(*compute_model.report(), *compute_model.cluster_notes(resolved_cluster))
     return code
 
@@ -78,6 +79,7 @@ def run(
     timeout: str | None,
     max_restarts: int,
     as_json: bool,
+    details: bool,
 ) -> int:
     """Run a script on local or launcher-started processes, print a summary, and return the exit code.
 
@@ -91,7 +93,9 @@ def run(
     launch = detect_launcher() if is_multiprocess_launch() else None
     ranks = ranks if ranks is not None else launch.size if launch else DEFAULT_NUM_RANKS
     return run_on_rank_zero(
-        lambda: _run_on_real_engine(script, args, ranks, module, trace, overwrite, timeout, max_restarts, as_json)
+        lambda: _run_on_real_engine(
+            script, args, ranks, module, trace, overwrite, timeout, max_restarts, as_json, details
+        )
     )
 
 
@@ -105,6 +109,7 @@ def _run_on_real_engine(
     timeout: str | None,
     max_restarts: int,
     as_json: bool,
+    details: bool,
 ) -> int:
     check_script(script, ranks, trace=trace, overwrite=overwrite, module=module)
     from geartrain.engines.launch.local_launcher import parse_timeout
@@ -116,10 +121,10 @@ def _run_on_real_engine(
     def start() -> RunRecord:
         return launch_script(script, list(args), ranks=ranks, module=module, timeout=seconds, max_restarts=max_restarts)
 
-    return run_and_report(start, trace, as_json)
+    return run_and_report(start, trace, as_json, details)
 
 
-def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json: bool) -> int:
+def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json: bool, details: bool) -> int:
     """Run a script with `engine`, print a summary, and return the exit code.
 
     With `as_json`, the script's own output is redirected to stderr.
@@ -134,30 +139,30 @@ def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json:
         # Skip the summary table after a failure, but keep the trace, which shows what led to it.
         partial_record = error.record
         if trace and isinstance(partial_record, RunRecord):
-            try_write(lambda: _save_trace(partial_record, break_down_run(partial_record), trace))
+            try_write(lambda: _save_trace(ScriptRun(partial_record), trace))
         raise
-    write_ok = _report_run(record, trace, as_json)
+    write_ok = _report_run(record, trace, as_json, details)
     if record.interrupted:
         return 130
     return 0 if write_ok else 1
 
 
-def _report_run(record: RunRecord, trace: Path | None, as_json: bool) -> bool:
+def _report_run(record: RunRecord, trace: Path | None, as_json: bool, details: bool) -> bool:
     """Write the trace and print the summary. Return False if the trace could not be written."""
     result = ScriptRun(record)
-    write_ok = trace is None or try_write(lambda: _save_trace(record, result.time_breakdown, trace))
+    write_ok = trace is None or try_write(lambda: _save_trace(result, trace))
     if as_json:
         print_json(result.as_json())
         return write_ok
     sys.stdout.flush()
-    print_display_items(stdout_console(), result.display_items())
+    print_display_items(stdout_console(), result.display_items(details))
     if record.interrupted:
         print_notes(f"the run ended early: {record.interrupted}")
     return write_ok
 
 
-def _save_trace(record: RunRecord, breakdown: RunBreakdown, trace: Path) -> None:
-    write_trace(trace, record, breakdown)
+def _save_trace(result: ScriptRun, trace: Path) -> None:
+    result.trace(trace, overwrite=True)
     print_notes(f"trace: {trace} (open it at https://ui.perfetto.dev)")
 
 

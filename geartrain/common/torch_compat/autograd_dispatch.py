@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from types import FunctionType
 from typing import Any
 
@@ -20,6 +20,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map as tree_map
 
 from geartrain.common.torch_compat.compiler import disable_compile
+
+TO_COPY_OP: Any = torch.ops.aten._to_copy.default
+"""The operator behind `Tensor.to`, `cpu` and `cuda`."""
 
 TENSOR_ITEM_OP: Any = torch.ops.aten._local_scalar_dense.default
 """The ATen op behind `Tensor.item()`, which blocks the host."""
@@ -75,6 +78,24 @@ def without_dispatch_modes() -> AbstractContextManager[None]:
     return guard
 
 
+@contextmanager
+def without_modes_of_type(mode_class: type) -> Iterator[None]:
+    """Take the dispatch modes of one class off this thread's stack. Other modes and tensor subclasses keep working."""
+
+    def replace_stack(modes: list[Any]) -> None:
+        for _ in range(torch._C._len_torch_dispatch_stack()):
+            torch._C._pop_torch_dispatch_stack(None)
+        for mode in modes:
+            torch._C._push_on_torch_dispatch_stack(mode)
+
+    original = [torch._C._get_dispatch_stack_at(index) for index in range(torch._C._len_torch_dispatch_stack())]
+    replace_stack([mode for mode in original if not isinstance(mode, mode_class)])
+    try:
+        yield
+    finally:
+        replace_stack(original)
+
+
 def without_subclass_overrides() -> AbstractContextManager[None]:
     """Return a context manager in which tensor subclasses' `__torch_function__` is not called."""
     guard: AbstractContextManager[None] = torch._C.DisableTorchFunctionSubclass()
@@ -99,6 +120,11 @@ def record_allocations(run: Callable[[], object]) -> list[int]:
 def in_backward() -> bool:
     """Return whether this thread is running an autograd node or hook. False in end-of-backward callbacks."""
     return torch._C._current_graph_task_id() != -1 and torch._C._current_autograd_node() is not None
+
+
+def backward_pass_id() -> int:
+    """Return a number that identifies the running call to `backward`, or -1 outside of one."""
+    return torch._C._current_graph_task_id()
 
 
 def is_composite_op(name: str) -> bool:

@@ -41,6 +41,7 @@ from geartrain.engines.launch.supervisor import (
 )
 from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.engines.real.logging_process_group import RecordingGroup, record_all_groups
+from geartrain.engines.real.script_host_activity import HostActivityRecorder
 from geartrain.engines.real.user_script_context import set_rank_process, set_script_context
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
@@ -203,6 +204,7 @@ class ScriptProgram:
         record_all_groups(rank.recorder)
         set_rank_process(rank)
         track_user_script_checkpoints(rank)
+        HostActivityRecorder(rank.recorder).install()
         try:
             self.main.run()
         except SystemExit as error:

@@ -46,6 +46,7 @@ from geartrain.common.torch_compat import (
     wrap_new_groups,
 )
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.perf.capture.call_sites import current_comm_call_site
 from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog
 
@@ -150,12 +151,18 @@ class RecordingGroup(ForwardingGroup):
             self.poll_completed()
         op = CommOp(key, call.kind, nbytes, messages, recorder.now(), recorder.task_name, self.ranks, size)
         recorder.set_timestamp(op, "posted")
-        recorder.log.ops.append(op)
+        self._log_operation(op)
         # All book-keeping is done before: the threads of gloo need the core as soon as the operation begins.
         work = RecordedWork(self, op)
         work.set_inner_work(forward(self.inner))
         self._in_flight.append(work)
         return work
+
+    def _log_operation(self, op: CommOp) -> None:
+        log = self.recorder.log
+        if log.activity is not None:
+            log.activity.call_sites[len(log.ops)] = current_comm_call_site()
+        log.ops.append(op)
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
         return self._post_p2p("send", tensor, self.group_rank, destination, tag)
@@ -173,7 +180,7 @@ class RecordingGroup(ForwardingGroup):
         else:
             self.assign_message_key(op, source, destination, tag)
         if recorder.recording:
-            recorder.log.ops.append(op)
+            self._log_operation(op)
         work, buffer = RecordedWork(self, op, any_source=tag if source is None else None), tensor
         if self._through_host and needs_host_staging(tensor):
             buffer = tensor.cpu() if is_send else torch.empty_like(tensor, device="cpu")

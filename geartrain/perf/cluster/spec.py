@@ -79,6 +79,7 @@ class Host(FrozenSpec):
         cores: Number of CPU cores. If omitted, each worker has its own.
         optimizer_bandwidth: Total memory bandwidth of the CPUs during an optimizer step, or while gathering node
             features. The default was measured on one machine; see `geartrain.perf.compute.offload`.
+        storage_bandwidth: Rate at which one rank of a simulated script writes a checkpoint. Default: 1 GB/s.
         source: Source of the figures.
     """
 
@@ -87,6 +88,7 @@ class Host(FrozenSpec):
     total_link_bandwidth: MemoryBandwidth | None = None
     cores: PositiveCount | None = None
     optimizer_bandwidth: MemoryBandwidth | None = None
+    storage_bandwidth: MemoryBandwidth | None = None
     source: NonEmptyStr
 
 

@@ -26,6 +26,7 @@ _SAMPLED_EDGES_PER_SECOND = 6e6  # on one core; benchmarks/claims/gnn_characteri
 _SCATTERED_MULTIPLY_ADDS_PER_SECOND = 5e8  # on one core; benchmarks/claims/sparse_linear.py compares it with real runs
 _CONTIGUOUS_SPEEDUP = 3
 _OPTIMIZER_BANDWIDTH = 11e9
+_STORAGE_BANDWIDTH = 1e9  # assumed for one process that serializes tensors and writes them to a local SSD
 
 DEFAULT_HOST = Host(
     link_bandwidth=12e9,
@@ -46,12 +47,16 @@ class HostResourcesPerRank:
         optimizer_bandwidth: Memory bytes per second during the optimizer step.
         memory: Capacity in bytes, or None if unknown.
         core_fraction: The share of one CPU core, at most 1.
+        cores: Number of CPU cores, or None if unknown.
+        storage_bandwidth: Bytes per second when writing a checkpoint.
     """
 
     link_bandwidth: float | None
     optimizer_bandwidth: float
     memory: int | None
     core_fraction: float
+    cores: float | None
+    storage_bandwidth: float
 
     def seconds(self, op_cost: OpCost) -> float | None:
         """Return the seconds of a host-device copy or of work on the host, or None for any other operator."""
@@ -77,7 +82,14 @@ def host_resources_per_rank(placement: Placement, rank: int) -> HostResourcesPer
     if host.total_link_bandwidth:
         link_bandwidth = min(link_bandwidth or host.total_link_bandwidth, host.total_link_bandwidth / workers)
     core_fraction = min(1.0, (host.cores or workers) / workers)
-    return HostResourcesPerRank(link_bandwidth, bandwidth, host.memory and host.memory // workers, core_fraction)
+    return HostResourcesPerRank(
+        link_bandwidth,
+        bandwidth,
+        host.memory and host.memory // workers,
+        core_fraction,
+        host.cores and host.cores / workers,
+        host.storage_bandwidth or _STORAGE_BANDWIDTH,
+    )
 
 
 def host_copy_cost(nbytes: int) -> OpCost:

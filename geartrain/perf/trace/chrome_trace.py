@@ -9,6 +9,7 @@ Each rank is a process with these threads:
     communication   each transfer from `ready` to `done`; overlapping transfers get separate rows
     background task NAME
                     stalls and spans of that task
+    host            a script's data loading, Python code and other host work, with source lines
     faults          faults injected into the rank's node or link
 
 Times are in microseconds, rounded to three decimals. The output is deterministic.
@@ -17,6 +18,7 @@ Times are in microseconds, rounded to three decimals. The output is deterministi
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import Any
 
 from geartrain.perf.trace.intervals import Interval, subtract_intervals
@@ -72,6 +74,7 @@ def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) 
         count += sum(window[0] <= op.posted < window[1] for op in log.ops)
         count += sum(window[0] <= stall.begin < window[1] for stall in rank.stalls)
         count += sum(window[0] <= span.begin < window[1] for span in log.spans)
+        count += sum(window[0] <= begin < window[1] for begin, *_ in _host_slices(log))
     return count
 
 
@@ -83,13 +86,15 @@ def _rank_events(
     names = ["steps", "compute", "wait", "exposed communication"]
     names += ["communication" if row == 0 else f"communication {row + 1}" for row in range(len(rows))]
     names += [f"background task {name}" for name in task_names if name] + (["faults"] if faults else [])
+    host_slices = list(_host_slices(log))
+    names += ["host"] if host_slices else []
     tids = {name: tid for tid, name in enumerate(names)}
     yield _metadata_event(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
     yield _metadata_event(rank.rank, "process_sort_index", {"sort_index": rank.rank})
     for name, tid in tids.items():
         yield _metadata_event(rank.rank, "thread_name", {"name": name}, tid)
         yield _metadata_event(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
-    slices = [*_main_thread_slices(log, rank), *_background_task_timeline_slices(log), *faults]
+    slices = [*_main_thread_slices(log, rank), *_background_task_timeline_slices(log), *faults, *host_slices]
     for begin, end, thread, name, args in slices:
         begin, end = max(begin, window[0]), min(end, window[1])
         if begin < end:
@@ -107,6 +112,9 @@ def _rank_events(
 def _main_thread_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_TimelineSlice]:
     for step in rank.steps:
         yield step.times.begin, step.times.end, "steps", f"step {step.step}", step.values
+    if not rank.steps:
+        for number, (begin, end) in enumerate(pairwise([0.0, *log.step_ends]), start=1):
+            yield begin, end, "steps", f"step {number}", {}
     computed = [span for span in log.spans if span.task_name == "" and span.kind == "compute"]
     for span in log.spans:
         if span.task_name == "":
@@ -118,6 +126,12 @@ def _main_thread_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_Timeline
     for stall in rank.stalls:
         thread = "wait" if stall.kind == "wait" else "exposed communication"
         yield stall.begin, stall.end, thread, _stall_label(stall.reason, stall.peer, stall.kind), {}
+
+
+def _host_slices(log: RankLog) -> Iterator[_TimelineSlice]:
+    for interval in log.activity.host_intervals if log.activity else ():
+        args = {"source": f"{interval.line[0]}:{interval.line[1]}"} if interval.line else {}
+        yield interval.begin, interval.end, "host", interval.category.value, args
 
 
 def _background_task_timeline_slices(log: RankLog) -> Iterator[_TimelineSlice]:

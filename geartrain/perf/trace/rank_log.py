@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.units import format_time
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.script_activity import ScriptActivity
 
 OpKey = tuple[Any, ...]
 """Identifier of a transfer or collective, equal on all participating ranks.
@@ -84,7 +86,8 @@ class RankLog:
 
     Attributes:
         end: Time at which its main function ended.
-        step_ends: For a simulated script, the time at which the last optimizer update of each training step ended.
+        step_ends: For a script, the time at which the last optimizer update of each training step ended.
+        activity: For a script, its host work and the source lines of its operations.
     """
 
     rank: int
@@ -96,6 +99,7 @@ class RankLog:
     counts: dict[str, float] = field(default_factory=dict)
     end: float = 0.0
     step_ends: list[float] = field(default_factory=list)
+    activity: ScriptActivity | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,6 +166,7 @@ class RunRecord:
         incidents: Injected faults that occurred.
         restarts: Restarts in order.
         notes: Caveats about the run, e.g. the use of fake CUDA devices.
+        cluster: The cluster on which a script was simulated.
     """
 
     engine: str
@@ -178,3 +183,4 @@ class RunRecord:
     incidents: list[Incident] = field(default_factory=list)
     restarts: list[Restart] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    cluster: Cluster | None = None

@@ -98,9 +98,12 @@ def _had_faults(record: RunRecord) -> bool:
     return bool(record.incidents or record.restarts)
 
 
-def write_trace(path: str | Path, record: RunRecord, breakdown: RunBreakdown) -> None:
-    """Write only a Chrome trace, gzipped unless `path` ends in .json."""
+def write_trace(
+    path: str | Path, record: RunRecord, breakdown: RunBreakdown, metadata: dict[str, Any] | None = None
+) -> None:
+    """Write only a Chrome trace, gzipped unless `path` ends in .json. `metadata` goes into its `otherData`."""
     target, trace = Path(path), chrome_trace(record, breakdown)
+    trace["otherData"].update(metadata or {})
     content = _compact_json(trace).encode() if target.suffix == ".json" else gzip_json(trace)
     write_files_atomically({target: content})
 

@@ -3,6 +3,9 @@
 Each GPU operator is timed when it runs and queued on the current stream. An NCCL collective starts when the current
 stream reaches it, and blocks that stream but not the host. A gloo collective blocks the host. Time in which launched
 work cannot run is logged as waiting for other ranks.
+
+Copies between host and device run on a copy engine at the host link's bandwidth. Unless they are `non_blocking`, the
+host waits for the stream, as it does for every value that it reads. Pageable memory always occupies the host.
 """
 
 from __future__ import annotations
@@ -10,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from math import inf
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from geartrain.common.torch_compat import TENSOR_ITEM_OP
-from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
+from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
 from geartrain.engines.simulated.fake_cuda.fallbacks.attention_cost import masked_attention_cost
@@ -24,13 +28,22 @@ from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     capturable,
     graph_state,
 )
+from geartrain.engines.simulated.host_time.recorded_streams import CompletionTime, RecordedGpuTimeline
+from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.perf.capture import compute_accounting
-from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
+from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, stored_bytes
+from geartrain.perf.compute.async_launch_timing import KernelLaunch
 from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.trace.script_activity import TimeCategory
 
 _COPY_OP: Any = torch.ops.aten.copy_.default
+_SYNC_SECONDS = 10e-6
+"""Typical time for a tiny copy across PCIe and the host's wake-up, during which the GPU has nothing queued."""
+_MAX_READ_BYTES = 4096
+"""Blocking copies to the host up to this size are reported as reads of values."""
 _MATMUL_OPS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
 _CONVOLUTION_OPS = ("convolution", "convolution_backward")
 
@@ -55,6 +68,7 @@ class SimulatedGpu:
         speed_sampler: Supplies the GPU's current slowdown.
         mode: Times CPU operators as device operators until the script first uses a GPU.
         overlap: Receives the intervals in which the GPU stalls.
+        host: The rank's host.
     """
 
     def __init__(
@@ -67,6 +81,7 @@ class SimulatedGpu:
         speed_sampler: ComputeSpeedSampler,
         mode: OpTimingMode | None,
         overlap: OverlapSlowdown,
+        host: SimulatedHost,
     ) -> None:
         self._client, self._costs, self._op_times, self._speed_sampler, self._mode = (
             client,
@@ -75,9 +90,10 @@ class SimulatedGpu:
             speed_sampler,
             mode,
         )
-        self._get_client, self._overlap = get_client, overlap
-        self.devices, self.streams = devices, GpuTimeline(client.sim_thread, self._on_stall)
-        self._supports_tf32, self._tf32_costs = devices.capability >= (8, 0), dict[int, tuple[OpCost, OpCost]]()
+        self._get_client, self._overlap, self._host = get_client, overlap, host
+        self.devices, self.streams = devices, RecordedGpuTimeline(host, self._on_stall)
+        self._supports_tf32 = devices.capability >= (8, 0)
+        self._tensor_core_costs: dict[OpCost, OpCost] = {}
         self.report: FakeCudaReport
 
     def install(self) -> None:
@@ -90,32 +106,85 @@ class SimulatedGpu:
 
     def on_op(self, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
         """Queue the estimated duration of an operator that has just run on the current simulated CUDA stream."""
+        self._host.gpu_ops += 1
         if compute_accounting.is_op_timing_paused():
             return
+        if op is _COPY_OP or op is TO_COPY_OP:
+            target, source = args[:2] if op is _COPY_OP else (result, args[0])
+            if (target.get_device() < 0) != (source.get_device() < 0):
+                non_blocking = bool(args[2] if len(args) > 2 else kwargs.get("non_blocking"))
+                self._charge_host_copy(target, source, non_blocking, op is TO_COPY_OP)
+                return
         op_cost = masked_attention_cost(op, args, kwargs, as_cpu_view) or self._costs(op, args, kwargs, result)
         if op_cost is not ZERO_COST:
-            self.charge(self._apply_tf32(op, op_cost) if self._supports_tf32 and op_cost.dtype == "fp32" else op_cost)
-        if (
-            op is TENSOR_ITEM_OP
-            or torch.Tag.dynamic_output_shape in op.tags
-            or (op is _COPY_OP and _is_blocking_d2h(*args))
-        ):
-            self.streams.block_until(self.streams.end_time())  # the host needs the result
+            self.charge(*self._select_precision(op, op_cost))
+        if _host_needs_result(op, args, kwargs):
+            self._synchronize_stream()
 
     @capturable
-    def charge(self, op_cost: OpCost) -> None:
-        """Queue an operator's estimated time on the current stream."""
-        op_times, streams, slowdown = self._op_times, self.streams, self._speed_sampler.slowdown
+    def charge(self, op_cost: OpCost, tensor_core_cost: OpCost | None = None) -> None:
+        """Queue an operator's estimated time on the current stream.
+
+        Args:
+            tensor_core_cost: For an fp32 matmul, its cost if it used tensor cores.
+        """
         self._client.sim_thread.polls = 0
-        if op_times is None:
-            return
-        if not op_times.queued:
-            streams.launch(0.0, op_times.op_seconds(op_cost) * slowdown)
-            return
-        for launch in op_times.kernel_launches(op_cost):
-            done = streams.launch(0.0 if graph_state.replaying else launch.host * slowdown, launch.device * slowdown)
+        launches, slowdown = self._kernel_launches(op_cost), self._current_slowdown()
+        faster = () if tensor_core_cost is None else self._kernel_launches(tensor_core_cost)
+        alternative = faster[0].device * slowdown if len(faster) == len(launches) == 1 else None
+        for launch in launches:
+            host_seconds = 0.0 if graph_state.replaying else launch.host * slowdown
+            self.streams.launch(host_seconds, launch.device * slowdown, tensor_core_seconds=alternative)
             if launch.blocking:
-                streams.block_until(done)
+                self.streams.block_until(self.streams.end_time())
+
+    def _kernel_launches(self, op_cost: OpCost) -> tuple[KernelLaunch, ...]:
+        if self._op_times is None:
+            return ()
+        if self._op_times.queued:
+            return self._op_times.kernel_launches(op_cost)
+        return (KernelLaunch(0.0, self._op_times.op_seconds(op_cost)),)
+
+    def collective_launch_seconds(self) -> float:
+        """Return the host time of launching a collective or a copy; 0 if the compute model has no host time."""
+        if graph_state.replaying:
+            return 0.0
+        return sum(launch.host for launch in self._kernel_launches(compute_accounting.COLLECTIVE_LAUNCH))
+
+    def _current_slowdown(self) -> float:
+        """Return the factor on the time of the next kernel, including the slowdowns that the cluster injects."""
+        sampler = self._speed_sampler
+        if sampler.next_change_time < inf and (start := self.streams.peek_end_time()) >= sampler.next_change_time:
+            sampler.apply_due_slowdowns(start)
+        return sampler.slowdown
+
+    def resample_speed(self) -> None:
+        """Draw the GPU's jitter and straggling for the next training step. A GPU may never stall within one."""
+        if self.report.gpu_used:
+            self._client.on_blocked = lambda: None
+            self._speed_sampler.resample()
+
+    @capturable
+    def _charge_host_copy(self, target: Tensor, source: Tensor, non_blocking: bool, allocates: bool) -> None:
+        """Time a copy between host and device. If it `allocates` a non-blocking target, PyTorch pins that."""
+        if not self._host.is_timed_thread():  # a background thread's copy does not hold up the main thread
+            return
+        to_host, nbytes = target.get_device() < 0, stored_bytes([target])
+        pinned = (to_host and allocates) or (target if to_host else source).is_pinned()
+        blocks = not non_blocking or (to_host and not pinned)
+        is_read = blocks and to_host and nbytes <= _MAX_READ_BYTES
+        seconds = 0.0 if self._op_times is None else self._op_times.op_seconds(host_copy_cost(nbytes))
+        with self._host.charging_as(TimeCategory.HOST_SYNC if is_read else TimeCategory.HOST_COPY):
+            self.streams.launch(self.collective_launch_seconds(), seconds, engine="d2h" if to_host else "h2d")
+            if blocks:
+                self._synchronize_stream()
+            elif not pinned:
+                self._host.spend_time(seconds, TimeCategory.HOST_COPY)  # staging through the driver's pinned buffer
+
+    def _synchronize_stream(self) -> None:
+        self.streams.block_until(self.streams.end_time())
+        if self._op_times is not None and self._op_times.queued:
+            self._host.spend_time(_SYNC_SECONDS, TimeCategory.HOST_SYNC)
 
     def _on_stall(self, work_id: int, begin: float, end: float) -> None:
         """Report that the GPU stalled on a communication operation."""
@@ -123,16 +192,23 @@ class SimulatedGpu:
         self._overlap.record_stall(begin, end)
         self._client.on_blocked()
 
-    def _apply_tf32(self, op: Any, op_cost: OpCost) -> OpCost:
-        """Return `op_cost` with dtype TF32 if the `allow_tf32` flags apply to `op`."""
+    def _select_precision(self, op: Any, op_cost: OpCost) -> tuple[OpCost, OpCost | None]:
+        """Return the cost under the TF32 flags and, if it leaves tensor cores unused, the cost with them."""
+        if op_cost.dtype != "fp32" or self._op_times is None:
+            return op_cost, None
         name = op._schema.name.removeprefix("aten::")
-        tf32_matmul = name in _MATMUL_OPS and torch.backends.cuda.matmul.allow_tf32
-        if not tf32_matmul and not (name in _CONVOLUTION_OPS and torch.backends.cudnn.allow_tf32):
-            return op_cost
-        cached = self._tf32_costs.get(id(op_cost))
-        if cached is None or cached[0] is not op_cost:
-            cached = self._tf32_costs[id(op_cost)] = (op_cost, replace(op_cost, dtype="tf32"))
-        return cached[1]
+        if name not in _MATMUL_OPS and name not in _CONVOLUTION_OPS:
+            return op_cost, None
+        faster = self._tensor_core_costs.get(op_cost)
+        if faster is None:
+            faster = self._tensor_core_costs[op_cost] = replace(
+                op_cost, dtype="tf32" if self._supports_tf32 else "fp16"
+            )
+        backends: Any = torch.backends
+        flags = backends.cuda.matmul if name in _MATMUL_OPS else backends.cudnn.conv
+        if self._supports_tf32 and flags.fp32_precision == "tf32":
+            return faster, None
+        return op_cost, faster if faster.dtype in self._op_times.simulated_device[0].flops else None
 
     # --- groups -------------------------------------------------------------------------------------------------------
 
@@ -140,7 +216,7 @@ class SimulatedGpu:
     def use_stream_time(self) -> Iterator[None]:
         """Within this context, start communication when the current CUDA stream finishes, without blocking the host."""
         thread = self._get_client().sim_thread
-        now, thread.now = thread.now, self.streams.end_time()
+        now, thread.now = thread.now, self.streams.peek_end_time()
         try:
             yield
         finally:
@@ -152,6 +228,7 @@ class SimulatedGpu:
 
     def wait_for_work(self, until: float, work_id: int, blocks_host: bool) -> None:
         """Block the current stream, and optionally the host, until an operation completes."""
+        until = CompletionTime.of_dependency(until, "wait_comm", work_id)
         self.streams.wait(until, cause=work_id)
         if blocks_host:
             self.streams.block_until(until)
@@ -162,6 +239,10 @@ class SimulatedGpu:
         return str(self.report) if self.report.gpu_used else ""
 
 
-def _is_blocking_d2h(target: Tensor, source: Tensor, non_blocking: bool = False) -> bool:
-    """Return whether a copy is a blocking device-to-host transfer."""
-    return not non_blocking and target.get_device() < 0 <= source.get_device()
+def _host_needs_result(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Return whether an operator returns a Python value, or a tensor whose shape depends on the data."""
+    if op is torch.ops.aten.index.Tensor:  # only masks do, not integer indices
+        return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
+    if torch.Tag.dynamic_output_shape in op.tags:
+        return kwargs.get("output_size") is None
+    return op is TENSOR_ITEM_OP or op is torch.ops.aten.equal.default

@@ -121,12 +121,14 @@ class SchedulerBackedWork(dist.Work):
 
     def _request_result(self, limit: float | None) -> WorkResult:
         """Block until the scheduler returns the operation's result."""
+        client = get_client()
+        client.shared.host.update_clock()
         with nullcontext() if self._gpu is None else self._gpu.use_stream_time():
-            client = get_client()
             begin = client.sim_thread.now
             outcome: WorkResult = client.request("wait", self.number, limit, self._gpu is None)
             if self._gpu is None:  # a GPU reports its own stalls
                 client.shared.overlap.record_stall(begin, outcome.end_time)
+                client.shared.host.record_comm_wait(self.number, begin)
             return outcome
 
     def is_completed(self) -> bool:
@@ -248,6 +250,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         blocks_host = call.kind == "barrier" or "nccl" not in self._backend
         work = SchedulerBackedWork(outputs, result, self._timeout, gpu, blocks_host)
         self._enqueue_collective(work, call)
+        _charge_launch(work, gpu)
         with torch.no_grad(), without_dispatch_modes():
             _resolve_reduce_op(call)
             pack = (
@@ -329,12 +332,18 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         work = SchedulerBackedWork(
             [] if is_send else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend
         )
+        _charge_launch(work, gpu)
         with torch.no_grad(), without_dispatch_modes():
             packed = client.shared.region.store_tensor(data) if is_send else _shape_only_ref(data)
         tag = 0 if "gloo" not in self._backend else tag  # NCCL has no tags: messages of a pair match in order
         with nullcontext() if gpu is None else gpu.use_stream_time():
             client.send("post", self._group_id, work.number, packed, is_send, peer, tag, stack=current_user_stack())
         return work
+
+
+def _charge_launch(work: SchedulerBackedWork, gpu: SimulatedGpu | None) -> None:
+    stream, seconds = (None, 0.0) if gpu is None else (gpu.streams.current, gpu.collective_launch_seconds())
+    get_client().shared.host.post_communication(work.number, stream, seconds)
 
 
 def _resolve_reduce_op(call: CollectiveCall) -> None:

@@ -36,6 +36,10 @@ from geartrain.common.usercode.stack_frames import (
 )
 from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
+from geartrain.engines.simulated.host_time.checkpoint_writes import time_checkpoint_writes
+from geartrain.engines.simulated.host_time.data_loaders import DataLoaderTiming
+from geartrain.engines.simulated.host_time.garbage_collection import time_garbage_collection
+from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.engines.simulated.user_scripts.context import RankSetup, set_current_rank_setup
 from geartrain.engines.simulated.user_scripts.process_group import BACKEND
@@ -50,6 +54,7 @@ from geartrain.engines.simulated.user_scripts.virtual_clock import ScriptClock, 
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.fused_kernel_cost import fused_kernel_cost
 from geartrain.perf.compute.compute_models import MissingDtypeWarning
+from geartrain.perf.trace.script_activity import ActivityEvent, TimeCategory
 
 _LOOPBACK_ADDRESS = "127.0.0.1"
 
@@ -65,6 +70,7 @@ class SimulatedScript:
         real_clock: Whether to leave `time` unpatched.
         fake_cuda: Whether to give the script the cluster's GPUs as fake CUDA devices.
         steps: Number of training steps after which to stop the script, or None to run it to its end.
+        measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
     """
 
     main: MainModule
@@ -73,6 +79,7 @@ class SimulatedScript:
     real_clock: bool
     fake_cuda: bool
     steps: int | None = None
+    measure_host: bool = False
 
 
 def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient, mode: OpTimingMode | None) -> None:
@@ -92,6 +99,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
             if mode is not None:
                 stack.enter_context(mode)
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
+                _time_host_work(client.shared.host)
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
             _run_as_main(program, rank)
@@ -119,8 +127,10 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     atexit_module: Any = atexit
     atexit_module._run_exitfuncs()
     _flush_output()
-    gpu = client.shared.gpu
-    client.request("end", [*notes, fallback_note(), *([gpu.finish()] if gpu is not None else [])])
+    gpu, host = client.shared.gpu, client.shared.host
+    host.pause_meter()
+    client.send("record_activity", host.activity)
+    client.request("end", [*notes, *sorted(host.notes), fallback_note(), *([gpu.finish()] if gpu is not None else [])])
     os._exit(0)
 
 
@@ -202,10 +212,24 @@ def _reset_exit_handlers() -> None:
         atexit.register(handler)
 
 
+def _time_host_work(host: SimulatedHost) -> None:
+    DataLoaderTiming(host).install()
+    time_checkpoint_writes(host)
+    time_garbage_collection(host)
+    if host.measures:
+        host.meter.start_sampling()
+
+
 def _track_training_steps(client: SchedulerClient) -> None:
-    steps, gpu = client.shared.steps, client.shared.gpu
-    steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.end_time())
+    steps, gpu, host = client.shared.steps, client.shared.gpu, client.shared.host
+    steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.peek_end_time())
     steps.after_update.append(lambda _: _add_overlap_delay(client))
+    steps.after_update.append(
+        lambda _: host.record_event(ActivityEvent("update", stream=gpu.streams.current if gpu else None))
+    )
+    steps.on_step_end.append(lambda completed, _: host.record_step_end(completed))
+    if gpu is not None:
+        steps.on_step_end.append(lambda *_: gpu.resample_speed())
     steps.on_step_end.append(lambda _, end_time: get_client().send("record_step_end", end_time))
 
 
@@ -214,7 +238,8 @@ def _add_overlap_delay(client: SchedulerClient) -> None:
     shared = client.shared
     delay = shared.overlap.take_delay()
     if delay and shared.gpu is not None and shared.gpu.report.gpu_used:
-        shared.gpu.streams.launch(0.0, delay)
+        with shared.host.charging_as(TimeCategory.OTHER):
+            shared.gpu.streams.launch(0.0, delay)
     else:
         client.sim_thread.now += delay
 

@@ -26,9 +26,11 @@ from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_node_usage
 from geartrain.engines.simulated.hang_detector import IDLE_TIMEOUT
 from geartrain.engines.simulated.hide_host_gpus import write_output
+from geartrain.engines.simulated.host_time.cpu_operators import ScriptOpTimingMode
+from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.node_faults import abort_on_node_loss
-from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
+from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 from geartrain.engines.simulated.rank_threads import run_and_collect_logs
 from geartrain.engines.simulated.simulation_state import Fabric, RankState, SimThreadState
 from geartrain.engines.simulated.store import SimulatedStore
@@ -45,6 +47,7 @@ from geartrain.engines.simulated.user_scripts.scheduler_client import (
     get_client,
 )
 from geartrain.engines.simulated.user_scripts.shared_memory import SharedMemory, SharedMemoryRegion
+from geartrain.engines.simulated.user_scripts.virtual_clock import find_imported_clocks
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import ComputeModel
@@ -153,6 +156,7 @@ def fork_ranks(
     reserve_file_descriptors(_FILE_DESCRIPTORS_PER_RANK * fabric.placement.num_ranks)
     # Do this before forking, so that the ranks share the memory it uses.
     disable_compile_for_package("geartrain.engines.simulated")
+    find_imported_clocks()
     traceback.format_stack()  # caches the source files on the stack, which PyTorch reads when seeded
     gpus = _describe_gpus(program, fabric.placement)
     try:
@@ -219,12 +223,17 @@ def _run_child(
         if speed_sampler.varies:
             client.on_blocked = speed_sampler.resample
         device, costs, mode, op_times = placement.device(rank), OpCostCache(), None, None
+        host = shared.host = SimulatedHost(sim_thread, host_resources_per_rank(placement, rank), program.measure_host)
         if compute is not None:
-            op_times = OpTimeCache(compute, device, host_resources_per_rank(placement, rank))
-            mode = OpTimingMode(fabric.scheduler, sim_thread, costs, op_times, speed_sampler)
+            op_times = OpTimeCache(compute, device, host.resources)
+            mode = ScriptOpTimingMode(
+                host, lambda: shared.steps.in_update, fabric.scheduler, sim_thread, costs, op_times, speed_sampler
+            )
         shared.overlap.factor = fabric.overlap_slowdown
         if program.fake_cuda:
-            shared.gpu = SimulatedGpu(client, get_client, devices, costs, op_times, speed_sampler, mode, shared.overlap)
+            shared.gpu = SimulatedGpu(
+                client, get_client, devices, costs, op_times, speed_sampler, mode, shared.overlap, host
+            )
         run_rank(program, RankSetup(placement, rank, program.seed, speed_sampler), client, mode)
     finally:
         os._exit(1)

@@ -11,7 +11,7 @@ import pickle
 import select
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from multiprocessing.connection import Connection
 from typing import Any
@@ -38,6 +38,7 @@ from geartrain.engines.simulated.user_scripts.shared_memory import (
     view_shared_memory_tensor,
 )
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp
+from geartrain.perf.trace.script_activity import ScriptActivity, TimeCategory
 
 REQUEST_WAIT_SECONDS = 0.02
 """Wall-clock seconds to wait for a rank's next request before checking whether its thread is blocked (heuristic)."""
@@ -285,6 +286,18 @@ class RankProxy:
     def do_record_step_end(self, end_time: float) -> None:
         self._sim_thread.state.rank.log.step_ends.append(end_time)
 
+    def do_record_activity(self, activity: ScriptActivity) -> None:
+        """Attach the rank's activity to its log, and log the time in which its device waited for the host."""
+        log = self._sim_thread.state.rank.log
+        positions = {id(op): index for index, op in enumerate(log.ops)}
+        op_indices = {work_id: positions[id(op)] for work_id, op in self._state.ops.items()}
+        log.activity = replace(activity, op_indices=op_indices)
+        log.blocked += [
+            BlockedInterval(interval.idle_from, interval.end, None, "", interval.category.value)
+            for interval in activity.host_intervals
+            if interval.idle_from < interval.end and interval.category is not TimeCategory.SLEEP
+        ]
+
     def do_missing_ranks(self, work_id: int, timeout: float) -> None:
         """Reply with the ranks that do not enter a collective within `timeout` seconds."""
         work = self._state.works[work_id]
@@ -332,6 +345,9 @@ class RankProxy:
 
     def do_sleep(self, seconds: float) -> None:
         self._fabric.sleep(seconds)
+
+    def do_sleep_until(self, end_time: float) -> None:
+        self._fabric.sleep(end_time - self._sim_thread.now)
 
     def do_sync(self) -> None:
         self._fabric.scheduler.run_earlier_events()

@@ -36,6 +36,7 @@ def simulate_script(
     module: bool = False,
     fake_cuda: bool = True,
     steps: int | None = None,
+    measure_host: bool = False,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -52,6 +53,7 @@ def simulate_script(
         module: Whether `script` is a module name, as with `python -m`.
         fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. The host's GPUs are never used.
         steps: Stop the script after this many optimizer steps. Default: run it to its end.
+        measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
 
     Raises:
         ScriptError: If the script cannot be simulated.
@@ -71,7 +73,7 @@ def simulate_script(
     )
     environments = {rank: {**make_env(rank, nodes), "OMP_NUM_THREADS": "1"} for rank in range(ranks)}
     run_seed = int.from_bytes(os.urandom(4), "little") if seed is None else seed
-    program = SimulatedScript(main, environments, run_seed, real_clock, fake_cuda, steps)
+    program = SimulatedScript(main, environments, run_seed, real_clock, fake_cuda, steps, measure_host=measure_host)
     return call_in_forkable_process(partial(_simulate, program, cluster, dict(algorithms or {}), compute))
 
 
@@ -81,4 +83,6 @@ def _simulate(
     preload_torch_modules(program.main)
     explain = FailureExplainer()
     explain.fabric = Fabric(Placement(cluster, len(program.environment)), algorithms, explain, compute)
-    return run_script_in_forked_ranks(program, explain.fabric, compute)
+    record = run_script_in_forked_ranks(program, explain.fabric, compute)
+    record.cluster = cluster
+    return record

@@ -25,6 +25,7 @@ from geartrain.common.platforms import IS_POSIX
 from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_file, user_stack
 from geartrain.engines.simulated.diagnostics import RankProcessError
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
+from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.engines.simulated.user_scripts.shared_memory import (
     SharedMemory,
@@ -116,6 +117,7 @@ class RankProcessState:
             reply.
         copied_work_ids: See `RankRequest`.
         steps: Tracks the script's training steps.
+        host: The rank's simulated host.
         gpu: The rank's simulated GPU, if any.
         overlap: Tracks the collectives that slow down this rank's compute.
     """
@@ -126,6 +128,7 @@ class RankProcessState:
     serialize_threads: bool = False
     copied_work_ids: list[int] = field(default_factory=list)
     steps: TrainingStepTracker = field(default_factory=TrainingStepTracker)
+    host: SimulatedHost = field(init=False)
     gpu: SimulatedGpu | None = None
     overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
 

@@ -14,17 +14,19 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
 from geartrain.common.torch_compat.compiler import disable_compile
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
+from geartrain.engines.simulated.host_time.data_loaders import count_real_sleep
 from geartrain.engines.simulated.user_scripts.scheduler_client import (
     SchedulerClient,
     is_single_threaded,
     main_thread_client,
     thread_client,
 )
+from geartrain.perf.trace.script_activity import TimeCategory
 
 START_UNIX_TIME = 1_767_225_600.0
 """Value of `time.time()` at the start of a run: 2026-01-01, fixed for reproducibility."""
@@ -46,7 +48,25 @@ _PATCHED_TIME_FUNCTIONS: dict[str, tuple[float, int | None]] = {
 _REAL_TIME_PACKAGES = frozenset({"concurrent", "multiprocessing", "queue", "subprocess", "threading"})
 """Packages of the standard library that measure how long they have waited for a thread or a process."""
 
-_real_perf_counter = time.perf_counter
+_real_perf_counter, _real_thread_time = time.perf_counter, time.thread_time
+_imported_clocks: list[tuple[dict[str, Any], str, str]] = []
+
+
+def find_imported_clocks() -> None:
+    """Find the libraries, such as tqdm, that have already run `from time import ...`, for `install_clock` to patch.
+
+    Call it before forking the ranks, since scanning all modules would copy their memory in each rank.
+    """
+    functions = {name: getattr(time, name) for name in (*_PATCHED_TIME_FUNCTIONS, "sleep")}
+    aliases = {name: name for name in functions} | {"default_timer": "perf_counter"}
+    excluded = {*sys.stdlib_module_names, "geartrain"} - {"timeit"}
+    _imported_clocks.clear()
+    for module_name, module in list(sys.modules.items()):
+        if type(module) is ModuleType and module_name.partition(".")[0] not in excluded:
+            namespace = vars(module)
+            _imported_clocks.extend(
+                (namespace, alias, name) for alias, name in aliases.items() if namespace.get(alias) is functions[name]
+            )
 
 
 def install_clock(client: SchedulerClient) -> ScriptClock:
@@ -55,6 +75,8 @@ def install_clock(client: SchedulerClient) -> ScriptClock:
     for name, (base, scale) in _PATCHED_TIME_FUNCTIONS.items():
         setattr(time, name, _wrap_clock(getattr(time, name), clock, base, scale))
     setattr(time, "sleep", _wrap_sleep(time.sleep, clock))  # noqa: B010
+    for namespace, alias, name in _imported_clocks:
+        namespace[alias] = getattr(time, name)
     event_loops: Any = selectors.DefaultSelector
     event_loops.select = _wrap_select(event_loops.select, clock)
     return clock
@@ -114,6 +136,7 @@ class ScriptClock(threading.local):
         if client is None or self._real_since:
             virtual_start, real_start = self._real_since[0] if self._real_since else self._origin
             return virtual_start + _real_perf_counter() - real_start
+        client.shared.host.update_clock()
         thread = client.sim_thread
         thread.polls_at_last_read = thread.polls
         if thread.now != self._last_time:
@@ -204,13 +227,35 @@ def _wrap_sleep(sleep: Callable[[float], None], clock: ScriptClock) -> Callable[
     @disable_compile
     def virtual_sleep(seconds: float) -> None:
         client = thread_client()
-        if client is None or clock.is_real_time or _needs_real_time(sys._getframe(1)):
+        if _needs_real_time(sys._getframe(1)):
             return sleep(seconds)
+        if client is None or clock.is_real_time:
+            return count_real_sleep(sleep, seconds)
         if seconds < 0:
             raise ValueError("sleep length must be non-negative")
-        client.request("sleep", seconds)
+        if client.shared.host.is_timed_thread():
+            _sleep_on_host(client, float(seconds))
+        else:
+            client.request("sleep", seconds)
 
     return virtual_sleep
+
+
+def _sleep_on_host(client: SchedulerClient, seconds: float) -> None:
+    """Sleep in a rank's main thread. Its GPU keeps running what is queued."""
+    host, gpu, thread = client.shared.host, client.shared.gpu, client.sim_thread
+    cpu_start = _real_thread_time()
+    with host.charging_as(TimeCategory.SLEEP):
+        begin = thread.now
+        host.spend_time(seconds, TimeCategory.SLEEP)
+        end, thread.now = thread.now, begin
+        if gpu is not None and gpu.report.gpu_used:
+            # The scheduler has advanced to the last collective on the GPU, which the host did not wait for.
+            client.request("sleep_until", end)
+            thread.now = end
+        else:
+            client.request("sleep", seconds)
+    host.sleep_overhead += _real_thread_time() - cpu_start
 
 
 def _wrap_select(select: Callable[..., Any], clock: ScriptClock) -> Callable[..., Any]:

@@ -1,0 +1,59 @@
+"""Hooks into the private iterator classes behind every `DataLoader`, including subclasses such as torchdata's."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+MethodWrapper = Callable[[Any, Callable[[], Any]], Any]
+"""Runs instead of a method. It receives the instance, and a function that makes the original call."""
+
+
+def wrap_loader_next(wrapper: MethodWrapper) -> None:
+    """Wrap `next(iterator)` of all data loaders in this process."""
+    _wrap_method(_BaseDataLoaderIter, "__next__", wrapper)
+
+
+def wrap_batch_fetch(wrapper: MethodWrapper) -> None:
+    """Wrap the loading and collation of a batch. The instance has the loader's `collate_fn` as an attribute."""
+    for fetcher in (_MapDatasetFetcher, _IterableDatasetFetcher):
+        _wrap_method(fetcher, "fetch", wrapper)
+
+
+def observe_worker_loaders(
+    wrap_collate_fn: Callable[[Any], Any], on_epoch_start: Callable[[Any, Any, bool], None]
+) -> None:
+    """Observe all data loaders that have worker processes.
+
+    Args:
+        wrap_collate_fn: Returns the `collate_fn` to send to the workers. The loader itself is not modified.
+        on_epoch_start: Called with the iterator, its loader, and whether the workers were just started.
+    """
+    iterator_class: Any = _BaseDataLoaderIter
+    original_init, original_reset = iterator_class.__init__, iterator_class._reset
+
+    def init(iterator: Any, loader: Any) -> None:
+        original_init(iterator, loader)
+        if loader.num_workers:
+            iterator._collate_fn = wrap_collate_fn(iterator._collate_fn)
+
+    def reset(iterator: Any, loader: Any, first_iter: bool = False) -> None:
+        original_reset(iterator, loader, first_iter)
+        if loader.num_workers:
+            on_epoch_start(iterator, loader, first_iter)
+
+    iterator_class.__init__, iterator_class._reset = init, reset
+
+
+def _wrap_method(owner: type, name: str, wrapper: MethodWrapper) -> None:
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def method(instance: Any, *args: Any) -> Any:
+        return wrapper(instance, functools.partial(original, instance, *args))
+
+    setattr(owner, name, method)

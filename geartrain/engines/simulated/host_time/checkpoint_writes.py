@@ -1,0 +1,59 @@
+"""Gives checkpoint writes virtual time: their bytes divided by the host's storage bandwidth.
+
+This covers `torch.save`, `torch.distributed.checkpoint.save`, which calls it, and safetensors. A write in a background
+thread, as with `async_save`, does not delay training.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
+from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
+from geartrain.perf.trace.script_activity import TimeCategory
+
+
+def time_checkpoint_writes(host: SimulatedHost) -> None:
+    """Charge `host` whenever the script saves tensors to a file."""
+
+    def patch_safetensors(module: Any) -> None:
+        module.save_file = _timed_save(host, module.save_file, ("tensors", "filename"))
+
+    torch.save = torch.serialization.save = _timed_save(host, torch.save, ("obj", "f"))
+    patch_on_import({"safetensors.torch": patch_safetensors})
+
+
+def _timed_save(host: SimulatedHost, save: Callable[..., Any], arg_names: tuple[str, str]) -> Callable[..., Any]:
+    @functools.wraps(save)
+    def timed_save(*args: Any, **kwargs: Any) -> Any:
+        state, target = map((dict(zip(arg_names, args, strict=False)) | kwargs).get, arg_names)
+        if isinstance(target, io.BytesIO) or not host.is_timed_thread():  # pickling a tensor saves it to memory
+            return save(*args, **kwargs)
+        with host.charging_as(TimeCategory.CHECKPOINT):
+            result = save(*args, **kwargs)
+            is_file = isinstance(target, str | os.PathLike) and os.path.isfile(target)
+            nbytes = _tensor_bytes(state, set()) or (os.path.getsize(str(target)) if is_file else 0)
+            host.spend_time(nbytes / host.resources.storage_bandwidth, TimeCategory.CHECKPOINT)
+        return result
+
+    return timed_save
+
+
+def _tensor_bytes(state: Any, visited: set[int]) -> int:
+    """Return the size of this rank's tensors in a nested state. File sizes are unknown for streams."""
+    if id(state) in visited:
+        return 0
+    visited.add(id(state))
+    if isinstance(state, torch.Tensor):
+        local = state.to_local() if hasattr(state, "to_local") else state
+        return int(local.nbytes) if local.layout is torch.strided else 0
+    if isinstance(state, torch.nn.Module):
+        state = [*state.parameters(), *state.buffers()]
+    children = state.values() if isinstance(state, Mapping) else state if isinstance(state, list | tuple) else ()
+    return sum(_tensor_bytes(child, visited) for child in children)

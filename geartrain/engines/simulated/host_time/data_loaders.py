@@ -1,0 +1,159 @@
+"""Gives data loaders virtual time.
+
+A batch costs the CPU time of loading and collating it, plus the time that this code sleeps. Worker processes attach
+both to the batch, and `PrefetchQueue` works out when it would have arrived if each worker had its own core.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+import warnings
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from time import thread_time
+from typing import Any, NamedTuple
+
+from torch.utils.data import get_worker_info
+
+from geartrain.common.torch_compat.autograd_dispatch import without_modes_of_type
+from geartrain.common.torch_compat.loader_hooks import observe_worker_loaders, wrap_batch_fetch, wrap_loader_next
+from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
+from geartrain.engines.simulated.op_timing import OpTimingMode
+from geartrain.perf.capture.call_sites import current_script_line
+from geartrain.perf.trace.script_activity import ActivityEvent, PrefetchQueue, TimeCategory
+
+WORKER_STARTUP_SECONDS = 0.01
+"""Approximate time to fork one worker from a process that has imported PyTorch."""
+
+
+class _TimedBatch(NamedTuple):
+    """A batch on its way from a worker. As a named tuple, it passes through the loader's pinning thread."""
+
+    data: Any
+    worker: int
+    cpu_seconds: float
+    sleep_seconds: float
+
+
+class _WorkerState:
+    fetch_is_timed = False
+    sleep_seconds = 0.0
+
+
+def count_real_sleep(sleep: Callable[[float], None], seconds: float) -> None:
+    """Call `sleep`. In a loader's worker, the requested time is added to the cost of the current batch."""
+    sleep(seconds)
+    _WorkerState.sleep_seconds += seconds
+
+
+@dataclass
+class _TimedCollate:
+    """Marks the workers of a timed loader. Unpickling it sets up workers that are spawned instead of forked."""
+
+    collate_fn: Callable[[Any], Any]
+
+    def __call__(self, samples: Any) -> Any:
+        return self.collate_fn(samples)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if not _WorkerState.fetch_is_timed:
+            _time_fetches_in_workers()
+            setattr(time, "sleep", functools.partial(count_real_sleep, time.sleep))  # noqa: B010
+
+
+def _time_fetches_in_workers() -> None:
+    def timed_fetch(fetcher: Any, fetch: Callable[[], Any]) -> Any:
+        worker = get_worker_info()
+        if worker is None or not isinstance(fetcher.collate_fn, _TimedCollate):
+            return fetch()
+        _WorkerState.sleep_seconds = 0.0
+        data, cpu_seconds = _measure_cpu_time(fetch)
+        return _TimedBatch(data, worker.id, cpu_seconds, _WorkerState.sleep_seconds)
+
+    _WorkerState.fetch_is_timed = True
+    wrap_batch_fetch(timed_fetch)
+
+
+def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
+    """Return the result and the CPU seconds of `load`, whose operators bypass the simulator."""
+    with without_modes_of_type(OpTimingMode):
+        start = thread_time()
+        return load(), thread_time() - start
+
+
+class _LoaderEpoch(NamedTuple):
+    loader_id: int
+    queue: PrefetchQueue
+    workers_per_core: float
+
+
+class DataLoaderTiming:
+    """Charges a rank for the time that it waits for its data loaders."""
+
+    def __init__(self, host: SimulatedHost) -> None:
+        self._host, self._loader_ids = host, count()
+        self._epochs: weakref.WeakKeyDictionary[Any, _LoaderEpoch] = weakref.WeakKeyDictionary()
+
+    def install(self) -> None:
+        """Patch all data loaders of this process."""
+        _time_fetches_in_workers()
+        observe_worker_loaders(_TimedCollate, self._start_epoch)
+        wrap_loader_next(self._next_batch)
+        # PyTorch compares the number of workers with the cores of this machine, not those of the cluster.
+        warnings.filterwarnings("ignore", "This DataLoader will create", UserWarning)
+
+    def _start_epoch(self, iterator: Any, loader: Any, new_workers: bool) -> None:
+        host, workers = self._host, loader.num_workers
+        if not host.is_timed_thread():
+            return
+        host.update_clock()
+        if new_workers:
+            host.spend_time(workers * WORKER_STARTUP_SECONDS, TimeCategory.WORKER_STARTUP)
+        loader_id, depth = next(self._loader_ids), workers * loader.prefetch_factor
+        workers_per_core = max(1.0, workers / (host.resources.cores or workers))
+        self._epochs[iterator] = _LoaderEpoch(loader_id, PrefetchQueue(host.thread.now, depth), workers_per_core)
+        host.record_event(ActivityEvent("start_epoch", ref=(loader_id, depth)))
+
+    def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
+        host = self._host
+        if not host.is_timed_thread():
+            host.notes.add("A data loader that is read outside the main thread takes no time.")
+            batch = load()
+        elif host.category is TimeCategory.DATA_LOADER:  # nested in another loader, whose time includes this one
+            batch = load()
+        else:
+            if not host.measures:
+                host.notes.add("The CPU time of data loaders is left out, to make the run repeatable.")
+            with host.charging_as(TimeCategory.DATA_LOADER):
+                epoch = self._epochs.get(iterator)
+                batch = self._load_in_process(load) if epoch is None else self._wait_for_worker(epoch, load)
+        return batch.data if isinstance(batch, _TimedBatch) else batch
+
+    def _load_in_process(self, load: Callable[[], Any]) -> Any:
+        host, gpu_ops = self._host, self._host.gpu_ops
+        if not host.measures:
+            return load()
+        overhead = host.sleep_overhead
+        batch, seconds = _measure_cpu_time(load)
+        if host.gpu_ops != gpu_ops:  # the measurement includes the arithmetic of the simulated GPU
+            host.notes.add("A data loader that uses the GPU is charged only for its kernels and copies.")
+        else:
+            seconds = max(0.0, seconds - (host.sleep_overhead - overhead))
+            host.count_as_measured(TimeCategory.DATA_LOADER, seconds)
+            host.spend_time(seconds, TimeCategory.DATA_LOADER)
+        return batch
+
+    def _wait_for_worker(self, epoch: _LoaderEpoch, load: Callable[[], Any]) -> Any:
+        host, batch = self._host, load()
+        if isinstance(batch, _TimedBatch):
+            cpu_seconds = batch.cpu_seconds if host.measures else 0.0
+            host.count_as_measured(TimeCategory.DATA_LOADER, cpu_seconds)
+            seconds = cpu_seconds * epoch.workers_per_core + batch.sleep_seconds
+            ref = epoch.loader_id, batch.worker
+            event = ActivityEvent("batch", TimeCategory.DATA_LOADER, current_script_line(), seconds, ref=ref)
+            host.advance_to(epoch.queue.take_batch(host.thread.now, batch.worker, seconds), event)
+        return batch

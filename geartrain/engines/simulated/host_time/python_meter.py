@@ -1,0 +1,121 @@
+"""Measures the CPU time of a script's own Python code, without that of PyTorch and the simulator.
+
+A *gap* is the time between two entries into the simulator. The thread's CPU clock gives its length, but not whose code
+ran in it. A sampling timer supplies that: a gap counts in proportion to the samples that hit the script. Gaps with too
+few samples of their own pool them with earlier gaps that ended at the same call stack.
+"""
+
+from __future__ import annotations
+
+import dis
+import signal
+import sys
+from collections import defaultdict
+from dataclasses import dataclass, field
+from time import thread_time
+from types import FrameType
+
+from geartrain.perf.capture import compute_accounting
+from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
+from geartrain.perf.trace.script_activity import SourceLine
+
+MIN_GAP_SECONDS = 200e-6
+"""Shorter gaps are the ordinary Python code between operators, which the modeled launch time includes."""
+
+_SAMPLE_INTERVAL = 1e-3  # the operating system rounds it up to its tick of 1 to 10 ms
+_LONG_SAMPLE_SECONDS = 15e-3  # longer than any tick, so one native call such as NumPy's has delayed the sample
+_MIN_SCRIPT_FRACTION = 0.25
+_RESUME_OPCODE = dis.opmap["RESUME"]
+
+
+@dataclass
+class _GapSamples:
+    """The stack samples of one or more gaps, weighted by the CPU seconds since the previous sample."""
+
+    gap_seconds: float = 0.0
+    sampled_seconds: float = 0.0
+    script_samples: int = 0
+    seconds_by_line: dict[SourceLine | None, float] = field(default_factory=lambda: defaultdict(float))
+
+    def merge(self, other: _GapSamples) -> None:
+        self.gap_seconds += other.gap_seconds
+        self.sampled_seconds += other.sampled_seconds
+        self.script_samples += other.script_samples
+        for line, seconds in other.seconds_by_line.items():
+            self.seconds_by_line[line] += seconds
+
+    def script_fraction(self) -> float:
+        """Return the fraction of the time that was the script's, or 0 if its samples could be chance hits."""
+        seconds = sum(self.seconds_by_line.values())
+        conclusive = self.script_samples >= 2 or min(seconds, self.gap_seconds) >= _LONG_SAMPLE_SECONDS
+        if not conclusive or seconds <= _MIN_SCRIPT_FRACTION * self.gap_seconds:
+            return 0.0
+        return seconds / self.sampled_seconds
+
+
+class PythonTimeMeter:
+    """Measures the gaps of the main thread.
+
+    Attributes:
+        running: Whether a gap is being measured.
+    """
+
+    def __init__(self) -> None:
+        self.running = False
+        self._gap_start = self._last_sample_time = 0.0
+        self._samples: _GapSamples | None = None
+        self._samples_by_stack: dict[int, _GapSamples] = defaultdict(_GapSamples)
+
+    def start_sampling(self) -> None:
+        """Start the timer and the first gap. The timer ticks only while this process computes in user mode."""
+        self._last_sample_time = _user_cpu_seconds()
+        signal.signal(signal.SIGVTALRM, self._take_sample)
+        signal.siginterrupt(signal.SIGVTALRM, False)
+        signal.setitimer(signal.ITIMER_VIRTUAL, _SAMPLE_INTERVAL, _SAMPLE_INTERVAL)
+        self.begin_gap()
+
+    def begin_gap(self) -> None:
+        self._samples, self._gap_start, self.running = None, thread_time(), True
+
+    def end_gap(self) -> tuple[float, SourceLine | None]:
+        """Return the CPU seconds that the script used since `begin_gap`, and the line that used most of them."""
+        self.running = False
+        seconds = thread_time() - self._gap_start
+        if seconds < MIN_GAP_SECONDS:
+            return 0.0, None
+        samples = self._samples or _GapSamples()
+        samples.gap_seconds = seconds
+        if seconds < 2 * _LONG_SAMPLE_SECONDS:
+            pooled = self._samples_by_stack[_call_stack_hash()]
+            pooled.merge(samples)
+            samples = samples if samples.script_fraction() else pooled
+        by_line = samples.seconds_by_line
+        return seconds * samples.script_fraction(), max(by_line, key=by_line.__getitem__, default=None)
+
+    def _take_sample(self, signal_number: int, frame: FrameType | None) -> None:
+        previous, self._last_sample_time = self._last_sample_time, _user_cpu_seconds()
+        if not self.running or frame is None:
+            return
+        seconds = self._last_sample_time - previous
+        samples = self._samples = self._samples or _GapSamples()
+        samples.sampled_seconds += seconds
+        if frame.f_code.co_code[frame.f_lasti] == _RESUME_OPCODE:
+            frame = frame.f_back  # Python handles signals on entering a function, so the time was its caller's
+        if runs_script_code(frame) and not compute_accounting.is_op_timing_paused():
+            samples.script_samples += 1
+            samples.seconds_by_line[current_script_line()] += seconds
+
+
+def _user_cpu_seconds() -> float:
+    import resource  # not available on Windows
+
+    return resource.getrusage(resource.RUSAGE_SELF).ru_utime
+
+
+def _call_stack_hash() -> int:
+    frame: FrameType | None = sys._getframe(1)
+    positions = []
+    while frame is not None:
+        positions.append((id(frame.f_code), frame.f_lasti))
+        frame = frame.f_back
+    return hash(tuple(positions))

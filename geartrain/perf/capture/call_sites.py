@@ -1,0 +1,89 @@
+"""Finds the line of a user's script that is responsible for an operator or a collective."""
+
+from __future__ import annotations
+
+import sys
+import sysconfig
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import Literal
+
+import torch
+
+from geartrain.common.torch_compat.autograd_dispatch import backward_pass_id
+from geartrain.common.usercode.stack_frames import is_geartrain_file, is_user_file
+from geartrain.perf.trace.script_activity import CommCallSite, SourceLine
+
+_TORCH_FOLDER = Path(torch.__file__).resolve().parent
+_PACKAGE_FOLDERS = [Path(sysconfig.get_path(name)).resolve() for name in ("purelib", "platlib")]
+_ORIGIN_BY_MODULE = {
+    "torch.distributed.fsdp": "fsdp",
+    "torch.distributed.tensor": "tensor_parallel",
+    "torch.distributed.pipelining": "pipeline",
+    "torch.autograd.function": "tensor_parallel",  # a custom function that exchanges activations
+    "torch.autograd.graph": "gradient_hook",
+}
+
+_FileKind = Literal["user", "package", "python", "import", "torch", "module_call", "geartrain", "launcher"]
+
+
+@cache
+def _classify_file(filename: str) -> _FileKind:
+    if filename.startswith("<"):
+        return "import" if "importlib" in filename else "python"
+    if is_user_file(filename):
+        return "user"
+    path = Path(filename).resolve()
+    if is_geartrain_file(filename):
+        return "launcher" if path.name == "main_module.py" else "geartrain"
+    if path.is_relative_to(_TORCH_FOLDER):
+        return "module_call" if path == _TORCH_FOLDER / "nn" / "modules" / "module.py" else "torch"
+    return "package" if any(map(path.is_relative_to, _PACKAGE_FOLDERS)) else "python"
+
+
+def current_script_line(*, outside_model: bool = False) -> SourceLine | None:
+    """Return the innermost line of user code on the stack or, without any, that of an installed training framework.
+
+    Args:
+        outside_model: Skip the code inside `nn.Module` calls, so that training and evaluation get different lines.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    user_frame = package_frame = None
+    while frame is not None and (kind := _classify_file(frame.f_code.co_filename)) != "launcher":
+        if kind == "user":
+            user_frame = user_frame or frame
+            if not outside_model:
+                break
+        elif kind == "package":
+            package_frame = package_frame or frame
+        elif kind == "module_call" and outside_model:
+            user_frame = package_frame = None
+        frame = frame.f_back
+    chosen = user_frame or package_frame
+    return None if chosen is None else (chosen.f_code.co_filename, chosen.f_lineno or 0)
+
+
+def runs_script_code(frame: FrameType | None) -> bool:
+    """Return whether `frame` is the script or a library that it called, and not PyTorch, geartrain or an import."""
+    reached_script = False
+    while frame is not None and (kind := _classify_file(frame.f_code.co_filename)) != "launcher":
+        if kind == "import" or (not reached_script and kind in ("torch", "module_call", "geartrain")):
+            return False
+        reached_script = reached_script or kind == "user" or frame.f_globals.get("__name__") == "__main__"
+        frame = frame.f_back
+    return reached_script
+
+
+def current_comm_call_site() -> CommCallSite:
+    """Describe the code that is starting a communication operation in this thread."""
+    frame: FrameType | None = sys._getframe(1)
+    origin = None
+    while frame is not None and origin is None:
+        origin, frame = _origin_of_module(str(frame.f_globals.get("__name__"))), frame.f_back
+    return CommCallSite(current_script_line(), origin or "script", backward_pass_id())
+
+
+@cache
+def _origin_of_module(name: str) -> str | None:
+    return next((origin for prefix, origin in _ORIGIN_BY_MODULE.items() if f"{name}.".startswith(f"{prefix}.")), None)
