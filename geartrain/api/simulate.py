@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.api import user_args
-from geartrain.api.run import LOCAL_CLUSTER_NAME
 from geartrain.api.run_config import DEFAULT_COMPUTE_MODEL, resolve_compute_model
 from geartrain.api.user_args import ClusterLike
 from geartrain.api.user_script_result import ScriptRun, check_script
@@ -20,7 +19,8 @@ def simulate(
     script: str | Path,
     args: Sequence[object] = (),
     *,
-    cluster: ClusterLike = LOCAL_CLUSTER_NAME,
+    cluster: ClusterLike | None = None,
+    gpu: str | None = None,
     workers: int = 4,
     compute: str | ComputeModel = DEFAULT_COMPUTE_MODEL,
     module: bool = False,
@@ -29,6 +29,8 @@ def simulate(
     repeatable: bool = False,
     fake_cuda: bool = True,
     steps: int | None = None,
+    shapes_only: bool = False,
+    share_ranks: bool = True,
 ) -> ScriptRun:
     """Run a torchrun script on a simulated cluster and report where its time goes.
 
@@ -36,6 +38,7 @@ def simulate(
         script: A Python file, run unchanged on every rank. Tensors are real; only time is simulated.
         args: The script's command-line arguments.
         cluster, compute: See `geartrain.Run`. `compute="measured"` is not supported for scripts.
+        gpu: Instead of `cluster`, typical servers of this GPU, such as "h100". Default for both: this machine.
         workers: Number of ranks.
         module: Treat `script` as a module name, like `python -m`.
         real_clock: Let the script see real time instead of virtual time.
@@ -43,7 +46,11 @@ def simulate(
         repeatable: Give the same times in every run: leave out the CPU time of data loaders and Python code, which is
             measured on this machine, and let `seed` default to 0.
         fake_cuda: Give the script the cluster's GPUs, backed by the CPU. The host's GPUs are never used.
-        steps: Stop the script after this many optimizer steps. Default: run it to its end.
+        steps: Stop the script after this many optimizer steps. Default: run it to its end, or for 3 steps if
+            `shapes_only` is set.
+        shapes_only: Give large tensors no data, to get the step time and memory of a job that this machine cannot
+            hold. Losses and other computed values are then placeholders.
+        share_ranks: With `shapes_only`, run one process for each class of equivalent ranks.
 
     Raises:
         ScriptError: If the script cannot be simulated.
@@ -55,7 +62,8 @@ def simulate(
     with use_argument_names_in_errors():
         ranks = user_args.require_int("workers", workers)
         check_script(script, ranks, module=module, simulated=True)
-        resolved_cluster, compute_model = user_args.resolve_cluster(cluster), resolve_compute_model(compute)
+        resolved_cluster = user_args.resolve_cluster_or_gpu(cluster, gpu, ranks)
+        compute_model = resolve_compute_model(compute)
         record = simulate_script(
             str(script),
             [str(arg) for arg in args],
@@ -67,6 +75,8 @@ def simulate(
             measure_host=not repeatable,
             module=module,
             fake_cuda=fake_cuda,
+            shapes_only=shapes_only,
+            share_ranks=share_ranks,
             steps=None if steps is None else user_args.require_int("steps", steps),
         )
         return ScriptRun(record, compute_model.report() + compute_model.cluster_notes(resolved_cluster))

@@ -16,7 +16,8 @@ from geartrain.models.tasks import get_task
 from geartrain.models.tracing.traceable_model import Model, trace_model
 from geartrain.models.user_model import as_model
 from geartrain.models.workload_options import WorkloadOptions
-from geartrain.perf.cluster import Cluster, load_cluster, resolve_gpu_name
+from geartrain.perf.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
+from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import parse, parse_list
 from geartrain.training.core.strategy import Strategy
@@ -129,6 +130,13 @@ def resolve_gpus(value: str | Iterable[str], cluster: object = None) -> list[str
         )
     names = value.split(",") if isinstance(value, str) else _as_nonempty_list("gpu", value, "GPU names")
     return list(dict.fromkeys(resolve_gpu_name(str(name).strip()) for name in names))
+
+
+def resolve_cluster_or_gpu(cluster: ClusterLike | None, gpu: str | None, ranks: int) -> Cluster:
+    """Return the given cluster, typical servers for `ranks` GPUs of one type, or else this machine."""
+    if gpu is None:
+        return resolve_cluster(LOCAL_CLUSTER_NAME if cluster is None else cluster)
+    return typical_cluster(resolve_gpus([gpu], cluster)[0], ranks)
 
 
 def resolve_worker_counts(value: int | Iterable[int]) -> list[int]:

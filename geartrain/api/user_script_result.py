@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.analysis.diagnosis.results import StepDiagnosis
+from geartrain.analysis.predict.memory import RankMemory
+from geartrain.analysis.report import script_memory
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page, wrap_text
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, ScriptError
@@ -62,13 +64,20 @@ class ScriptRun(Result):
         """The seconds until the last rank finished, in virtual time if the run was simulated."""
         return max((rank.total.time for rank in self.time_breakdown.ranks), default=0.0)
 
+    @property
+    def memory(self) -> RankMemory | None:
+        """The peak memory of the fullest simulated GPU, by category, and whether it fits. None if no GPU was used."""
+        return script_memory.fullest_gpu(self.record)
+
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
         diagnosis, record = self.diagnosis, self.record
         yield Paragraph(wrap_text(diagnosis.format_headline(self.time)), "bold")
         yield Paragraph(self._describe_run(), label="Run")
+        yield from script_memory.describe_memory(record)
         yield from diagnosis.straggler_paragraphs()
         yield from diagnosis.cause_paragraphs(self.time, details)
+        yield from script_memory.describe_shapes_only(record)
         if details:
             yield summary_table(self.summary)
         for rank, cause in record.lost.items():
@@ -81,7 +90,7 @@ class ScriptRun(Result):
             yield Paragraph(note if "\n" in note else wrap_text(note), "dim")
 
     def _describe_run(self) -> str:
-        diagnosis, num_ranks = self.diagnosis, len(self.record.logs)
+        diagnosis, num_ranks = self.diagnosis, self.record.world_size
         ranks = f"{num_ranks} {self.record.engine} rank{'' if num_ranks == 1 else 's'}"
         if diagnosis.step_time is None:
             return f"{ranks}; a step time needs at least 2 optimizer steps"
@@ -100,7 +109,13 @@ class ScriptRun(Result):
         restarts = [asdict(restart) for restart in self.record.restarts]
         lost_work = sum(restart.lost_work for restart in self.record.restarts)
         diagnostics = {"findings": self.record.findings, "notes": self.record.notes}
-        return {**self.summary, "restarts": restarts, "lost_work": lost_work, **diagnostics}
+        return {
+            **self.summary,
+            "restarts": restarts,
+            "lost_work": lost_work,
+            **diagnostics,
+            **script_memory.memory_and_shapes_json(self.record),
+        }
 
     def records(self) -> list[dict[str, Any]]:
         """Return one summary dict per rank."""

@@ -269,6 +269,7 @@ def compare(
     epilog=(
         "Examples:\n\n"
         "geartrain simulate --cluster ethernet-10g --ranks 8 train.py --epochs 2\n\n"
+        "geartrain simulate --shapes-only --gpu h100 --ranks 128 train.py\n\n"
         "geartrain simulate --ranks 4 --trace run.json.gz train.py"
     ),
 )
@@ -276,9 +277,26 @@ def simulate(
     script: ScriptPathArgument,
     args: ScriptArguments = None,
     cluster: Annotated[
-        str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file.")
-    ] = "local",
+        str | None,
+        typer.Option(
+            metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file. Default: local."
+        ),
+    ] = None,
+    gpu: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Instead of --cluster: typical servers of this GPU, like h100.")
+    ] = None,
     ranks: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
+    shapes_only: Annotated[
+        bool, typer.Option("--shapes-only", help="Full size: large tensors hold no data. Runs 3 steps by default.")
+    ] = False,
+    share_ranks: Annotated[
+        bool,
+        typer.Option(
+            "--share-ranks/--no-share-ranks",
+            help="With --shapes-only, equivalent ranks share a process.",
+            show_default=False,
+        ),
+    ] = True,
     steps: Annotated[int | None, typer.Option(metavar="N", help="Stop the script after N optimizer steps.")] = None,
     trace: TraceFileFlag = None,
     overwrite: OverwriteFlag = False,
@@ -329,6 +347,9 @@ def simulate(
             seed=seed,
             module=module,
             fake_cuda=fake_cuda,
+            shapes_only=shapes_only,
+            share_ranks=share_ranks,
+            gpu=gpu,
             steps=steps,
             trace=trace,
             overwrite=overwrite,

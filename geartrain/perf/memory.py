@@ -51,6 +51,20 @@ def gpu_memory_overhead(device: Device, activations: int, num_process_groups: in
     return _nonzero_categories(**overhead)
 
 
+def allocator_cache_bytes(category_peaks: Mapping[str, int], at_peak: Mapping[str, int]) -> int:
+    """Return the freed memory that PyTorch's caching allocator holds at the peak of a step.
+
+    Activations, gradients and communication buffers differ in size or stream, so they seldom reuse each other's
+    blocks. The optimizer's temporaries do.
+
+    Args:
+        category_peaks: The most bytes that each category takes at any time.
+        at_peak: Bytes per category when their sum is highest.
+    """
+    reserved = sum(nbytes for category, nbytes in category_peaks.items() if category != "temporaries")
+    return max(0, reserved - total_bytes(at_peak))
+
+
 def usable_memory(device: Device, num_process_groups: int = 1) -> int:
     """Return a safe limit on the tensor bytes of a device, leaving room for its non-tensor memory overhead."""
     return device.memory - total_bytes(gpu_memory_overhead(device, device.memory, num_process_groups))

@@ -93,7 +93,7 @@ def _collective_cost_model(run: RecordedRun) -> _CollectiveSeconds:
     """Return a function from (type, ranks, bytes) to a collective's time. Only the ratios of its results are used."""
     if run.record.cluster is None:
         return lambda _kind, _ranks, nbytes: _LATENCY_BOUND_BYTES + nbytes
-    placement = Placement(run.record.cluster, len(run.record.logs))
+    placement = Placement(run.record.cluster, run.record.world_size)
 
     @functools.cache
     def collective_seconds(kind: str, ranks: tuple[int, ...], nbytes: int) -> float:

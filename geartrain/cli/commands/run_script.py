@@ -22,7 +22,8 @@ def simulate(
     script: str,
     args: Sequence[str],
     *,
-    cluster: str,
+    cluster: str | None,
+    gpu: str | None,
     ranks: int,
     compute: str,
     real_clock: bool,
@@ -30,6 +31,8 @@ def simulate(
     module: bool,
     repeatable: bool,
     fake_cuda: bool,
+    shapes_only: bool,
+    share_ranks: bool,
     steps: int | None,
     trace: Path | None,
     overwrite: bool,
@@ -39,14 +42,14 @@ def simulate(
     """Run a script in virtual time, print a summary, and return the exit code."""
     check_script(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
     from geartrain.cli.import_torch import load_torch
-    from geartrain.perf.cluster import load_cluster
     from geartrain.perf.compute.parsing import parse_compute
 
     load_torch()
+    from geartrain.api.user_args import resolve_cluster_or_gpu
     from geartrain.engines.simulated.user_scripts.run import simulate_script
     from geartrain.perf.graph.framework_compute import with_eager_timing
 
-    resolved_cluster, compute_model = load_cluster(cluster), parse_compute(compute)
+    resolved_cluster, compute_model = resolve_cluster_or_gpu(cluster, gpu, ranks), parse_compute(compute)
 
     def run() -> RunRecord:
         return simulate_script(
@@ -60,6 +63,8 @@ def simulate(
             measure_host=not repeatable,
             module=module,
             fake_cuda=fake_cuda,
+            shapes_only=shapes_only,
+            share_ranks=share_ranks,
             steps=steps,
         )
 

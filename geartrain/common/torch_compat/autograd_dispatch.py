@@ -16,7 +16,8 @@ from torch._ops import OpOverload as OpOverload
 from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.autograd.function import BackwardCFunction
 from torch.profiler import ProfilerActivity, profile
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass
+from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
 
 from geartrain.common.torch_compat.compiler import disable_compile
@@ -125,6 +126,26 @@ def in_backward() -> bool:
 def backward_pass_id() -> int:
     """Return a number that identifies the running call to `backward`, or -1 outside of one."""
     return torch._C._current_graph_task_id()
+
+
+def next_autograd_node_number() -> int:
+    """Return the sequence number that this thread's next autograd node will get."""
+    return int(torch.autograd._get_sequence_nr())
+
+
+def running_autograd_node_number() -> int:
+    """Return the sequence number of the autograd node that this thread is running, or -1 outside backward."""
+    node = torch._C._current_autograd_node()
+    return -1 if node is None else int(node._sequence_nr())
+
+
+def tensor_storages(tensor: Tensor) -> list[Any]:
+    """Return the storages behind a tensor, looking inside subclasses such as DTensor. A sparse tensor has none."""
+    if type(tensor) is not Tensor and is_traceable_wrapper_subclass(tensor):
+        inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+        return [storage for value in inner if isinstance(value, Tensor) for storage in tensor_storages(value)]
+    with without_subclass_overrides():
+        return [torch._C.TensorBase.untyped_storage(tensor)] if tensor.layout is torch.strided else []
 
 
 def is_composite_op(name: str) -> bool:

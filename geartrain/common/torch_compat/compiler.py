@@ -94,6 +94,29 @@ def compiler_patches(
     }
 
 
+def compiled_call_patches(run_region: Callable[[Callable[[], Any]], Any]) -> dict[str, ModulePatch]:
+    """Return the patch that makes each call of an Inductor-compiled function or module go through `run_region`."""
+
+    def patch(module: Any) -> None:
+        decorate = module.OptimizeContext.__call__
+
+        def decorate_and_observe(context: Any, target: Any) -> Any:
+            compiled = decorate(context, target)
+            if not isinstance(compiled, FunctionType) or context.compiler_config is None:
+                return compiled
+
+            def call(*args: Any, **kwargs: Any) -> Any:
+                return run_region(functools.partial(compiled, *args, **kwargs))
+
+            observed: Any = functools.wraps(compiled)(call)
+            observed._torchdynamo_wrapper_id = id(observed)  # so that an enclosing region unwraps it
+            return observed
+
+        module.OptimizeContext.__call__ = decorate_and_observe
+
+    return {"torch._dynamo.eval_frame": patch}
+
+
 def _patch_compile_context(context: Callable[[], AbstractContextManager[None]]) -> ModulePatch:
     """Return a patch that compiles inside `context` with dispatch modes disabled.
 

@@ -34,11 +34,10 @@ _UNSHARED_LOCALS_REFCOUNT = 3
 """Reference count of an `f_locals` dict that only its frame and the inspecting code hold."""
 _STACK_WALK_STOP_FUNCTIONS: set[CodeType] = set()
 _USER_PACKAGE_DIRS: list[str] = []
-_LIBRARY_DIRS = (
-    _PACKAGE_DIR,
-    str(Path(torch.__file__ or "").resolve().parent) + os.sep,
-    *(str(Path(sysconfig.get_path(name)).resolve()) + os.sep for name in ("stdlib", "purelib", "platlib")),
-)
+_TORCH_DIR = str(Path(torch.__file__ or "").resolve().parent) + os.sep
+_STDLIB_DIR = str(Path(sysconfig.get_path("stdlib")).resolve()) + os.sep
+_SITE_PACKAGES_DIRS = tuple(str(Path(sysconfig.get_path(name)).resolve()) + os.sep for name in ("purelib", "platlib"))
+_LIBRARY_DIRS = (_PACKAGE_DIR, _TORCH_DIR, _STDLIB_DIR, *_SITE_PACKAGES_DIRS)
 
 
 @lru_cache(maxsize=4096)
@@ -79,6 +78,21 @@ def user_stack(frame: FrameType | None) -> Sequence[SourceLocation]:
         locations.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
         frame = frame.f_back
     return _filter_user_locations(locations[::-1])
+
+
+@lru_cache(maxsize=4096)
+def _is_model_file(filename: str) -> bool:
+    name = _resolve_filename(filename)
+    return is_user_file(name) or (
+        name.startswith(_SITE_PACKAGES_DIRS) and not name.startswith((_PACKAGE_DIR, _TORCH_DIR))
+    )
+
+
+def innermost_model_location(frame: FrameType) -> SourceLocation:
+    """Return the innermost location in user code or in an installed package other than PyTorch and geartrain."""
+    while frame.f_back is not None and not _is_model_file(frame.f_code.co_filename):
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
 
 
 def integer_locals_in_user_frames(frame: FrameType | None, max_count: int = 32) -> dict[str, int]:

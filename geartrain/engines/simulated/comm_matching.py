@@ -135,7 +135,8 @@ class PendingCollective:
 
     def missing_ranks(self) -> list[int]:
         """Return the global ranks that have not entered the collective."""
-        return [rank for rank, call in zip(self.group_state.ranks, self.calls, strict=True) if call is None]
+        group = self.group_state
+        return [rank for index, rank in enumerate(group.ranks) if self.calls[index] is None and group.is_running(index)]
 
     def _describe(self) -> str:
         text = (
@@ -187,6 +188,7 @@ class SimulatedGroupState:
 
     def __init__(self, fabric: Fabric, name: str, ranks: tuple[int, ...]) -> None:
         self.fabric, self.name, self.ranks, self.size = fabric, name, ranks, len(ranks)
+        self.num_running = self.size
         self.pending_collectives: dict[int, PendingCollective] = {}
         self.gpu_owners: dict[tuple[int, int, int], int] = {}  # rank by (NCCL communicator, node, GPU index)
         self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
@@ -198,11 +200,15 @@ class SimulatedGroupState:
         self._lost_ranks: set[int] = set()
         self.created = SimEvent(self._describe)
 
+    def is_running(self, group_rank: int) -> bool:
+        """Return whether a member runs the program itself, rather than being represented by another rank."""
+        return True
+
     def join(self, group_rank: int) -> SimEvent:
         """Record that a rank created the group. Return the event that fires once all ranks have."""
         self._joined.add(group_rank)
         scheduler = self.fabric.scheduler
-        if len(self._joined) == self.size:
+        if len(self._joined) == self.num_running:
             # deferred, so that ranks resume in rank order
             scheduler.call_at(scheduler.now, lambda: scheduler.fire_event(self.created))
         return self.created
@@ -236,15 +242,21 @@ class SimulatedGroupState:
         collective.entrants.append(group_rank)
         if self._lost_ranks:
             self._fail_event(collective.done)
-        if len(collective.ops) == self.size:
+        if len(collective.ops) == self.num_running:
             del self.pending_collectives[sequence]
-            if call.kind == "all_to_all":
-                self._update_all_to_all_load(collective, group_rank)
-            elif call.kind == "all_gather" or any(item.inputs[0].is_sparse for item in call.items if item.inputs):
-                self._update_gather_load(collective)
+            self._on_last_entry(collective, group_rank)
             last_entry_time = max(op.posted for op in collective.ops)
             self.fabric.scheduler.call_at(last_entry_time, lambda: self._on_all_entered(collective))
         return collective
+
+    def _on_last_entry(self, collective: PendingCollective, group_rank: int) -> None:
+        """Update a collective's network load, now that the sizes of all ranks are known."""
+        call = collective.calls[group_rank]
+        assert call is not None, "this rank has just entered"
+        if call.kind == "all_to_all":
+            self._update_all_to_all_load(collective, group_rank)
+        elif call.kind == "all_gather" or any(item.inputs[0].is_sparse for item in call.items if item.inputs):
+            self._update_gather_load(collective)
 
     def _on_all_entered(self, collective: PendingCollective) -> None:
         """Queue a collective at the virtual time at which its last rank entered."""
@@ -271,9 +283,7 @@ class SimulatedGroupState:
 
         def transfer() -> None:
             if load.max_link_bytes > 0.0:
-                scheduler.network.start(
-                    scheduler.now, 1.0, load.bytes_by_link, lambda now: self._end_collective(collective)
-                )
+                self._start_collective_flow(collective, lambda now: self._end_collective(collective))
             else:
                 self._end_collective(collective)
 
@@ -282,13 +292,19 @@ class SimulatedGroupState:
         else:
             transfer()
 
+    def _start_collective_flow(self, collective: PendingCollective, on_done: Callable[[float], None]) -> None:
+        self.fabric.network.start(self.fabric.scheduler.now, 1.0, collective.load.bytes_by_link, on_done)
+
+    def _write_outputs(self, collective: PendingCollective, calls: Sequence[CollectiveCall]) -> None:
+        collective_results.apply_collective(calls)
+
     def _end_collective(self, collective: PendingCollective) -> None:
         scheduler = self.fabric.scheduler
         if collective.done.error is not None:
             self._running.popleft()
             return
         calls = [call for call in collective.calls if call is not None]
-        collective_results.apply_collective(calls)
+        self._write_outputs(collective, calls)
         for call in calls:
             if call.deliver_outputs is not None:
                 call.items = []  # release the borrowed tensors; the collective may outlive them
@@ -320,14 +336,18 @@ class SimulatedGroupState:
         """Validate the split sizes of an all-to-all, and recompute its bytes per network link if they are uneven."""
         calls = [call for call in collective.calls if call is not None]
         self._check_split_sizes(collective, calls, last_rank)
-        split_bytes = [
-            [sum(item.inputs[receiver].nbytes for item in call.items) for receiver in range(self.size)]
-            for call in calls
-        ]
+        split_bytes = self._all_to_all_split_bytes(calls)
         if len({split for row in split_bytes for split in row}) > 1:
             collective.load = self.fabric.uneven_all_to_all_load(self.ranks, split_bytes)
             for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
                 op.nbytes, op.messages = collective.load.traffic_by_rank[group_rank]
+
+    def _all_to_all_split_bytes(self, calls: Sequence[CollectiveCall]) -> list[list[int]]:
+        """Return the bytes that each of `calls` sends to each group rank."""
+        return [
+            [sum(item.inputs[receiver].nbytes for item in call.items) for receiver in range(self.size)]
+            for call in calls
+        ]
 
     def _check_split_sizes(self, collective: PendingCollective, calls: list[CollectiveCall], last_rank: int) -> None:
         for receiver, call in enumerate(calls):
@@ -414,12 +434,16 @@ class SimulatedGroupState:
                 self._transfer_next_message(queue)
 
         def start_flow() -> None:
-            scheduler.network.start(scheduler.now, float(send.op.size), route.links, on_sent)
+            self._start_message_flow(self.ranks[send.group_rank], self.ranks[recv.group_rank], send.op.size, on_sent)
 
         if route.send_overhead > 0.0:
             scheduler.call_at(scheduler.now + route.send_overhead, start_flow)
         else:
             start_flow()
+
+    def _start_message_flow(self, source: int, target: int, size: int, on_done: Callable[[float], None]) -> None:
+        links = self.fabric.placement.route(source, target).links
+        self.fabric.network.start(self.fabric.scheduler.now, float(size), links, on_done)
 
     # --- lost ranks -------------------------------------------------------------------------------------------------
 

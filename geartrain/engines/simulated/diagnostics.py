@@ -17,6 +17,7 @@ from geartrain.engines.simulated.comm_matching import (
 from geartrain.engines.simulated.desync_detector import format_findings
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.fake_cuda import unsupported
+from geartrain.engines.simulated.script_memory.host_memory_guard import SHAPES_ONLY_ADVICE
 from geartrain.engines.simulated.simulation_state import Fabric, format_ranks
 
 
@@ -249,6 +250,8 @@ def suggest_fix(error: BaseException) -> str:
             "  simulations do not use the host's GPUs\n"
             "  change:  leave out --no-fake-cuda, and the script has the cluster's GPUs, computed on the CPU"
         )
+    if "DefaultCPUAllocator" in text:
+        return f"  this machine has too little memory for the script's tensors\n  change:  {SHAPES_ONLY_ADVICE}"
     return unsupported.suggest_workaround(f"{type(error).__name__}: {text}")
 
 

@@ -221,7 +221,8 @@ def make_group(fabric: Fabric, name: str, ranks: tuple[int, ...], group_rank: in
     """Return one rank's handle to the group with this name and these global ranks."""
     group_state = fabric.shared_objects(SimulatedGroupState).get((name, ranks))
     if group_state is None:
-        group_state = fabric.shared_objects(SimulatedGroupState)[name, ranks] = SimulatedGroupState(fabric, name, ranks)
+        make_state = fabric.make_group_state or SimulatedGroupState
+        group_state = fabric.shared_objects(SimulatedGroupState)[name, ranks] = make_state(fabric, name, ranks)
     return SimulatedGroup(group_state, group_rank)
 
 

@@ -262,13 +262,15 @@ def _build_run_record(fabric: Fabric, wall: float, interrupted: str | None) -> R
         fabric.ranks[rank].log.end = main.now
     return RunRecord(
         engine="simulated",
-        logs=[state.log for state in fabric.ranks],
+        logs=[state.log for state in fabric.ranks if state.rank in fabric.running_ranks],
         results=[main_threads[state.rank].result if state.rank in main_threads else None for state in fabric.ranks],
         wall=wall,
         virtual=True,
         interrupted=interrupted,
         link_bytes=fabric.link_bytes(),
         findings=list(fabric.findings()),
+        gpu_memory=dict(sorted(fabric.gpu_memory.items())),
+        placeholder_uses=list(dict.fromkeys(fabric.placeholder_uses)),
         lost=dict(fabric.lost_ranks),
         incidents=list_fault_events(
             fabric.fault_schedule, fabric.placement, max(state.log.end for state in fabric.ranks)

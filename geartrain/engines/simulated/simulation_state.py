@@ -18,6 +18,7 @@ from geartrain.perf.comm.transfer_times import route_collective
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_compute import communication_timing
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
+from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
 
 _T = TypeVar("_T")
 
@@ -101,6 +102,10 @@ class Fabric:
         self.network = FluidNetwork([link.capacity * self.collective_efficiency for link in placement.links])
         self.scheduler = Scheduler(self.network, explain)
         self.ranks: list[RankState] = []
+        self.running_ranks: Sequence[int] = range(placement.num_ranks)  # fewer if equivalent ranks share a process
+        self.make_group_state: Callable[[Fabric, str, tuple[int, ...]], Any] | None = None  # replaces the default
+        self.gpu_memory: dict[int, PeakGpuMemory] = {}
+        self.placeholder_uses: list[PlaceholderUse] = []
         self.num_messages = 0
         self.fault_schedule: FaultSchedule  # set once the seed is known
         self.elastic = False  # whether workers may leave and join during the run

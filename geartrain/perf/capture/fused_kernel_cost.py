@@ -10,13 +10,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from torch import Tensor
+from torch import Tag, Tensor
 
 from geartrain.common.torch_compat.compiler import KernelParameter
-from geartrain.perf.capture.op_cost import dtype_key
+from geartrain.perf.capture.op_cost import dtype_key, has_cost_formula
 from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.kernel_classification import kernel_class
 
 FUSED_OP_NAME = "compiled.fused"
+_FUSIBLE_CLASSES = ("elementwise", "normalisation", "reduction", "copy", "concatenation")
+_LIBRARY_KERNELS = ("sort", "topk", "histc")
+
+
+def is_fusible(op: Any) -> bool:
+    """Return whether Inductor generates the kernel of an operator, and so can fuse it, instead of calling a library."""
+    needs_values = Tag.dynamic_output_shape in op.tags or Tag.data_dependent_output in op.tags
+    is_generated = op.namespace == "aten" and op.overloadpacket.__name__ not in _LIBRARY_KERNELS and not needs_values
+    has_result = bool(op._schema.returns)
+    return is_generated and has_result and has_cost_formula(op) and kernel_class(str(op)) in _FUSIBLE_CLASSES
 
 
 def fused_kernel_cost(parameters: Sequence[KernelParameter], arguments: Sequence[Any]) -> OpCost:

@@ -147,12 +147,18 @@ def has_cost_formula(func: Any) -> bool:
     return known and func.namespace == "aten"
 
 
-def _iter_tensors(value: Any) -> Iterator[Tensor]:
+def is_zero_cost(func: Any) -> bool:
+    """Return whether an operator launches no kernel, like a view."""
+    return _get_op_info(func).is_zero_cost
+
+
+def iter_tensors(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors in nested lists and tuples."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _iter_tensors(item)
+            yield from iter_tensors(item)
 
 
 def _stored_numel(tensor: Tensor) -> int:
@@ -171,9 +177,9 @@ def stored_bytes(tensors: Iterable[Tensor]) -> int:
 
 def _memory_traffic_bytes(op: _OpInfo, named_args: Mapping[str, Any], out: Sequence[Tensor]) -> int:
     """Return the bytes that an operator reads plus those it writes."""
-    mutated = [t for name, value in named_args.items() if name in op.mutated_args for t in _iter_tensors(value)]
+    mutated = [t for name, value in named_args.items() if name in op.mutated_args for t in iter_tensors(value)]
     fresh = [t for t in out if not any(t is other for other in mutated)]
-    read = [t for name, value in named_args.items() if name not in op.mutated_args for t in _iter_tensors(value)]
+    read = [t for name, value in named_args.items() if name not in op.mutated_args for t in iter_tensors(value)]
     if op.base_name in _SCATTER_OPS:
         # Only the indexed elements of the destination are read and written.
         touched = max((t.numel() for t in read), default=0) * mutated[0].element_size()
@@ -183,7 +189,7 @@ def _memory_traffic_bytes(op: _OpInfo, named_args: Mapping[str, Any], out: Seque
     if op.base_name in _EMBEDDING_BAG_OPS:  # the rows of the table that are looked up, and their sums
         return stored_bytes(read[1:]) + _lookup_numel(read) * read[0].element_size() + stored_bytes(fresh)
     if op.base_name == "all_gather_copy_in":  # writes only this rank's slice of the output
-        return 2 * stored_bytes(_iter_tensors(named_args["all_gather_inputs"]))
+        return 2 * stored_bytes(iter_tensors(named_args["all_gather_inputs"]))
     if op.base_name in _TENSOR_FACTORY_OPS:
         read = []
     # Arguments called `out` are overwritten, others that change are updated.
@@ -214,10 +220,10 @@ def _nested_matmul_flop(op: _OpInfo, args: Sequence[Any]) -> float:
 def _count_flop(
     op: _OpInfo, args: Sequence[Any], kwargs: Mapping[str, Any], named_args: Mapping[str, Any], out: Any
 ) -> float:
-    if op.base_name in _NESTED_MATMULS and any(t.is_nested for t in _iter_tensors(args)):
+    if op.base_name in _NESTED_MATMULS and any(t.is_nested for t in iter_tensors(args)):
         return _nested_matmul_flop(op, args)
     if op.flop_formula is not None:
-        density = math.prod(_stored_numel(t) / max(t.numel(), 1) for t in _iter_tensors(args) if t.is_sparse)
+        density = math.prod(_stored_numel(t) / max(t.numel(), 1) for t in iter_tensors(args) if t.is_sparse)
         operands = args[:-1] if op.name.endswith((".dtype", ".dtype_out")) else args  # formulas take no `out_dtype`
         return density * float(op.flop_formula(*operands, **kwargs, out_val=out))
     if op.base_name == "_grouped_mm":  # each row or column is multiplied with the matrix of one group
@@ -228,13 +234,13 @@ def _count_flop(
     if op.base_name in _DATA_MOVEMENT_OPS:
         return 0.0
     if op.base_name in _EMBEDDING_BAG_OPS:
-        return float(_lookup_numel([t for value in named_args.values() for t in _iter_tensors(value)]))
+        return float(_lookup_numel([t for value in named_args.values() for t in iter_tensors(value)]))
     if op.base_name.startswith("_foreach") or op.base_name.startswith("_fused"):
-        return float(sum(t.numel() for t in _iter_tensors(next(iter(named_args.values()), ()))))
+        return float(sum(t.numel() for t in iter_tensors(next(iter(named_args.values()), ()))))
     sizes = (
         _stored_numel(t) if t.is_sparse else t.numel()
         for value in (*named_args.values(), out)
-        for t in _iter_tensors(value)
+        for t in iter_tensors(value)
     )
     return float(max(sizes, default=0))
 
@@ -266,8 +272,8 @@ def estimate_op_cost(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] |
         return ZERO_COST  # a scalar `ones_like` is the seed gradient of backward
     kwargs = kwargs or {}
     named_args = dict(zip(op.argument_names, args, strict=False)) | dict(kwargs)
-    inputs = [t for value in named_args.values() for t in _iter_tensors(value)]
-    outputs = list(_iter_tensors(out))
+    inputs = [t for value in named_args.values() for t in iter_tensors(value)]
+    outputs = list(iter_tensors(out))
     tensors = [*inputs, *outputs]
     return OpCost(
         name=op.name,

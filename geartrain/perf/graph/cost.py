@@ -20,7 +20,7 @@ from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_w
 from geartrain.perf.graph.pipeline_network import PipelineNetwork, has_unequal_pipelines, pipeline_ranks
 from geartrain.perf.graph.scheduler import DeviceTimer, schedule
 from geartrain.perf.layout import MeshAxes, ParallelLayout
-from geartrain.perf.memory import total_bytes
+from geartrain.perf.memory import allocator_cache_bytes, total_bytes
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.workload.spec import Workload
 
@@ -181,13 +181,7 @@ def _schedule_step(
 
 
 def _allocator_cache_bytes(graph: StepGraph) -> int:
-    """Return the freed memory that PyTorch's caching allocator holds at the peak of a step.
-
-    Activations, gradients and communication buffers differ in size or stream, so they seldom reuse each other's
-    blocks. The optimizer's temporaries do.
-    """
-    reserved = sum(nbytes for category, nbytes in graph.nodes.category_peaks.items() if category != "temporaries")
-    return max(0, reserved - total_bytes(graph.nodes.memory.peak))
+    return allocator_cache_bytes(graph.nodes.category_peaks, graph.nodes.memory.peak)
 
 
 def _compute_seconds(work: tuple[StepGraph, DeviceTimer]) -> float:

@@ -12,6 +12,7 @@ from typing import Any
 from geartrain.common.units import format_time
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.script_activity import ScriptActivity
+from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
 
 OpKey = tuple[Any, ...]
 """Identifier of a transfer or collective, equal on all participating ranks.
@@ -167,6 +168,9 @@ class RunRecord:
         restarts: Restarts in order.
         notes: Caveats about the run, e.g. the use of fake CUDA devices.
         cluster: The cluster on which a script was simulated.
+        gpu_memory: Peak memory of each rank of a script that used a simulated GPU.
+        equivalent_ranks: In a shapes-only run, the ranks that each running rank stands for. Only those have a log.
+        placeholder_uses: In a shapes-only run, the lines at which made-up values affected the script.
     """
 
     engine: str
@@ -184,3 +188,11 @@ class RunRecord:
     restarts: list[Restart] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     cluster: Cluster | None = None
+    gpu_memory: dict[int, PeakGpuMemory] = field(default_factory=dict)
+    equivalent_ranks: dict[int, list[int]] = field(default_factory=dict)
+    placeholder_uses: list[PlaceholderUse] = field(default_factory=list)
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks, including those that an equivalent rank stood for."""
+        return sum(map(len, self.equivalent_ranks.values())) or len(self.logs)

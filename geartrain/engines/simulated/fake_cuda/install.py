@@ -31,7 +31,7 @@ from geartrain.engines.simulated.fake_cuda.fallbacks.registry import install_lib
 from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec
 from geartrain.engines.simulated.fake_cuda.graphs.api import install_cuda_graphs
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
-from geartrain.engines.simulated.fake_cuda.kernels import FakeCudaKernels, OpCallback
+from geartrain.engines.simulated.fake_cuda.kernels import FakeCudaKernels, KernelWrappers, OpCallback
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
 from geartrain.engines.simulated.fake_cuda.rng import FakeCudaGenerators
 from geartrain.engines.simulated.fake_cuda.sparse import SparseKernels
@@ -41,10 +41,10 @@ _cpu_view_fns: list[Callable[[Tensor], Tensor]] = []
 
 
 class FakeCudaReport:
-    """End-of-run notice that says which GPU was simulated."""
+    """Handle to the installed fake GPUs. As a string, it is the notice that says which GPU was simulated."""
 
-    def __init__(self, driver: FakeCudaDriver) -> None:
-        self._driver = driver
+    def __init__(self, driver: FakeCudaDriver, memory: FakeCudaMemory, kernel_wrappers: KernelWrappers) -> None:
+        self._driver, self.memory, self.kernel_wrappers = driver, memory, kernel_wrappers
 
     @property
     def gpu_used(self) -> bool:
@@ -88,6 +88,7 @@ def install(
     hide_host_gpus()
     backend.register_backend()
     relabeler, memory, generators = DeviceRelabeler(), FakeCudaMemory(devices), FakeCudaGenerators(devices.count)
+    wrappers = KernelWrappers()
     sparse = SparseKernels(relabeler, lambda: driver.index)
     _device_constructors()  # remembers the factories as they are, before they are wrapped
 
@@ -107,7 +108,7 @@ def install(
         patches.register_torchscript_builtins(["device", "as_tensor", *pinned_memory.TENSOR_FACTORIES])
         extra_kernels: dict[str, Any] = {**attention.KERNELS, **cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
         FakeCudaKernels(
-            relabeler, extra_kernels, memory, lambda: driver.index, on_op, generators.wrap_random_kernel
+            relabeler, extra_kernels, memory, lambda: driver.index, on_op, generators.wrap_random_kernel, wrappers
         ).register()
         sparse.register()
         patches.reject_strided_nested_ops()
@@ -137,4 +138,4 @@ def install(
     patches.allow_cpu_synchronize()
     patches.patch_profiler()
     patches.patch_cudnn()
-    return FakeCudaReport(driver)
+    return FakeCudaReport(driver, memory, wrappers)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -40,6 +41,19 @@ _aten_set_tensor: Any = torch.ops.aten.set_.source_Tensor._op
 _aten_alias: Any = torch.ops.aten.alias.default._op
 
 
+@dataclass
+class KernelWrappers:
+    """Functions that take an operator and its kernel, and return a replacement. They apply at its first use.
+
+    Attributes:
+        on_cpu: Wraps the CPU kernel that computes the values.
+        on_gpu: Wraps the whole fake CUDA kernel, including its timing and memory accounting.
+    """
+
+    on_cpu: Callable[[Any, KernelFn], KernelFn] = lambda op, kernel: kernel
+    on_gpu: Callable[[Any, KernelFn], KernelFn] = lambda op, kernel: kernel
+
+
 class FakeCudaKernels:
     """Builds and registers the kernels of the fake CUDA device.
 
@@ -50,6 +64,7 @@ class FakeCudaKernels:
         current_device: Returns the index of the current device.
         on_op: Called after each operator.
         wrap_random: Wraps a random kernel so that it uses the right generator.
+        wrappers: Applied to every kernel.
     """
 
     def __init__(
@@ -60,7 +75,9 @@ class FakeCudaKernels:
         current_device: Callable[[], int],
         on_op: OpCallback | None = None,
         wrap_random: Callable[[KernelFn, KernelFn], KernelFn] = lambda kernel, output_device: kernel,
+        wrappers: KernelWrappers | None = None,
     ) -> None:
+        self._wrappers = wrappers or KernelWrappers()
         self._relabeler, self._extra_kernels, self._on_alloc, self._current_device = (
             relabeler,
             extra_kernels,
@@ -72,7 +89,7 @@ class FakeCudaKernels:
     def make_kernel(self, op: Any) -> KernelFn:
         """Build the fake CUDA kernel for `op`."""
         schema = op._schema
-        call = self._extra_kernels.get(_qualified_op_name(schema), op._op)
+        call = self._wrappers.on_cpu(op, self._extra_kernels.get(_qualified_op_name(schema), op._op))
         written = [a for a in schema.arguments if a.alias_info and a.alias_info.is_write]
         if torch.Tag.inplace_view in op.tags or schema.name in _METADATA_OPS:
             kernel = self._metadata_kernel(call)
@@ -86,7 +103,7 @@ class FakeCudaKernels:
         if torch.Tag.nondeterministic_seeded in op.tags:
             kernel = self._wrap_random(kernel, self._output_device)
         kernel = capturable_kernel(op, kernel)
-        return self._with_op_callback(op, kernel) if self._on_op else kernel
+        return self._wrappers.on_gpu(op, self._with_op_callback(op, kernel) if self._on_op else kernel)
 
     def _with_op_callback(self, op: Any, kernel: KernelFn) -> KernelFn:
         on_op = self._on_op

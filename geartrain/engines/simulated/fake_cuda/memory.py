@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import re
 import weakref
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -33,6 +35,14 @@ class _StorageRef(weakref.ref[Any]):
     nbytes: int
 
 
+class AllocationObserver(Protocol):
+    """Follows the GPU storages of a rank, and explains what they hold when memory runs out."""
+
+    def on_storage_size(self, storage_id: int, nbytes: int, resized: bool) -> None: ...
+
+    def describe_allocations(self) -> str: ...
+
+
 class FakeCudaMemory:
     """Tracks the allocations on each fake CUDA device.
 
@@ -45,6 +55,17 @@ class FakeCudaMemory:
         self._node_usage = devices.node_usage or allocate_node_usage(devices.count)
         self._live_storages: dict[int, _StorageRef] = {}  # by `id` of the storage
         self._devices: dict[int, _DeviceMemoryStats] = {}
+        self._tracks_results = True
+        self.observer: AllocationObserver | None = None
+
+    @contextmanager
+    def untracked(self) -> Iterator[None]:
+        """Within this context, do not count the results of operators."""
+        previous, self._tracks_results = self._tracks_results, False
+        try:
+            yield
+        finally:
+            self._tracks_results = previous
 
     def device_stats(self, index: int) -> _DeviceMemoryStats:
         """Return the memory statistics of device `index`."""
@@ -61,18 +82,18 @@ class FakeCudaMemory:
         if graph_state.replaying:
             return  # a CUDA graph reuses the memory of its capture
         storage = _storage_of(tensor)
-        if not hasattr(storage, "is_borrowed"):
+        if self._tracks_results and not hasattr(storage, "is_borrowed") and not hasattr(storage, "fused"):
             self.track_storage(storage, tensor.get_device(), storage.nbytes())
 
     def on_resize(self, storage: Any, nbytes: int) -> None:
         """Record a storage resize, as when FSDP frees unsharded parameters. CPU storages are ignored."""
         ref = self._live_storages.get(id(storage))
         if ref is not None:
-            self.track_storage(storage, ref.device_index, nbytes)
+            self.track_storage(storage, ref.device_index, nbytes, resized=True)
             if graph_state.capture is not None:
                 graph_state.capture.on_storage_resize(storage, nbytes)
 
-    def track_storage(self, storage: Any, index: int, nbytes: int) -> None:
+    def track_storage(self, storage: Any, index: int, nbytes: int, resized: bool = False) -> None:
         """Record that `storage` takes `nbytes` on GPU `index`. Raises `torch.OutOfMemoryError` if it does not fit."""
         nbytes = -(-nbytes // _ALLOCATION_GRANULARITY_BYTES) * _ALLOCATION_GRANULARITY_BYTES
         ref = self._live_storages.get(id(storage))
@@ -88,6 +109,8 @@ class FakeCudaMemory:
         if ref.nbytes:
             stats.free(ref.nbytes)
         ref.nbytes = nbytes
+        if self.observer is not None:
+            self.observer.on_storage_size(ref.storage_id, nbytes, resized)
 
     def check_failed_host_allocation(self, error: RuntimeError, index: int) -> None:
         """Raise `torch.OutOfMemoryError` if `error` is about an allocation that is too large for the GPU as well."""
@@ -110,12 +133,16 @@ class FakeCudaMemory:
                 f" Other ranks hold {_format_bytes(stats.other_ranks_bytes)} on this GPU: "
                 "call torch.cuda.set_device(LOCAL_RANK), and pass map_location to torch.load."
             )
+        if self.observer is not None:
+            message += f"\n{self.observer.describe_allocations()}"
         return torch.OutOfMemoryError(message)
 
     def _on_free(self, ref: _StorageRef) -> None:
         del self._live_storages[ref.storage_id]
         if ref.nbytes:
             self._devices[ref.device_index].free(ref.nbytes)
+            if self.observer is not None:
+                self.observer.on_storage_size(ref.storage_id, 0, False)
 
 
 def _format_bytes(nbytes: int) -> str:

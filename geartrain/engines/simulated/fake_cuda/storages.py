@@ -13,7 +13,7 @@ from geartrain.engines.simulated.fake_cuda.backend import torch_c
 _storage_of = torch_c.TensorBase.untyped_storage
 _original_storage_from_pointer = torch_c._construct_storage_from_data_pointer
 _StorageBase: Any = torch_c.StorageBase
-_original_device_getter, _new_storage, _original_resize = (
+_original_device_getter, _new_storage, resize_host_storage = (
     _StorageBase.device.__get__,
     _StorageBase.__new__,
     _StorageBase.resize_,
@@ -50,7 +50,7 @@ def install(on_resize: Callable[[Any, int], None]) -> None:
 
     def resize(self: Any, size: int) -> Any:
         on_resize(self, size)
-        return _original_resize(self, size)
+        return resize_host_storage(self, size)
 
     tensor: Any = Tensor
     storage: Any = torch.UntypedStorage

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from geartrain.common.torch_compat import TENSOR_ITEM_OP
 from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
+from geartrain.common.torch_compat.compiler import compiled_call_patches
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
 from geartrain.engines.simulated.fake_cuda.fallbacks.attention_cost import masked_attention_cost
@@ -28,10 +29,13 @@ from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     capturable,
     graph_state,
 )
+from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.host_time.recorded_streams import CompletionTime, RecordedGpuTimeline
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
+from geartrain.engines.simulated.script_memory.gpu_profile import GpuMemoryProfile
+from geartrain.engines.simulated.user_scripts.compile_fusion import CompileFusion
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, stored_bytes
 from geartrain.perf.compute.async_launch_timing import KernelLaunch
@@ -95,10 +99,17 @@ class SimulatedGpu:
         self._supports_tf32 = devices.capability >= (8, 0)
         self._tensor_core_costs: dict[OpCost, OpCost] = {}
         self.report: FakeCudaReport
+        self.memory_profile: GpuMemoryProfile
+        self.fusion: CompileFusion
 
-    def install(self) -> None:
+    def install(self, memory_profile: GpuMemoryProfile) -> None:
         """Install the fake CUDA device in this process, before the script starts."""
         self.report = install(self.devices, self.streams, self.on_op, self._on_first_use)
+        self.memory_profile = self.report.memory.observer = memory_profile
+        memory_profile.install_hooks()
+        self.fusion = CompileFusion(self.report.memory, self.charge)
+        self.report.kernel_wrappers.on_gpu = self.fusion.wrap_kernel
+        patch_on_import(compiled_call_patches(self.fusion.run_region))
 
     def _on_first_use(self) -> None:
         if self._mode is not None:

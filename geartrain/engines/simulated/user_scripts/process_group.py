@@ -32,6 +32,8 @@ from geartrain.engines.simulated.fake_cuda import as_cpu_view
 from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     graph_state,
 )
+from geartrain.engines.simulated.shapes_only.comm_buffers import strip_collective_data, strip_message_data
+from geartrain.engines.simulated.shapes_only.storage import write_placeholder
 from geartrain.engines.simulated.user_scripts.backend_checks import (
     check_collective_supported,
     check_devices,
@@ -42,7 +44,7 @@ from geartrain.engines.simulated.user_scripts.captured_work import CapturedWork,
 from geartrain.engines.simulated.user_scripts.futures import LazyFuture, resolve_future_if_blocked
 from geartrain.engines.simulated.user_scripts.gpu_timing import SimulatedGpu
 from geartrain.engines.simulated.user_scripts.scheduler_client import WorkResult, current_user_stack, get_client
-from geartrain.engines.simulated.user_scripts.shared_memory import SharedTensorRef
+from geartrain.engines.simulated.user_scripts.shared_memory import SharedTensorRef, shape_only_ref
 
 BACKEND = "geartrain-forked"
 MIN_IGNORED_TIMEOUT = timedelta(minutes=10)
@@ -94,8 +96,8 @@ class SchedulerBackedWork(dist.Work):
 
     def writes_to(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether an output of this operation overlaps one of `tensors`."""
-        written = [_address_range(output) for outputs in self._outputs for output in outputs]
-        return any(max(a, c) < min(b, d) for a, b in map(_address_range, tensors) for c, d in written)
+        written = [_address_range(output) for outputs in self._outputs for output in outputs if not output.is_meta]
+        return bool(written) and any(max(a, c) < min(b, d) for a, b in map(_address_range, tensors) for c, d in written)
 
     def deliver_outputs(self) -> None:
         """Write the outputs without blocking a stream, unless another thread is already waiting for them."""
@@ -191,7 +193,10 @@ class SchedulerBackedWork(dist.Work):
         with torch.no_grad(), without_dispatch_modes():
             for position, packed in outcome.results.items():
                 for output, source in zip(self._outputs[position], packed, strict=True):
-                    collective_results.copy_data(output, shared.memory.view(source))
+                    data = shared.memory.view(source)
+                    if data.is_meta and not output.is_meta:
+                        write_placeholder(output)
+                    collective_results.copy_data(output, data)
         shared.copied_work_ids.append(self.number)
 
 
@@ -246,6 +251,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             call.items = [
                 CollectiveBuffers(gpu.cpu_views(item.inputs), gpu.cpu_views(item.outputs)) for item in call.items
             ]
+        if client.shared.shapes_only:
+            strip_collective_data(call, self.group_rank)
         outputs = [item.outputs for item in call.items]
         blocks_host = call.kind == "barrier" or "nccl" not in self._backend
         work = SchedulerBackedWork(outputs, result, self._timeout, gpu, blocks_host)
@@ -303,6 +310,9 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             return None
         if tensors and "nccl" in self._backend:
             self._create_communicator(gpu, tensors[0].get_device())
+            gpu.memory_profile.nccl_groups.add(self._ranks)
+        gpu.fusion.store_tensors(tensors)
+        gpu.memory_profile.on_collective([*tensors[:1], *tensors[-1:]])
         return gpu
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -329,6 +339,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         if gpu is not None and graph_state.capture is not None:
             return CapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
         (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])
+        if client.shared.shapes_only:
+            data = strip_message_data(data, is_send)
         work = SchedulerBackedWork(
             [] if is_send else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend
         )
@@ -356,7 +368,7 @@ def _resolve_reduce_op(call: CollectiveCall) -> None:
         factor = as_cpu_view(factor).reshape(()) if isinstance(factor, Tensor) else factor
         call.op = "sum"
         for item in call.items:
-            item.inputs = [tensor * factor for tensor in item.inputs]
+            item.inputs = [tensor if tensor.is_meta else tensor * factor for tensor in item.inputs]
 
 
 def _address_range(tensor: Tensor) -> tuple[int, int]:
@@ -365,7 +377,7 @@ def _address_range(tensor: Tensor) -> tuple[int, int]:
 
 
 def _shape_only_ref(tensor: Tensor) -> SharedTensorRef:
-    return SharedTensorRef(None, tuple(tensor.shape), tensor.dtype)
+    return shape_only_ref(tuple(tensor.shape), tensor.dtype)
 
 
 def _create_remote_group(request: ProcessGroupArgs) -> SchedulerBackedProcessGroup:

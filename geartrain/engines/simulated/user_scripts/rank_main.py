@@ -41,6 +41,9 @@ from geartrain.engines.simulated.host_time.data_loaders import DataLoaderTiming
 from geartrain.engines.simulated.host_time.garbage_collection import time_garbage_collection
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
+from geartrain.engines.simulated.script_memory.gpu_profile import GpuMemoryProfile
+from geartrain.engines.simulated.shapes_only.placeholder_values import placeholder_uses
+from geartrain.engines.simulated.shapes_only.script_hooks import ShapesOnlyCpuMode, install_script_hooks
 from geartrain.engines.simulated.user_scripts.context import RankSetup, set_current_rank_setup
 from geartrain.engines.simulated.user_scripts.process_group import BACKEND
 from geartrain.engines.simulated.user_scripts.scheduler_client import (
@@ -71,6 +74,8 @@ class SimulatedScript:
         fake_cuda: Whether to give the script the cluster's GPUs as fake CUDA devices.
         steps: Number of training steps after which to stop the script, or None to run it to its end.
         measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
+        shapes_only: Whether large tensors hold no data.
+        share_ranks: Whether, with `shapes_only`, equivalent ranks share a process.
     """
 
     main: MainModule
@@ -80,6 +85,8 @@ class SimulatedScript:
     fake_cuda: bool
     steps: int | None = None
     measure_host: bool = False
+    shapes_only: bool = False
+    share_ranks: bool = True
 
 
 def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient, mode: OpTimingMode | None) -> None:
@@ -93,9 +100,13 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
         _set_up_process(program, rank, client)
         gpu = client.shared.gpu
         if gpu is not None:
-            gpu.install()
+            gpu.install(GpuMemoryProfile(client.shared.steps, setup.placement.device(rank)))
         with ExitStack() as stack:
             stack.enter_context(redirect_groups_to_backend(BACKEND, RemoteStore(), rank, len(program.environment)))
+            if program.shapes_only:
+                client.shared.shapes_only = True
+                install_script_hooks(None if gpu is None else gpu.report.kernel_wrappers)
+                stack.enter_context(ShapesOnlyCpuMode())
             if mode is not None:
                 stack.enter_context(mode)
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
@@ -130,6 +141,8 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     gpu, host = client.shared.gpu, client.shared.host
     host.pause_meter()
     client.send("record_activity", host.activity)
+    memory = gpu.memory_profile.peak_memory() if gpu is not None and gpu.report.gpu_used else None
+    client.send("report_tensors", memory, list(placeholder_uses))
     client.request("end", [*notes, *sorted(host.notes), fallback_note(), *([gpu.finish()] if gpu is not None else [])])
     os._exit(0)
 

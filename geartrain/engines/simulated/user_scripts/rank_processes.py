@@ -32,6 +32,7 @@ from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.node_faults import abort_on_node_loss
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 from geartrain.engines.simulated.rank_threads import run_and_collect_logs
+from geartrain.engines.simulated.script_memory.host_memory_guard import guard_host_memory
 from geartrain.engines.simulated.simulation_state import Fabric, RankState, SimThreadState
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.engines.simulated.user_scripts.context import RankSetup
@@ -153,14 +154,14 @@ def fork_ranks(
 ) -> list[ForkedRank]:
     """Fork one process per rank. Each starts immediately and blocks when it needs the scheduler."""
     processes: list[ForkedRank] = []
-    reserve_file_descriptors(_FILE_DESCRIPTORS_PER_RANK * fabric.placement.num_ranks)
+    reserve_file_descriptors(_FILE_DESCRIPTORS_PER_RANK * len(fabric.running_ranks))
     # Do this before forking, so that the ranks share the memory it uses.
     disable_compile_for_package("geartrain.engines.simulated")
     find_imported_clocks()
     traceback.format_stack()  # caches the source files on the stack, which PyTorch reads when seeded
     gpus = _describe_gpus(program, fabric.placement)
     try:
-        for rank in range(fabric.placement.num_ranks):
+        for rank in fabric.running_ranks:
             processes.append(
                 _fork_rank(partial(_run_child, program, fabric, compute, gpus[rank], rank), rank, memory, processes)
             )
@@ -195,7 +196,7 @@ def _fork_rank(
         for sibling in siblings:
             sibling.close()
         signal.signal(_stack_dump_signal(), _make_stack_dump_handler(stack_connection))
-        run(connection, RankProcessState(memory, SharedMemoryRegion(memory, rank), child_thread_socket))
+        run(connection, RankProcessState(memory, SharedMemoryRegion(memory, len(siblings)), child_thread_socket))
 
     with child_thread_socket:
         child = ChildProcess("fork", main, child_end, stack_writer)
@@ -255,7 +256,8 @@ def terminate_ranks(processes: Sequence[ForkedRank]) -> None:
 
 def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute: ComputeModel | None) -> RunRecord:
     """Run a script in one forked process per rank and return the run record."""
-    memory = SharedMemory(fabric.placement.num_ranks + 1)
+    memory = SharedMemory(len(fabric.running_ranks) + 1)
+    fabric.ranks = [RankState(rank, RankLog(rank, "worker")) for rank in range(fabric.placement.num_ranks)]
     SimulatedLinkFaults(fabric, program.seed)
     abort_on_node_loss(fabric)
     processes = fork_ranks(program, fabric, compute, memory)
@@ -281,7 +283,8 @@ def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute
             return bool(ready)
 
         scheduler.poll_external = poll_external
-        return run_and_collect_logs(fabric, scheduler.run)
+        with guard_host_memory(groups, scheduler.stop, program.shapes_only):
+            return run_and_collect_logs(fabric, scheduler.run)
     finally:
         terminate_ranks(processes)
         memory.close()
@@ -296,8 +299,7 @@ def _start_proxies(
     process: ForkedRank,
 ) -> RankProxyState:
     """Start a scheduler-side thread that serves the requests of a rank's main thread, and one per later thread."""
-    state = RankState(process.rank, RankLog(process.rank, "worker"))
-    fabric.ranks.append(state)
+    state = fabric.ranks[process.rank]
 
     def start(thread_info: NewThreadInfo, connection: Connection) -> None:
         proxy = RankProxy(proxy_state, connection, thread_info.native_id)
@@ -338,7 +340,7 @@ def _describe_exit(rank: int, status: int | None) -> str:
         return f"rank {rank} left early, with exit status {status}; a rank must reach the end of its script"
     name = signal.Signals(-status).name if -status in set(signal.Signals) else f"signal {-status}"
     cause = {
-        "SIGKILL": "the system does so when memory runs out",
+        "SIGKILL": "the system does so when memory runs out; --shapes-only needs far less",
         "SIGSEGV": "native code that it called has crashed",
     }.get(name, "somebody sent it, or native code that it called has ended it")
     return f"the process of rank {rank} was ended by {name}: {cause}"

@@ -19,7 +19,7 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.common.errors import ScriptError
-from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall
+from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, IdenticalMetaTensorList
 from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location
 from geartrain.engines.simulated.desync_detector import CollectiveCallSite, DesyncDetector
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
@@ -39,6 +39,7 @@ from geartrain.engines.simulated.user_scripts.shared_memory import (
 )
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp
 from geartrain.perf.trace.script_activity import ScriptActivity, TimeCategory
+from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
 
 REQUEST_WAIT_SECONDS = 0.02
 """Wall-clock seconds to wait for a rank's next request before checking whether its thread is blocked (heuristic)."""
@@ -239,7 +240,7 @@ class RankProxy:
             CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:]),
         )
         self._state.desync_detector.record_collective(
-            group_state, group_state.size, sequence, description, self._sim_thread.rank, call_site
+            group_state, group_state.num_running, sequence, description, self._sim_thread.rank, call_site
         )
 
     def do_post(
@@ -256,6 +257,8 @@ class RankProxy:
         self._state.ops[work_id] = work.op
 
     def _borrow_tensors(self, packed: Sequence[SharedTensorRef | SharedSparseRef]) -> list[Tensor]:
+        if len(packed) > 1 and all(ref is packed[0] for ref in packed):  # only references without data are shared
+            return IdenticalMetaTensorList([self._state.memory.view(packed[0])] * len(packed))
         return [view_shared_memory_tensor(self._state.memory, ref, self._state.freed_offsets) for ref in packed]
 
     def do_wait(self, work_id: int, timeout: float | None, log_blocked: bool) -> None:
@@ -297,6 +300,14 @@ class RankProxy:
             for interval in activity.host_intervals
             if interval.idle_from < interval.end and interval.category is not TimeCategory.SLEEP
         ]
+
+    def do_report_tensors(self, memory: PeakGpuMemory | None, placeholder_uses: Sequence[PlaceholderUse]) -> None:
+        if memory is not None:
+            self._fabric.gpu_memory[self._sim_thread.rank] = memory
+        self._fabric.placeholder_uses += placeholder_uses
+
+    def do_count_running_ranks(self, world_size: int) -> None:
+        self._reply(sum(rank < world_size for rank in self._fabric.running_ranks))
 
     def do_missing_ranks(self, work_id: int, timeout: float) -> None:
         """Reply with the ranks that do not enter a collective within `timeout` seconds."""

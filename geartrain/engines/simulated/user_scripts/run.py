@@ -6,12 +6,14 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.platforms import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.diagnostics import FailureExplainer
 from geartrain.engines.simulated.hide_host_gpus import call_in_forkable_process
+from geartrain.engines.simulated.shapes_only.run import DEFAULT_STEPS, run_shapes_only
 from geartrain.engines.simulated.simulation_state import Fabric
 from geartrain.engines.simulated.user_scripts.preload import preload_torch_modules
 from geartrain.engines.simulated.user_scripts.rank_main import SimulatedScript
@@ -37,6 +39,8 @@ def simulate_script(
     fake_cuda: bool = True,
     steps: int | None = None,
     measure_host: bool = False,
+    shapes_only: bool = False,
+    share_ranks: bool = True,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -52,7 +56,11 @@ def simulate_script(
         algorithms: Algorithm for each collective type, overriding the size-based choice.
         module: Whether `script` is a module name, as with `python -m`.
         fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. The host's GPUs are never used.
-        steps: Stop the script after this many optimizer steps. Default: run it to its end.
+        steps: Stop the script after this many optimizer steps. Default: run it to its end, or for 3 steps if
+            `shapes_only` is set.
+        shapes_only: Give large tensors no data, to get the step time and memory of a job that this machine cannot
+            hold. Losses and other computed values are then placeholders.
+        share_ranks: With `shapes_only`, run one process for each class of equivalent ranks.
         measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
 
     Raises:
@@ -62,6 +70,10 @@ def simulate_script(
     require_posix("simulating a script")
     if steps is not None:
         check_int_range("--steps", steps, minimum=1)
+    elif shapes_only:
+        steps = DEFAULT_STEPS
+    if not (share_ranks or shapes_only):
+        raise ConfigurationError("--no-share-ranks has no effect without --shapes-only")
     main = MainModule(script, tuple(args), module)
     main.check()
     placement = Placement(cluster, ranks)
@@ -73,7 +85,17 @@ def simulate_script(
     )
     environments = {rank: {**make_env(rank, nodes), "OMP_NUM_THREADS": "1"} for rank in range(ranks)}
     run_seed = int.from_bytes(os.urandom(4), "little") if seed is None else seed
-    program = SimulatedScript(main, environments, run_seed, real_clock, fake_cuda, steps, measure_host=measure_host)
+    program = SimulatedScript(
+        main,
+        environments,
+        run_seed,
+        real_clock,
+        fake_cuda,
+        steps,
+        measure_host=measure_host,
+        shapes_only=shapes_only,
+        share_ranks=share_ranks,
+    )
     return call_in_forkable_process(partial(_simulate, program, cluster, dict(algorithms or {}), compute))
 
 
@@ -81,8 +103,13 @@ def _simulate(
     program: SimulatedScript, cluster: Cluster, algorithms: dict[str, str], compute: ComputeModel | None
 ) -> RunRecord:
     preload_torch_modules(program.main)
-    explain = FailureExplainer()
-    explain.fabric = Fabric(Placement(cluster, len(program.environment)), algorithms, explain, compute)
-    record = run_script_in_forked_ranks(program, explain.fabric, compute)
+
+    def make_fabric() -> Fabric:
+        explain = FailureExplainer()
+        explain.fabric = Fabric(Placement(cluster, len(program.environment)), algorithms, explain, compute)
+        return explain.fabric
+
+    run = partial(run_script_in_forked_ranks, program, compute=compute)
+    record = run_shapes_only(make_fabric, run, program.share_ranks) if program.shapes_only else run(make_fabric())
     record.cluster = cluster
     return record

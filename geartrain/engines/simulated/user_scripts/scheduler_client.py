@@ -118,6 +118,7 @@ class RankProcessState:
         copied_work_ids: See `RankRequest`.
         steps: Tracks the script's training steps.
         host: The rank's simulated host.
+        shapes_only: Whether large tensors hold no data.
         gpu: The rank's simulated GPU, if any.
         overlap: Tracks the collectives that slow down this rank's compute.
     """
@@ -129,6 +130,7 @@ class RankProcessState:
     copied_work_ids: list[int] = field(default_factory=list)
     steps: TrainingStepTracker = field(default_factory=TrainingStepTracker)
     host: SimulatedHost = field(init=False)
+    shapes_only: bool = False
     gpu: SimulatedGpu | None = None
     overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
 

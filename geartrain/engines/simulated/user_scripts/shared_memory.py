@@ -6,6 +6,7 @@ memory once it is written.
 
 from __future__ import annotations
 
+import functools
 import mmap
 import sys
 import threading
@@ -18,7 +19,7 @@ from torch import Tensor
 
 from geartrain.common.errors import RunError
 
-_MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
+MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 _MAX_MAPPING_BYTES = 1 << 45
 """Most bytes of address space to request, out of the 2^47 that a process has."""
 _MAX_REGION_BYTES = 1 << 37
@@ -44,6 +45,12 @@ class SharedSparseRef:
     shape: tuple[int, ...]
 
 
+@functools.lru_cache(maxsize=4096)
+def shape_only_ref(shape: tuple[int, ...], dtype: torch.dtype) -> SharedTensorRef:
+    """Return a reference without data. Equal ones are one object, which is pickled once for all shards of a tensor."""
+    return SharedTensorRef(None, shape, dtype)
+
+
 class SharedMemory:
     """An anonymous shared mapping, divided into equal regions.
 
@@ -55,7 +62,7 @@ class SharedMemory:
         size = min(_MAX_MAPPING_BYTES, num_regions * _MAX_REGION_BYTES)
         while True:
             try:
-                self._map = mmap.mmap(-1, size, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
+                self._map = mmap.mmap(-1, size, flags=mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
                 break
             except (OSError, ValueError) as error:
                 size >>= 1
@@ -121,7 +128,7 @@ class SharedMemoryRegion:
     def _store_dense_tensor(self, tensor: Tensor) -> SharedTensorRef:
         shape = tuple(tensor.shape)
         if tensor.is_meta:
-            return SharedTensorRef(None, shape, tensor.dtype)
+            return shape_only_ref(shape, tensor.dtype)
         packed = SharedTensorRef(self._allocate(tensor.numel() * tensor.element_size()), shape, tensor.dtype)
         if tensor.numel():
             self._memory.view(packed).copy_(tensor.detach())

@@ -79,7 +79,7 @@ class TCPStore(RemoteStore):
         self.host, self.port = host_name, port or get_client().sim_thread.rank + 30_000
         super().__init__(f"tcp:{self.port}/", timeout)
         if world_size and wait_for_workers:
-            if self.add("workers", 1) == world_size:
+            if self.add("workers", 1) == get_client().request("count_running_ranks", world_size):
                 self.set("all workers", "are there")
             self.wait(["all workers"])
 

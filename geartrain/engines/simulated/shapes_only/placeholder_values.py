@@ -1,0 +1,62 @@
+"""Chooses placeholder values that keep a script on its usual path, and records where they may have changed it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.common.usercode.stack_frames import innermost_model_location, is_called_from_file
+from geartrain.perf.trace.script_reports import PlaceholderEffect, PlaceholderUse
+
+RANKING_OPS = frozenset({"topk", "sort", "argmax", "argmin", "max", "min", "multinomial"})
+"""Operators whose integer outputs select elements by value, as a mixture-of-experts router does."""
+
+_FILL_VALUES: Mapping[str, float] = {"zero": 0, "zeros": 0, "ones": 1, "randn": 0.0, "rand": 0.5}
+
+placeholder_uses: dict[PlaceholderUse, None] = {}
+"""The source lines at which placeholders have affected this rank's script, in order of first occurrence."""
+
+
+def note_placeholder_use(effect: PlaceholderEffect) -> None:
+    """Record that a placeholder has `effect` at the calling line of the script or its framework."""
+    frame = sys._getframe(1)
+    if not is_called_from_file(frame, "torch", "nn", "init.py"):  # rejection sampling does not affect a step
+        filename, line, _ = innermost_model_location(frame)
+        placeholder_uses[PlaceholderUse(effect, os.path.abspath(filename), line)] = None
+
+
+def fill_value(op_name: str, arguments: Mapping[str, Any]) -> Any:
+    """Return the value that a factory or fill operator writes, or the mean if it is random. None for other operators.
+
+    The mean ends rejection sampling, as in `trunc_normal_`, at the first attempt.
+    """
+    name = op_name.removeprefix("new_").removesuffix("_like").removesuffix("_")
+    if name == "uniform":
+        return (arguments.get("from", 0.0) + arguments.get("to", 1.0)) / 2
+    if name in ("normal", "full", "fill"):
+        value = arguments.get("fill_value", arguments.get("value", arguments.get("mean", 0.0)))
+        return None if isinstance(value, Tensor) else value
+    return _FILL_VALUES.get(name)
+
+
+def write_balanced_indices(op_name: str, arguments: Mapping[str, Any], indices: Tensor) -> None:
+    """Fill the `indices` output of a ranking operator so that every candidate is chosen equally often.
+
+    Ranking equal placeholders would send every token to the first expert.
+    """
+    scores = arguments["self"]
+    keeps_dim = op_name in ("topk", "sort", "multinomial")
+    dim = arguments.get("dim", -1 if keeps_dim else None)
+    if dim is None or not scores.dim() or not indices.numel():
+        return
+    note_placeholder_use("routing")
+    rows = indices.movedim(dim, -1) if keeps_dim else indices
+    choices = torch.arange(rows.numel(), device="cpu").view(rows.shape)
+    if op_name == "sort":  # each row starts one candidate later, which balances every prefix
+        choices += choices // scores.shape[dim]
+    rows.copy_(choices % scores.shape[dim])

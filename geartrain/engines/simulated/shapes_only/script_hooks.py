@@ -1,0 +1,133 @@
+"""Applies shapes-only mode to GPU kernels, CPU operators, direct reads of tensor memory, and checkpoints."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload
+from geartrain.engines.simulated.fake_cuda import storages
+from geartrain.engines.simulated.fake_cuda.backend import torch_c
+from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
+from geartrain.engines.simulated.fake_cuda.kernels import KernelWrappers
+from geartrain.engines.simulated.shapes_only import storage
+from geartrain.engines.simulated.shapes_only.operators import shapes_only_kernel
+from geartrain.engines.simulated.shapes_only.placeholder_values import note_placeholder_use
+
+_PLAIN_TYPES = (Tensor, nn.Parameter)
+
+
+class ShapesOnlyCpuMode(DispatchMode):
+    """Applies shapes-only mode to CPU operators, so that a model takes no memory before it moves to a GPU."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._kernels: dict[int, Callable[..., Any]] = {}
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        return True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if not isinstance(func, OpOverload):
+            return self.run_higher_order_op(func, args, kwargs)
+        subclasses = [tensor_type for tensor_type in types if tensor_type not in _PLAIN_TYPES]
+        if subclasses and not all(issubclass(subclass, FakeTensor) for subclass in subclasses):
+            return NotImplemented  # a subclass such as DTensor runs its local operators, which come back here
+        if subclasses or not _is_on_cpu(args, kwargs) or torch_c._get_dispatch_mode(torch_c._TorchDispatchModeKey.FAKE):
+            return func(*args, **kwargs)
+        kernel = self._kernels.get(id(func))
+        if kernel is None:
+            kernel = self._kernels[id(func)] = shapes_only_kernel(func, func, on_gpu=False)
+        return kernel(*args, **kwargs)
+
+
+def _is_on_cpu(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    for value in (*args, *kwargs.values()):
+        first = value[0] if type(value) is list and value else value
+        if isinstance(first, Tensor) and not first.is_cpu:
+            return False
+    return kwargs.get("device") is None or kwargs["device"].type == "cpu"
+
+
+def install_script_hooks(gpu_kernels: KernelWrappers | None) -> None:
+    """Permanently patch the GPU's kernels, and the functions that touch tensor memory without an operator."""
+    if gpu_kernels is not None:
+        gpu_kernels.on_cpu = shapes_only_kernel
+    tensor: Any = Tensor
+    untyped_storage: Any = torch.UntypedStorage
+    resize, clone = storages.resize_host_storage, untyped_storage.clone
+    untyped_storage.resize_ = storages.resize_host_storage = lambda self, nbytes: (
+        self if storage.resize_if_unbacked(self, nbytes) else resize(self, nbytes)
+    )
+    untyped_storage.clone = lambda self: _clone_dataless(self) if hasattr(self, "uniform_value") else clone(self)
+    tensor.tolist, tensor.numpy = _note_reads(tensor.tolist), _note_reads(tensor.numpy)
+    torch.save = _skip_placeholder_saves(torch.save)
+    patch_on_import({"safetensors.torch": _patch_safetensors, "torch.distributed.checkpoint": _patch_checkpoint})
+
+
+def _clone_dataless(original: Any) -> Any:
+    """Clone a dataless storage, as `copy.deepcopy` does for the layers of a model."""
+    like = torch.empty(original.nbytes(), dtype=torch.uint8, device="meta")
+    clone = storage.storage_of(storage.new_placeholder(like, original.uniform_value, dataless=True))
+    if original.device.type == "cuda":
+        clone.home = original.device
+    return clone
+
+
+def _note_reads(read: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(read)
+    def read_and_note(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if type(tensor) in _PLAIN_TYPES and storage.is_placeholder(tensor):
+            note_placeholder_use("read")
+        return read(tensor, *args, **kwargs)
+
+    return read_and_note
+
+
+def _contains_placeholder(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return type(value) not in _PLAIN_TYPES or storage.is_placeholder(value)
+    if isinstance(value, nn.Module):
+        value = list(value.parameters())
+    items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
+    return any(map(_contains_placeholder, items))
+
+
+def _skip_placeholder_saves(save: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a function that saves tensors, so that made-up weights neither fill the disk nor replace a checkpoint."""
+
+    @functools.wraps(save)
+    def save_unless_placeholder(*args: Any, **kwargs: Any) -> None:
+        if _contains_placeholder((args, kwargs)):
+            note_placeholder_use("checkpoint")
+        else:
+            save(*args, **kwargs)
+
+    return save_unless_placeholder
+
+
+def _patch_safetensors(module: Any) -> None:
+    module.save_file = _skip_placeholder_saves(module.save_file)
+
+
+def _patch_checkpoint(module: Any) -> None:
+    def skip_save(*args: Any, **kwargs: Any) -> None:
+        note_placeholder_use("checkpoint")
+
+    def skip_async_save(*args: Any, **kwargs: Any) -> Future[None]:
+        skip_save()
+        future = Future[None]()
+        future.set_result(None)
+        return future
+
+    for owner in (module, module.state_dict_saver):
+        owner.save, owner.save_state_dict, owner.async_save = skip_save, skip_save, skip_async_save

@@ -1,0 +1,71 @@
+"""Tests for the values, errors and reports of shapes-only runs."""
+
+import json
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.perf.cluster import load_cluster
+
+pytestmark = [pytest.mark.multi, pytest.mark.timeout(120)]
+CLUSTER = load_cluster("dgx-h100")
+VALUES = """import copy, sys, psutil, pytest, torch
+resident = psutil.Process().memory_info().rss
+layer = copy.deepcopy(torch.nn.Linear(2**15, 2**15))
+torch.nn.init.trunc_normal_(layer.weight, std=0.02, a=-0.04, b=0.04)
+torch.set_grad_enabled(False)
+y = layer.cuda()(torch.randn(8192, 2**15).cuda())
+experts = y[:, :8].softmax(-1).topk(2).indices  # routing
+assert torch.histc(experts.float(), 8, 0, 7).tolist() == [2048] * 8  # read
+assert y[:8, :4].clone().argmax(1).bincount().tolist() == [2] * 4  # routing shape read
+assert torch.isfinite(y).all() and torch.isfinite(y.sum()) and not y.isnan().any()  # branch
+assert y[experts[:, 0] == 0].shape == (2048, 2**15) and (y > 0).nonzero().shape == (y.numel(), 2)  # shape
+assert y.cpu()[0, :3].numpy().tolist() == [0, 0, 0] and y.mean().item() == 1  # read
+torch.save(layer.state_dict(), sys.argv[1])  # checkpoint
+assert torch.arange(10**5).cuda().flip(0)[0] == 99_999 and torch.ones(4, device="cuda").sum() == 4
+assert torch.cat([y, y], out=y.new_empty(0)).shape == (2**14, 2**15) == y.clone().resize_(2**14, 2**15).shape
+for wrong in (lambda: y @ y, lambda: y.add_(layer.weight)):
+    pytest.raises(RuntimeError, wrong)
+assert len(list(torch.utils.data.DataLoader(torch.randn(4, 2**17), num_workers=1))) == 4
+assert psutil.Process().memory_info().rss - resident < 2**29
+"""
+TRAINING = """import sys, torch
+torch.distributed.init_process_group("nccl")
+model = torch.nn.Sequential(*(torch.nn.Linear(2**14, 2**14, bias=False) for _ in range(4))).cuda()
+optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+while True:
+    loss = model(torch.randn(int(sys.argv[1]), 2**14, device="cuda")).sum()
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad(set_to_none=False)
+"""
+
+
+def test_placeholders_keep_a_script_on_its_usual_path_and_are_noted(simulate, tmp_path):
+    checkpoint = tmp_path / "model.pt"
+    checkpoint.write_text("trained")
+    record = simulate(VALUES, str(checkpoint), ranks=1, cluster=CLUSTER, shapes_only=True)
+    lines = enumerate(VALUES.splitlines(), start=1)
+    expected = {(number, effect) for number, line in lines for effect in line.partition("#")[2].split()}
+    assert {(use.line, use.effect) for use in record.placeholder_uses} == expected
+    assert checkpoint.read_text() == "trained"
+
+
+def test_memory_by_category_and_out_of_memory(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(TRAINING)
+    run = gt.simulate(script, [2**16], gpu="h100", workers=512, shapes_only=True)
+    report = json.loads(json.dumps(run.as_json()))
+    gib = {category: round(nbytes / 2**30) for category, nbytes in report["memory"]["kinds"].items()}
+    # Each weight takes 1 GiB and each activation 4 GiB. The peak is in the backward pass of the third layer.
+    assert gib.items() >= {"parameters": 4, "gradients": 4, "optimizer": 8, "activations": 12, "temporaries": 9}.items()
+    assert run.memory.fits and run.memory.total == report["memory"]["allocated"] < run.memory.reserved
+    assert report["shapes_only"]["equivalent_ranks"] == {"0": list(range(512))}
+    assert "1 of 512 ran" in " ".join(str(run).split())
+
+    largest = r"64 GiB +activations +train.py:6 \(4 tensors\)\n +4 GiB +parameters +train.py:3"
+    with pytest.raises(RunError, match=rf"requested at train.py:6 in step 1\n  largest allocations:\n +{largest}"):
+        gt.simulate(script, [2**18], gpu="h100", shapes_only=True)
+    with pytest.raises(ConfigurationError, match="no effect"):
+        gt.simulate(script, share_ranks=False)
