@@ -71,6 +71,8 @@ site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()
 	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps -r tests/requirements-frameworks.txt
 	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --python-version 3.12 --ignore-requires-python \
 	  --target "$(call site_packages,.venv-frameworks)" megatron-core==0.21.0
+	@# PEFT imports bitsandbytes if it can, so only the test that needs it adds this folder to the path.
+	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --target .venv-frameworks/optional bitsandbytes==0.50.2
 	@touch $@
 
 lint: .venv/.dev

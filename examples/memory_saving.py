@@ -13,8 +13,8 @@ import geartrain as gt
 WIDTH = 16
 
 
-def make_mlp():
-    return nn.Sequential(nn.Linear(WIDTH, 64), nn.ReLU(), nn.Linear(64, WIDTH))
+def make_mlp(hidden_size=64):
+    return nn.Sequential(nn.Linear(WIDTH, hidden_size), nn.ReLU(), nn.Linear(hidden_size, WIDTH))
 
 
 def regression_loss(model, batch):
@@ -35,6 +35,48 @@ def make_task(lr=0.01, **changes):
 def loss_with_offloaded_activations(model, batch):
     with torch.autograd.graph.save_on_cpu(pin_memory=torch.cuda.is_available()):
         return regression_loss(model, batch)
+
+
+def quantize_activation(tensor):
+    """Return int8 values and one scale per row for an activation. Parameters and inputs are in memory anyway."""
+    if tensor.grad_fn is None or tensor.dim() < 2 or not tensor.is_contiguous():  # the last: transposed weights
+        return tensor.detach(), None
+    scale = (tensor.detach().abs().amax(-1, keepdim=True) / 127).clamp(min=torch.finfo(tensor.dtype).tiny)
+    return (tensor.detach() / scale).round().to(torch.int8), scale
+
+
+def dequantize_activation(packed):
+    values, scale = packed
+    return values if scale is None else values * scale
+
+
+def loss_with_quantized_activations(model, batch):
+    with torch.autograd.graph.saved_tensors_hooks(quantize_activation, dequantize_activation):
+        outputs = model(batch[0])
+    return F.mse_loss(outputs, batch[1])
+
+
+def make_8bit_adamw(model):
+    import bitsandbytes  # only this task needs it
+
+    return bitsandbytes.optim.AdamW8bit(model.parameters(), lr=0.003)
+
+
+class SM3(torch.optim.Optimizer):
+    """Adagrad with one accumulator per row and per column (Anil et al., arXiv 1901.11150, algorithm SM3-II)."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for parameter in (parameter for parameter in group["params"] if parameter.grad is not None):
+                state, grad = self.state[parameter], torch.atleast_1d(parameter.grad)
+                grad = grad.reshape(len(grad), -1)
+                squares = grad.square() + (torch.minimum(state["rows"], state["columns"]) if state else 0)
+                state.update(rows=squares.amax(1, keepdim=True), columns=squares.amax(0, keepdim=True))
+                parameter.sub_((grad / (squares.sqrt() + 1e-10)).view_as(parameter), alpha=group["lr"])
 
 
 class SparseLinear(nn.Module):
@@ -89,6 +131,9 @@ class ReversibleNetwork(nn.Module):
 float16 = make_task(autocast=torch.float16)
 offloaded_activations = make_task(loss=loss_with_offloaded_activations)
 adafactor = make_task(optimizer=lambda model: torch.optim.Adafactor(model.parameters(), lr=0.1))
+sm3 = make_task(optimizer=lambda model: SM3(model.parameters(), lr=0.1))
+adamw_8bit = make_task(model=lambda: make_mlp(1024), optimizer=make_8bit_adamw)  # small tensors keep 32-bit state
+quantized_activations = make_task(loss=loss_with_quantized_activations)
 sparse = make_task(model=lambda: nn.Sequential(SparseLinear(WIDTH, 64, 4), nn.ReLU(), SparseLinear(64, WIDTH, 16)))
 reversible = make_task(model=ReversibleNetwork)
 background_loading = make_task(loader_workers=1)

@@ -84,6 +84,7 @@ from .strategies.sparse.hybridsgd_2d_parallel import HybridSGD as HybridSGD
 from .strategies.sparse.manycore_snn import ManycoreSNN as ManycoreSNN
 from .strategies.sparse.neighbor_sampling import NeighborSampling as NeighborSampling
 from .strategies.sparse.symsgd_model_combiners import SymSGD as SymSGD
+from .strategies.sparse.table_wise_embeddings import TableWise as TableWise
 from .strategies.submodel.msann_multigrid import MsANN as MsANN
 from .strategies.submodel.msfusion_width_slices import MSFusion as MSFusion
 from .training.core.strategy import Strategy as Strategy

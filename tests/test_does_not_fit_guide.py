@@ -3,6 +3,8 @@
 import json
 import runpy
 import shlex
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -15,6 +17,7 @@ from tests.test_docs import BLOCK, PAGES, ROOT, run_and_capture
 
 BLOCKS = BLOCK.findall(PAGES["how-to/does-not-fit.md"])
 SCRIPTS = [body.replace("\\\n", " ").splitlines() for language, _, body in BLOCKS if language == "bash"]
+INSTALL = "pip install bitsandbytes"  # tests/test_memory_saving_examples.py trains the task that needs it
 SIMULATED = "--engine simulated --cluster ethernet-10g"
 
 
@@ -43,7 +46,7 @@ def test_plan_finds_a_run(capsys):
     "engine",
     [pytest.param(SIMULATED, id="simulated"), pytest.param("", marks=[pytest.mark.slow, pytest.mark.multi], id="real")],
 )
-@pytest.mark.parametrize("script", [script for script in SCRIPTS if " train " in script[-1]])
+@pytest.mark.parametrize("script", [script for script in SCRIPTS if " train " in script[-1] and INSTALL not in script])
 def test_training_command_lowers_the_loss(script, engine, workdir, capsys):
     (workdir / "examples").symlink_to(ROOT / "examples")
     for line in (line for line in script if " train " in line):
@@ -57,6 +60,19 @@ def test_hyperparameter_search_saves_a_model(workdir):
     (source,) = (body for language, _, body in BLOCKS if language == "python")
     exec(source, {})
     assert (workdir / "best" / "model.safetensors").is_file()
+
+
+@pytest.mark.slow
+@pytest.mark.multi
+@pytest.mark.parametrize(
+    "line", [line for script in SCRIPTS for line in script if line.startswith(("python", "torchrun"))]
+)
+def test_plain_pytorch_script_runs(line):
+    program, *arguments = line.split()
+    launcher = (
+        ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"] if program == "torchrun" else []
+    )
+    subprocess.run([sys.executable, *launcher, *arguments], cwd=ROOT, check=True, timeout=300)
 
 
 def test_reversible_example_has_the_gradients_of_autograd():

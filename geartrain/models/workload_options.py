@@ -2,7 +2,7 @@
 
 dtype                   fp32, tf32, bf16, fp16, bf16_mixed, fp16_mixed, fp8, mxfp8, nvfp4
 activation_checkpoint   none, blocks (or full), all, or block indices such as 0-11+20
-optimizer               sgd, momentum, adamw
+optimizer               sgd, momentum, adamw, adamw8bit
 tuning                  full, lora, qlora; lora_rank sets the rank of the adapters
 anything else           a model-specific option, such as seq_len=512 for a text model
 """
@@ -22,7 +22,7 @@ from geartrain.training.core.strategy_options import OptionType, Range
 
 MAX_LAYERS = 1000  # several times the deepest models; every layer is built
 
-OPTIMIZERS = ("sgd", "momentum", "adamw")
+OPTIMIZERS = ("sgd", "momentum", "adamw", "adamw8bit")
 
 COMMON_OPTIONS: Mapping[str, tuple[str, ...]] = {
     "dtype": (*DTYPES, *MATMUL_FORMATS),

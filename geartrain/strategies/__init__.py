@@ -158,6 +158,7 @@ _STRATEGY_SUMMARIES = {
     "sparse.symsgd_model_combiners": "sparse linear models: parallel SGD, corrected to follow sequential SGD",
     "sparse.hybridsgd_2d_parallel": "sparse linear models: s-step SGD, FedAvg and the 2D grids between them",
     "sparse.manycore_snn": "spiking networks: workers split the neurons and exchange only spike indices",
+    "sparse.table_wise_embeddings": "recommendation models: each embedding table lives on one worker",
     "servers.switchml": "in-network aggregation: the switch sums gradients packet by packet",
     "model_parallel.stanza_conv_dense_split": "a few workers train the dense layers of a CNN for all the others",
     "model_parallel.spp_pipeline_planner": "pipeline parallel with replicated stages, planned for the cluster",

@@ -19,6 +19,7 @@ from geartrain.analysis.report.file_schemas import RunSchema
 from geartrain.analysis.report.run_loader import LossPoint, loss_curve, read_run
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError, TaskError
 from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.graph.framework_compute import communication_timing
 from geartrain.perf.step_cost import Cost
@@ -33,6 +34,7 @@ from geartrain.training.checkpoint.manager import (
     merge_earlier_logs,
     read_checkpoint_metadata,
 )
+from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.trainer import Trainer, check_finished
 
@@ -182,7 +184,10 @@ def run_comparison_cell(grid: ComparisonGrid, cell: ComparisonCell) -> Compariso
     try:
         with report_user_errors():
             grid.task.check_model()
-            _resolve_strategy(grid, cell).check_task(grid.task, cell.ranks)
+            strategy = _resolve_strategy(grid, cell)
+            if strategy.needs_dense_gradients:
+                reject_sparse_gradients(build_meta_model(grid.task), strategy.name)
+            strategy.check_task(grid.task, cell.ranks)
             cost = analytical_cost(grid, cell)
     except GeartrainError as problem:
         return ComparisonRunResult(cell=cell, engine=grid.engine_name, metrics={}, error=str(problem))

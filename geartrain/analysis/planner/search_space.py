@@ -16,6 +16,7 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.sparse.table_wise_embeddings.cost import traced_tables
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parse import with_options
@@ -69,6 +70,8 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
         if name == "single" or issubclass(kind, LayoutSearch) or name in _COVERED_BY_MESH_SEARCH:
             continue
         if name == "one_weird_trick" and not has_parameter_heavy_head(workload):
+            continue
+        if name == "table_wise" and not traced_tables(workload):
             continue
         if name == "stanza" and not final_linear_layers(workload):
             continue

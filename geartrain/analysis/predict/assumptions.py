@@ -15,6 +15,7 @@ from geartrain.perf.workload.spec import Workload
 
 _DISPLAY_NAMES = {
     "adamw": "AdamW",
+    "adamw8bit": "8-bit AdamW",
     "adam": "Adam",
     "sgd": "SGD",
     "momentum": "SGD with momentum",
@@ -70,6 +71,12 @@ def list_caveats(spec: RunSpec) -> list[str]:
         caveats.append(f"no cost formula for {', '.join(operators)}; counted as one pass over their tensors")
     if part := spec.workload.recipe.omitted_part:
         caveats.append(f"predicted without {part}")
+    if spec.workload.sparse_gradient_modules and spec.strategy.name != "table_wise":
+        caveats.append(
+            "only table_wise models sparse gradients; others count them as dense, and most cannot train them"
+        )
+    if spec.workload.recipe.optimizer == "adamw8bit" and spec.ranks > 1:
+        caveats.append("geartrain train cannot shard the state of an 8-bit optimizer within a tensor, as fsdp would")
     return caveats + _list_moe_caveats(spec.workload)
 
 

@@ -26,6 +26,7 @@ from geartrain.engines.base import Engine
 from geartrain.engines.launch.multinode.run_command import current_coordinator, run_multinode_command
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import task_workload_if_traceable
+from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
@@ -38,6 +39,7 @@ from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
 from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
@@ -239,6 +241,8 @@ def build_trainer(folder: Path, run: RunConfig, options: TrainOptions, start: Ch
             f"--steps {options.steps} is before the last checkpoint, which is of step {start.step}; give the total "
             "number of steps"
         )
+    if strategy.needs_dense_gradients:
+        reject_sparse_gradients(build_meta_model(task), strategy.name)
     placement = Placement(run.cluster, run.workers, strategy.roles(run.workers).services)
     if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise skip the slow tracing
         compute_model = with_eager_timing(DEFAULT_COMPUTE, run.cluster)

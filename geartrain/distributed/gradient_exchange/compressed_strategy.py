@@ -194,6 +194,7 @@ class CompressedStrategy(Strategy):
     Subclasses define their options, `compression` and `equivalences`.
     """
 
+    needs_dense_gradients = True
     on_resize: ClassVar[OnResize] = "own"
 
     @property

@@ -170,6 +170,7 @@ class AsyncServerStrategy(Strategy):
     """Base class for strategies with one server that updates as gradients arrive."""
 
     effect: ClassVar[TrainingEffect] = "asynchronous"
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True)
     on_lost_worker = "survives"
     on_resize = "own"

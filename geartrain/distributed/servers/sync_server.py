@@ -44,6 +44,7 @@ class SyncServerStrategy(Strategy):
     """
 
     placement: Literal["dedicated", "colocated"]
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True)
     on_resize = "equal"
 

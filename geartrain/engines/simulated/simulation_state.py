@@ -13,8 +13,7 @@ from geartrain.engines.simulated.discrete_event.network import FluidNetwork
 from geartrain.engines.simulated.discrete_event.scheduler import ErrorFactory, Scheduler, SimEvent, SimThread
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.collectives import plan_collective
-from geartrain.perf.comm.transfer_times import route_collective
+from geartrain.perf.comm.transfer_times import route_collective, route_uneven_all_to_all
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_compute import communication_timing
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
@@ -155,23 +154,10 @@ class Fabric:
         self, ranks: tuple[int, ...], split_bytes: Sequence[Sequence[int]]
     ) -> CollectiveNetworkLoad:
         """Return the latency and bytes per link of an all-to-all where rank i sends `split_bytes[i][j]` to rank j."""
-        kind, placement = "all_to_all", self.placement
-        algorithm = self.algorithms.get(kind) or placement.cluster.collectives.algorithm(kind)
-        even = plan_collective(kind, len(ranks), max(map(sum, split_bytes)), algorithm=algorithm)
-        loads: dict[int, float] = {}
-        sent, alpha = [], 0.0
-        for i, row in enumerate(split_bytes):
-            sends = [(j, nbytes) for j, nbytes in enumerate(row) if nbytes and j != i]
-            sent.append((sum(nbytes for _, nbytes in sends), len(sends)))
-            for j, nbytes in sends:
-                route = placement.route(ranks[i], ranks[j])
-                alpha = max(alpha, route.delay)
-                for link in route.links:
-                    loads[link] = loads.get(link, 0.0) + nbytes
-        max_link_bytes = max(loads.values(), default=0.0)
-        launch = placement.cluster.collectives.launch_overhead or 0.0
+        routed = route_uneven_all_to_all(self.placement, ranks, split_bytes, self.algorithms.get("all_to_all"))
+        loads = {link: float(nbytes) for link, nbytes in routed.bytes_per_link.items()}
         return CollectiveNetworkLoad(
-            even.algorithm, launch + even.latency_terms * alpha, max_link_bytes, loads, tuple(sent)
+            routed.algorithm, routed.overhead_seconds, max(loads.values(), default=0.0), loads, routed.traffic_per_rank
         )
 
     def link_bytes(self) -> dict[str, float]:

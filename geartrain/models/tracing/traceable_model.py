@@ -14,7 +14,7 @@ from geartrain.models.tracing.lora import add_lora_adapters, inner_linear_layers
 from geartrain.models.tracing.trace_blocks_once import trace_with_repeated_blocks
 from geartrain.models.tracing.tracer import OptimizerFactory, module_blocks, module_tp_analysis, trace_workload
 from geartrain.models.workload_options import WorkloadOptions
-from geartrain.perf.workload.low_precision import MATMUL_FORMATS, with_low_precision_matmuls
+from geartrain.perf.workload.low_precision import MATMUL_FORMATS, with_8bit_adam_state, with_low_precision_matmuls
 from geartrain.perf.workload.spec import Layer, Workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing, with_dtype, with_master_weights
 
@@ -56,7 +56,12 @@ def adamw(params: Any) -> torch.optim.Optimizer:
     return torch.optim.AdamW(params, lr=1e-4, foreach=True)
 
 
-_OPTIMIZERS: Mapping[str, OptimizerFactory] = {"sgd": sgd, "momentum": sgd_with_momentum, "adamw": adamw}
+_OPTIMIZERS: Mapping[str, OptimizerFactory] = {
+    "sgd": sgd,
+    "momentum": sgd_with_momentum,
+    "adamw": adamw,
+    "adamw8bit": adamw,
+}
 _HALF_DTYPES = {
     **dict.fromkeys(("bf16", "bf16_mixed", *MATMUL_FORMATS), torch.bfloat16),
     **dict.fromkeys(("fp16", "fp16_mixed"), torch.float16),
@@ -88,6 +93,8 @@ def trace_model(
         workload = with_4bit_weights(workload, linear_layers)
     if options.dtype:
         workload = _apply_precision(workload, options.dtype, linear_layers)
+    if options.optimizer == "adamw8bit":
+        workload = with_8bit_adam_state(workload)
     workload = replace(workload, recipe=replace(workload.recipe, tuning=options.tuning, lora_rank=lora_rank))
     return with_activation_checkpointing(workload, options.activation_checkpoint)
 

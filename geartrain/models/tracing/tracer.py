@@ -51,6 +51,7 @@ from geartrain.perf.workload.spec import (
     TrainingRecipe,
     Workload,
 )
+from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -287,6 +288,7 @@ def trace_step(
             if not p.requires_grad
         ),
         recipe=_infer_recipe(layers, dtype_key(first.dtype)),
+        sparse_gradient_modules=modules_with_sparse_gradients(module),
         unmodeled_ops=tuple(sorted(op for op, func in tracer.operators.items() if not has_cost_formula(func))),
     )
     if optimizer is None:
@@ -465,7 +467,10 @@ def _trace_task(task: Task, model: nn.Module, chain: tuple[Block, ...], *, meta:
 
 
 def _copy_module(module: nn.Module, meta: bool) -> nn.Module:
-    return copy_to_meta(module) if meta else copy.deepcopy(module)
+    copied = copy_to_meta(module) if meta else copy.deepcopy(module)
+    for name in modules_with_sparse_gradients(copied, include_tied=True):  # their size depends on the data
+        vars(copied.get_submodule(name))["sparse"] = False
+    return copied
 
 
 def _make_task_loss_fn(task: Task, meta: bool) -> StepFn:

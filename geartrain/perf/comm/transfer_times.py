@@ -136,6 +136,27 @@ def route_collective(
     )
 
 
+def route_uneven_all_to_all(
+    placement: Placement, ranks: Sequence[int], split_bytes: Sequence[Sequence[int]], algorithm: str | None = None
+) -> RoutedCollective:
+    """Map an all-to-all in which `ranks[i]` sends `split_bytes[i][j]` to `ranks[j]` onto the cluster's links."""
+    kind, library = "all_to_all", placement.cluster.collectives
+    even = plan_collective(kind, len(ranks), max(map(sum, split_bytes)), algorithm=algorithm or library.algorithm(kind))
+    loads: dict[int, int] = {}
+    sent, alpha = [], 0.0
+    for i, row in enumerate(split_bytes):
+        sends = [(j, nbytes) for j, nbytes in enumerate(row) if nbytes and j != i]
+        sent.append((sum(nbytes for _, nbytes in sends), len(sends)))
+        for j, nbytes in sends:
+            route = placement.route(ranks[i], ranks[j])
+            alpha = max(alpha, route.delay)
+            for link in route.links:
+                loads[link] = loads.get(link, 0) + nbytes
+    seconds = max((nbytes / placement.links[link].capacity for link, nbytes in loads.items()), default=0.0)
+    overhead = (library.launch_overhead or 0.0) + even.latency_terms * alpha
+    return RoutedCollective(even.algorithm, overhead, seconds, loads, tuple(sent))
+
+
 def _apply_intra_node_profile(
     placement: Placement, cost: RoutedCollective, kind: str, ranks: Sequence[int], nbytes: int
 ) -> RoutedCollective:

@@ -3,6 +3,8 @@
 Each operand is first quantized by a kernel that reads it in bf16 and writes it twice, by rows and by columns, since
 backward needs the transpose. Source: Micikevicius et al. 2022, arXiv 2209.05433; NVIDIA 2025, arXiv 2506.08027 (MXFP8)
 and 2509.25149 (NVFP4).
+
+`with_8bit_adam_state` models quantized optimizer state.
 """
 
 from __future__ import annotations
@@ -82,4 +84,28 @@ def _quantization_kernel(matmul: Kernel, position: int, element_size: float) -> 
         nbytes=(fixed * traffic_per_bf16_byte, per_sample * traffic_per_bf16_byte),
         dtype="bf16",
         count=matmul.count,
+    )
+
+
+def with_8bit_adam_state(workload: Workload) -> Workload:
+    """Replace a workload's AdamW update with `AdamW8bit` of bitsandbytes: one fused kernel per tensor.
+
+    Each of the two moments takes a byte per element and an fp32 scale per block. Small tensors keep fp32 moments.
+
+    Source: Dettmers et al.: 8-bit optimizers via block-wise quantization (2021, arXiv 2110.02861).
+    """
+    block_numel, min_quantized_numel = 256, 4096
+    moment_bytes = sum(
+        4 * numel if numel < min_quantized_numel else numel + 4 * -(-numel // block_numel)
+        for numel in (parameter.numel for parameter in workload.parameters)
+    )
+    state = 2 * moment_bytes / workload.gradient_bytes
+    return replace(
+        workload,
+        recipe=replace(workload.recipe, optimizer="adamw8bit"),
+        optimizer_state=state,
+        update_traffic=3 + 2 * state,  # reads the gradient; reads and writes the parameter and its state
+        update_kernels=len(workload.parameters),
+        update_operations=(),
+        memory=workload.memory and replace(workload.memory, update=0),
     )

@@ -281,6 +281,7 @@ class Workload:
         frozen_parameters: Parameters that are not trained, with the index -1. `memory.buffers` includes them.
         recipe: Precision, attention kernel, sequence length and other settings.
         unmodeled_ops: Operators without a cost formula. They are charged as one pass over their tensors.
+        sparse_gradient_modules: Names of the embedding modules with `sparse=True`. They are traced as dense.
     """
 
     name: str
@@ -301,6 +302,7 @@ class Workload:
     frozen_parameters: tuple[ParameterSpec, ...] = ()
     recipe: TrainingRecipe = TrainingRecipe()
     unmodeled_ops: tuple[str, ...] = ()
+    sparse_gradient_modules: tuple[str, ...] = ()
 
     def __hash__(self) -> int:
         # Hashing a thousand layers on every lookup is too slow. Equal workloads agree in these fields.

@@ -87,6 +87,7 @@ class PowerSGD(Strategy):
         section="from memory, and from the authors' code, epfml/powersgd",
     )
     effect = "lossy"
+    needs_dense_gradients = True
     requirements = Requirements(attachable=True)
     on_resize = "own"
 

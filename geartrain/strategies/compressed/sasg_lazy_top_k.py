@@ -95,6 +95,7 @@ class SASG(Strategy):
         section="abstract; the rule for skipping is that of LASG, arXiv 2002.11360, and the outline is from memory",
     )
     effect = "lossy"
+    needs_dense_gradients = True
     requirements = Requirements(data_dependent=True, attachable=True, closure=True)
     on_resize = "own"
 

@@ -91,6 +91,7 @@ class AdaScale(Strategy):
         section="section 3 of the earlier version, which was read in full, and this abstract; `scale` as in FairScale",
     )
     effect = "rescaled"
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
     on_resize = "equal"
 

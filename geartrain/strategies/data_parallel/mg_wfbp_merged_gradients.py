@@ -80,6 +80,7 @@ class MGWFBP(Strategy):
         venue="arXiv 1811.11141",
         section="from the code of the survey arXiv 2005.13247",
     )
+    needs_dense_gradients = True
     requirements = Requirements(attachable=True, timing_dependent=True)
     on_resize = "equal"
 

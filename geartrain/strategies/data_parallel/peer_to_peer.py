@@ -89,6 +89,7 @@ class PeerToPeer(Strategy):
 
     name = "peer_to_peer"
     paper = Synchronous.paper
+    needs_dense_gradients = True
     requirements = Requirements()
     attach_unsupported_reason = (
         "each worker updates a part of the model with an optimizer of its own; yours would step with all of it"

@@ -59,6 +59,7 @@ class PipeSGD(Strategy):
     """
 
     name = "pipe_sgd"
+    needs_dense_gradients = True
     paper = Paper(
         title="Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep Net Training",
         authors="Youjie Li and others",

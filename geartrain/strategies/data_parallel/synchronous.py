@@ -88,6 +88,7 @@ class Synchronous(Strategy):
         venue="arXiv 1909.02061",
         section="abstract; the analytical models are derived, the paper's own were not read",
     )
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True, attachable=True)
     on_resize = "equal"
     search_space = {

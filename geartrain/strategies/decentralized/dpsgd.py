@@ -114,6 +114,7 @@ class DPSGD(Strategy):
         "analytical models are derived",
     )
     effect = "gossip"
+    needs_dense_gradients = True
     requirements = Requirements(attachable=True)
     on_resize = "own"
 

@@ -83,6 +83,7 @@ class Streams(Strategy):
         'streams:rounds=3,arrival_rate=50000.0'
     """
 
+    needs_dense_gradients = True
     name = "streams"
     paper = Paper(
         title="Scaling-up Distributed Processing of Data Streams for Machine Learning",

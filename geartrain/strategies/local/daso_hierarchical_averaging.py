@@ -103,6 +103,7 @@ class DASO(Strategy):
         section="abstract, introduction and the authors' code, whose defaults these are",
     )
     effect = "local"
+    needs_dense_gradients = True
     requirements = Requirements(attachable=True)
     on_resize = "own"
 

@@ -87,6 +87,7 @@ class DPSGDHybrid(Strategy):
         section="abstract and introduction; the server's rule is our choice; HOGWILD! is arXiv 1106.5730",
     )
     effect = "asynchronous"
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True)
     attach_unsupported_reason = (
         "the workers of a machine update one model in shared memory, also during your forward and backward passes"

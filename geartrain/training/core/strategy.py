@@ -139,6 +139,7 @@ class Strategy(ABC):
             alone, and the conformance suite verifies that they are exact.
         task_kind: The specialized tasks, such as graphs, that the strategy is limited to. None for general strategies.
         matches_single_process: Whether a single worker produces bitwise the same weights as a plain training loop.
+        needs_dense_gradients: Whether models with `sparse=True` embeddings are rejected before any rank starts.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
         search_space: The values that `plan` tries for each option, in command-line syntax.
@@ -155,6 +156,7 @@ class Strategy(ABC):
     requirements: ClassVar[Requirements] = Requirements()
     task_kind: ClassVar[TaskKind | None] = None
     matches_single_process: ClassVar[bool] = True
+    needs_dense_gradients: ClassVar[bool] = False
     attach_unsupported_reason: ClassVar[str] = ""
     search_space: ClassVar[SearchSpace] = {}
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"

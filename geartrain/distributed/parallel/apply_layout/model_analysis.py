@@ -24,6 +24,7 @@ from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.graph.pipeline_partition import balance_chunks
 from geartrain.perf.layout import ParallelLayout
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
+from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
@@ -87,7 +88,7 @@ class ModelAnalysis:
         self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
         layout.check_overrides(self.blocks, dict(model.named_parameters()))
         if layout.world_size > layout.pp:
-            _reject_sparse_gradients(model)
+            reject_sparse_gradients(model, "this layout", include_tied=True)
         self._dtypes, self._batch = (
             compute_dtypes(model, layout),
             task.example_batch(_VERIFICATION_BATCH_SIZE).to(device),
@@ -191,12 +192,6 @@ class _CastInputs:
 
 def _reject_backward_inside_loss_function(_: None) -> NoReturn:
     raise StrategyError("the loss function computes gradients itself, which a sharded model cannot do.\n  use ddp")
-
-
-def _reject_sparse_gradients(model: nn.Module) -> None:
-    for name, module in model.named_modules():
-        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse and module.weight.requires_grad:
-            raise StrategyError(f"the sparse gradient of {name!r} cannot be reduced.\n  create it with sparse=False")
 
 
 def _check_task_options(task: Task, layout: ParallelLayout) -> None:

@@ -122,6 +122,7 @@ class DeAR(Strategy):
         venue="ICDCS 2023, arXiv 2302.12445",
         section="abstract and the authors' code; the analytical models are derived",
     )
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
     on_resize = "equal"
     search_space = {

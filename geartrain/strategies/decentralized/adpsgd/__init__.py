@@ -106,6 +106,7 @@ class ADPSGD(Strategy):
     name = "adpsgd"
     paper = DPSGD.paper
     effect = "gossip"
+    needs_dense_gradients = True
     requirements = Requirements(any_source=True, background_tasks=True, timing_dependent=True)
     attach_unsupported_reason = (
         "another thread changes the model at any time, also in the middle of a loop's forward and backward; dpsgd "

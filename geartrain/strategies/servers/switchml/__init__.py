@@ -134,6 +134,7 @@ class SwitchML(Strategy):
         "evaluation are from memory, the "
         "analytical models are derived",
     )
+    needs_dense_gradients = True
     requirements = Requirements(background_tasks=True, aggregating_switch=True)
     attach_unsupported_reason = (
         "a switch, or a process in its place, adds the gradients; all ranks of a loop run the script"

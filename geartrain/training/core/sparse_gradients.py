@@ -1,0 +1,34 @@
+"""Finds embedding tables with sparse gradients, which most strategies cannot exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from torch import nn
+
+from geartrain.common.errors import StrategyError
+
+
+def modules_with_sparse_gradients(model: nn.Module, include_tied: bool = False) -> tuple[str, ...]:
+    """Return the names of the trainable embedding modules with `sparse=True`.
+
+    A weight that is tied to a dense layer gets a dense total gradient, so it counts only with `include_tied`.
+    """
+    modules = dict(model.named_modules())
+    sparse = {name: m for name, m in modules.items() if isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.sparse}
+    dense = {p for name, module in modules.items() if name not in sparse for p in module.parameters(recurse=False)}
+    return tuple(
+        name for name, m in sparse.items() if m.weight.requires_grad and (include_tied or m.weight not in dense)
+    )
+
+
+def reject_sparse_gradients(
+    model: nn.Module, strategy: str, *, exempt: Collection[str] = (), include_tied: bool = False
+) -> None:
+    """Raise `StrategyError` if a module that is not named in `exempt` has a sparse gradient."""
+    for name in modules_with_sparse_gradients(model, include_tied):
+        if name not in exempt:
+            raise StrategyError(
+                f"{strategy} cannot reduce the sparse gradient of {name or 'the model'}.\n"
+                "  create it with sparse=False, or train nn.EmbeddingBag tables with table_wise"
+            )
