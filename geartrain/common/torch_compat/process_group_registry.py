@@ -285,11 +285,20 @@ def redirect_groups_to_backend(backend: str, store: Store, rank: int, world_size
 
 
 @contextmanager
-def override_rendezvous(store: Callable[[], Store], rank: int, world_size: int) -> Iterator[None]:
-    """Make every rendezvous (env://, tcp://, file://) in this block return the given store, rank and size."""
+def override_rendezvous(
+    store: Callable[[], Store], rank: int, world_size: int, check_url: Callable[[str], None] = lambda url: None
+) -> Iterator[None]:
+    """Make every rendezvous (env://, tcp://, file://) in this block return the given store, rank and size.
+
+    `check_url` is called with the URL, whose query holds the rank and world size if the caller passed them.
+    """
+
+    def rendezvous(url: str, *args: Any, **options: Any) -> Iterator[tuple[Store, int, int]]:
+        check_url(url)
+        return iter([(store(), rank, world_size)])
+
     handlers = dict(_rendezvous_handlers)
-    for scheme in handlers:
-        _rendezvous_handlers[scheme] = lambda url, *args, **options: iter([(store(), rank, world_size)])
+    _rendezvous_handlers.update(dict.fromkeys(handlers, rendezvous))
     try:
         yield
     finally:

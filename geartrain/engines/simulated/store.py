@@ -75,7 +75,7 @@ class SimulatedStore(Store):
         for key in keys:
             while key not in self._values:
                 write_event = self._write_events.setdefault(key, SimEvent(f"key {key!r} of the store"))
-                if not self._fabric.wait(write_event, None, "store", deadline):
+                if not self._fabric.wait(write_event, None, "store", None if timeout == timedelta.max else deadline):
                     raise dist.DistStoreError(f"waited {timeout or self._timeout} of virtual time for key {key!r}")
 
     def delete_key(self, key: str) -> bool:

@@ -96,7 +96,7 @@ class FakeCudaDriver:
         cuda._cudart = self._cudart_stub()
         cuda.nvtx._nvtx = _NoOpNvtx()
         version: Any = torch.version
-        version.cuda = CUDA_VERSION
+        version.cuda = version.cuda or CUDA_VERSION  # torchvision compares it with the version that built it
         fake_nccl_available()
 
     def device_count(self) -> int:

@@ -133,7 +133,7 @@ def install(
     patches.register_torchscript_builtins(["device", *pinned_memory.TENSOR_FACTORIES])
     install_cuda_graphs(timeline, relabeler)
     install_library_fallbacks()
-    patches.reject_data_parallel()
+    patches.limit_data_parallel()
     patches.reject_strided_nested_creation()
     patches.allow_cpu_synchronize()
     patches.patch_profiler()

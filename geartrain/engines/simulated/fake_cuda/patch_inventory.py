@@ -40,7 +40,7 @@ PATCHED_ATTRIBUTES = {
         "torch.cuda.graphs": "CUDAGraph graph _cuda_isCurrentStreamCapturing _graph_pool_handle",
     },
     "patches": {
-        "torch._C": "_broadcast_coalesced _scatter",
+        "torch._C": "_broadcast_coalesced _scatter _gather",
         "torch._C._nested": "nested_tensor",
         "torch._dynamo.eval_frame": "_stance",
         "torch.autograd": "_engine_run_backward",

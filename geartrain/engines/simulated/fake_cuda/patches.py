@@ -13,14 +13,24 @@ from geartrain.engines.simulated.fake_cuda import pinned_memory, unsupported
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar
 
 
-def reject_data_parallel() -> None:
-    """Make `torch.nn.DataParallel` raise, since it runs one thread per GPU."""
+def limit_data_parallel() -> None:
+    """Let `torch.nn.DataParallel` run on one GPU. It raises on several, for which it would need a thread each."""
     core: Any = torch._C
-    core._broadcast_coalesced = core._scatter = unsupported.unsupported_class(
-        "DataParallel",
-        "spreads a model over several GPUs of one process",
-        "use DistributedDataParallel, a rank for each GPU",
-    )
+
+    def raise_unsupported(*args: Any) -> None:
+        action = "spreads a model over several GPUs of one process"
+        suggestion = "use DistributedDataParallel, a rank for each GPU"
+        raise unsupported.TooManyGpusError(unsupported.unsupported_message(action, suggestion))
+
+    def scatter(tensor: torch.Tensor, devices: list[int], *chunking: Any) -> list[torch.Tensor]:
+        if len(devices) > 1:
+            raise_unsupported()
+        return [tensor.cuda(devices[0])]
+
+    def gather(tensors: list[torch.Tensor], dim: int, destination: int) -> torch.Tensor:
+        return torch.cat([tensor.cpu() if destination < 0 else tensor.cuda(destination) for tensor in tensors], dim)
+
+    core._broadcast_coalesced, core._scatter, core._gather = raise_unsupported, scatter, gather
 
 
 def reject_strided_nested_ops() -> None:

@@ -28,6 +28,10 @@ _CUSTOM_KERNEL_HINTS = (
 """Pairs of (error pattern, workaround) for libraries whose kernels need a real GPU."""
 
 
+class TooManyGpusError(ScriptError):
+    """Raised when a script uses every GPU of its node, but fewer ranks are simulated there."""
+
+
 def suggest_workaround(message: str) -> str:
     """Return a workaround if the error message shows that a real GPU is needed, otherwise ""."""
     for pattern, suggestion in _CUSTOM_KERNEL_HINTS:

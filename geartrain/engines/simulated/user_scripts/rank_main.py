@@ -22,17 +22,15 @@ import torch
 import torch.distributed
 import torch.multiprocessing
 
-from geartrain.common.errors import RankFailed, ScriptError
+from geartrain.common.errors import RankFailed
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import Store, override_rendezvous, redirect_groups_to_backend, reset_group_table
 from geartrain.common.torch_compat.compiler import KernelParameter, compiler_patches
 from geartrain.common.usercode.exit_guard import describe_exit_status
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.common.usercode.stack_frames import (
-    format_source_location,
     register_entry_point,
     register_user_package,
-    user_stack,
 )
 from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
@@ -52,6 +50,7 @@ from geartrain.engines.simulated.user_scripts.scheduler_client import (
     main_thread_client,
     set_main_client,
 )
+from geartrain.engines.simulated.user_scripts.spawn.launcher import WorkerLauncher
 from geartrain.engines.simulated.user_scripts.store import FileStore, RemoteStore, TCPStore
 from geartrain.engines.simulated.user_scripts.virtual_clock import ScriptClock, install_clock
 from geartrain.perf.capture import compute_accounting
@@ -101,6 +100,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
         gpu = client.shared.gpu
         if gpu is not None:
             gpu.install(GpuMemoryProfile(client.shared.steps, setup.placement.device(rank)))
+            os.environ.update(program.environment[rank])  # installing has cleared CUDA_VISIBLE_DEVICES
         with ExitStack() as stack:
             stack.enter_context(redirect_groups_to_backend(BACKEND, RemoteStore(), rank, len(program.environment)))
             if program.shapes_only:
@@ -113,7 +113,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 _time_host_work(client.shared.host)
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
-            _run_as_main(program, rank)
+            _run_as_main(program, rank, notes)
         client.shared.steps.end_open_step()
         if program.steps is not None:
             notes.append(f"The script ended after {client.shared.steps.completed} of {program.steps} optimizer steps.")
@@ -147,10 +147,10 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     os._exit(0)
 
 
-def _run_as_main(program: SimulatedScript, rank: int) -> None:
+def _run_as_main(program: SimulatedScript, rank: int, notes: list[str]) -> None:
     """Run the script; `sys.exit` with a status other than 0 fails the rank."""
     try:
-        program.main.run()
+        WorkerLauncher(program.environment[rank], notes).run_script(program.main.run)
     except SystemExit as system_exit:
         if system_exit.code not in (None, 0):
             raise RankFailed(
@@ -206,7 +206,6 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
         for store in (TCPStore, FileStore):
             if hasattr(module, store.__name__):
                 setattr(module, store.__name__, store)
-    _reject_multiprocessing_spawn(rank)
     _track_training_steps(client)
     install_compile_hooks(None if program.real_clock else install_clock(client))
 
@@ -297,29 +296,6 @@ class ForwardedOutput:
 
 def _after_carriage_return(line: str) -> str:
     return line.removesuffix("\r").rpartition("\r")[2]
-
-
-def _reject_multiprocessing_spawn(rank: int) -> None:
-    """Make `torch.multiprocessing.spawn` raise, since every rank would spawn its own set of ranks."""
-
-    def make_stub(name: str) -> Callable[..., Any]:
-        def raise_unsupported(*args: Any, **kwargs: Any) -> Any:
-            location = "".join(
-                f"\n      {format_source_location(frame)}" for frame in list(user_stack(sys._getframe(1)))[-1:]
-            )
-            raise ScriptError(
-                f"rank {rank} calls torch.multiprocessing.{name}, which is not possible in a simulation{location}\n"
-                "  change:  let `geartrain simulate --ranks N` start the ranks: read RANK and WORLD_SIZE "
-                "from the environment"
-            )
-
-        return raise_unsupported
-
-    spawn_module: Any = sys.modules["torch.multiprocessing.spawn"]
-    multiprocessing: Any = torch.multiprocessing
-    for name in ("spawn", "start_processes"):
-        setattr(spawn_module, name, make_stub(name))
-        setattr(multiprocessing, name, make_stub(name))
 
 
 def install_compile_hooks(clock: ScriptClock | None) -> None:

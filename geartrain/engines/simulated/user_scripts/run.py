@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from geartrain.common.errors import ConfigurationError
@@ -12,7 +13,8 @@ from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.diagnostics import FailureExplainer
-from geartrain.engines.simulated.hide_host_gpus import call_in_forkable_process
+from geartrain.engines.simulated.fake_cuda.unsupported import TooManyGpusError
+from geartrain.engines.simulated.hide_host_gpus import call_in_forkable_process, write_output
 from geartrain.engines.simulated.shapes_only.run import DEFAULT_STEPS, run_shapes_only
 from geartrain.engines.simulated.simulation_state import Fabric
 from geartrain.engines.simulated.user_scripts.preload import preload_torch_modules
@@ -96,7 +98,20 @@ def simulate_script(
         shapes_only=shapes_only,
         share_ranks=share_ranks,
     )
-    return call_in_forkable_process(partial(_simulate, program, cluster, dict(algorithms or {}), compute))
+    simulate = partial(_simulate, cluster=cluster, algorithms=dict(algorithms or {}), compute=compute)
+    try:
+        return call_in_forkable_process(partial(simulate, program))
+    except TooManyGpusError:
+        write_output("stderr", "The script uses all GPUs of a node. Restarting it with one visible GPU per rank.\n")
+    return call_in_forkable_process(partial(simulate, _hide_unused_gpus(program)))
+
+
+def _hide_unused_gpus(program: SimulatedScript) -> SimulatedScript:
+    environments = {
+        rank: {**env, "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(int(env["LOCAL_WORLD_SIZE"]))))}
+        for rank, env in program.environment.items()
+    }
+    return replace(program, environment=environments)
 
 
 def _simulate(

@@ -288,23 +288,7 @@ print(store.get("key").decode(), store.add("count", 2), int(time.monotonic()))
     assert sorted(stdout_lines(capsys)) == ["[0] value 2 3", "[1] value 4 3"]
 
 
-# --- unsupported features and process behavior ---
-
-
-@pytest.mark.parametrize(
-    ("line", "words"),
-    [
-        ("torch.multiprocessing.spawn(print, nprocs=2)", ["calls torch.multiprocessing.spawn", "--ranks N"]),
-    ],
-)
-def test_unsupported_call_reports_line_and_fix(line, words, simulate, tmp_path):
-    text = f"{PREAMBLE}import torch.multiprocessing\n{line}\n"
-    with pytest.raises(ScriptError) as caught:
-        simulate(text, fake_cuda=False)
-    message = str(caught.value)
-    number = text[: text.index(line)].count("\n") + 1
-    for word in [*words, f"{tmp_path}/script.py:{number} in ", "change:", "rank 0"]:
-        assert word in message, message
+# --- process behavior ---
 
 
 def test_subprocesses_signals_and_threads_work(simulate, capsys):

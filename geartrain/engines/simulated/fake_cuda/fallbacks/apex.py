@@ -97,7 +97,7 @@ APEX_MODULES: dict[str, dict[str, Any]] = {
     "apex.normalization": _NORMS,
     "apex.normalization.fused_layer_norm": {
         **_NORMS,
-        "FusedLayerNormAffineFunction": SimpleNamespace(apply=_layer_norm),
+        "FusedLayerNormAffineFunction": SimpleNamespace(apply=_layer_norm, forward=_layer_norm),
     },
 }
 """The contents of the stand-in modules, by module name."""
