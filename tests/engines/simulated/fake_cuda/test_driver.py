@@ -28,7 +28,11 @@ def test_device_properties():
             (cuda.is_available(), cuda.device_count(), cuda.get_device_name(), cuda.get_device_capability("cuda:1")),
             (properties.total_memory, properties.major, properties.multi_processor_count),
             (cuda.is_bf16_supported(including_emulation=False), torch.accelerator.current_accelerator().type),
-            (torch.accelerator.device_count(), torch.get_device_module() is cuda, torch.version.cuda.split(".")[0] in ("12", "13")),
+            (
+                torch.accelerator.device_count(),
+                torch.get_device_module() is cuda,
+                torch.version.cuda.split(".")[0] in ("12", "13"),
+            ),
             (torch.backends.cuda.is_built(), torch.backends.cudnn.is_available(), len(cuda.nccl.version())),
         )
 
