@@ -61,13 +61,13 @@ help:
 	@.venv-cuda/bin/python $(INSTALL) -e . $(TORCH_CUDA) timm transformers hypothesis pytest pytest-timeout pytest-xdist
 	@touch $@
 
-# Transformers and Accelerate import DeepSpeed if it is installed, so it gets its own layer on top of .venv-cuda.
+# torchtitan needs a newer PyTorch, and Transformers and Accelerate import DeepSpeed if it is installed.
 # Megatron's argument parser is only in wheels for Python 3.12, but is plain Python.
 site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()[0])")
-.venv-frameworks/.all: .venv-cuda/.all tests/requirements-frameworks.txt
-	@echo "installing DeepSpeed, torchtitan and Megatron into .venv-frameworks"
-	@$(PYTHON) -m venv --clear --without-pip .venv-frameworks
-	@printf '%s\n' "$(call site_packages,.venv-cuda)" "$(CURDIR)" > "$(call site_packages,.venv-frameworks)/base.pth"
+.venv-frameworks/.all: $(REQUIREMENTS) tests/requirements-frameworks-base.txt tests/requirements-frameworks.txt
+	@echo "installing DeepSpeed, torchtitan, Megatron, TRL and litgpt into .venv-frameworks (6 GB)"
+	@$(PYTHON) -m venv --clear .venv-frameworks
+	@.venv-frameworks/bin/python $(INSTALL) -e . -r tests/requirements-frameworks-base.txt
 	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps -r tests/requirements-frameworks.txt
 	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --python-version 3.12 --ignore-requires-python \
 	  --target "$(call site_packages,.venv-frameworks)" megatron-core==0.21.0
@@ -101,7 +101,8 @@ test-cuda-build: .venv-cuda/.all
 	  tests/engines/simulated/fake_cuda tests/engines/simulated/user_scripts/test_gpu_scripts.py
 
 test-frameworks: .venv-frameworks/.all
-	.venv-frameworks/bin/python -m pytest -q -m frameworks $(call marked,frameworks)
+	.venv-frameworks/bin/python -m pytest -q -n $(JOBS) -m frameworks $(call marked,frameworks)
+	.venv-frameworks/bin/python -m pytest -q tests/common/torch_compat/test_private_api.py
 
 soak: .venv/.all
 	$(BIN)/pytest -q -m slow

@@ -115,7 +115,7 @@ class FakeCudaAutocast:
         aten = kernel_registrar("aten")
         kernel_registrar("_").fallback(DISPATCH_KEY, torch.library.fallthrough_kernel, False)
         for name in torch_c._dispatch_get_all_op_names():
-            if torch_c._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA"):
+            if name.startswith("aten::") and torch_c._dispatch_has_kernel_for_dispatch_key(name, "AutocastCUDA"):
                 op_name = name.removeprefix("aten::")
                 aten.impl(op_name, DISPATCH_KEY, self._make_kernel(op_name), False)
         torch_c.set_autocast_enabled(BACKEND_NAME, torch.is_autocast_enabled("cuda"))  # autocast may already be active

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils import _device as default_device
 
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
@@ -107,6 +108,8 @@ def _mark_pinned(tensor: Tensor) -> Tensor:
 def _wrap_factory_to_pin(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(factory)
     def wrapper(*args: Any, **kwargs: Any) -> Tensor:
+        if factory.__name__ == "tensor" and str(kwargs.get("device") or default_device.CURRENT_DEVICE) == "cuda":
+            kwargs["device"] = torch.device("cuda", torch.cuda.current_device())  # C++ would choose GPU 0
         return _mark_pinned(factory(*args, **kwargs)) if kwargs.pop("pin_memory", False) else factory(*args, **kwargs)
 
     return wrapper

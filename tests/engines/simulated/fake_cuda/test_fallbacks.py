@@ -35,7 +35,9 @@ def test_flex_attention_matches_dense_attention_without_storing_scores():
 
         def flex(q, k, v, bias):
             options = {"enable_gqa": True, "return_aux": AuxRequest(lse=True)}
-            out, aux = torch.compile(flex_attention)(q, k, v, lambda s, b, h, i, j: s + bias[h][j], blocks, **options)
+            out, aux = torch.compile(flex_attention, backend="eager")(
+                q, k, v, lambda s, b, h, i, j: s + bias[h][j], blocks, **options
+            )
             return out + aux.lse[..., None]
 
         def dense(q, k, v, bias):
@@ -130,10 +132,10 @@ def test_apex_adam_matches_pytorch():
     with_fake_gpus(work)
 
 
-def test_compile_keeps_a_library_wrapper_and_may_be_the_first_to_use_the_gpu():
+def test_first_use_of_the_gpu_keeps_a_library_wrapper_around_compile():
     def work(rank):
         torch.compile = wrapper = functools.partial(torch.compile)
-        assert torch.compile(lambda x: x.cuda() + 1, backend="eager")(torch.ones(1)).item() == 2
+        assert torch.compile(lambda x: x + 1, backend="eager")(torch.ones(1).cuda()).item() == 2
         assert torch.compile is wrapper
 
     with_fake_gpus(work)

@@ -9,6 +9,7 @@ from torch.utils.checkpoint import checkpoint
 
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import FittedCompute
+from geartrain.perf.graph.framework_compute import with_eager_timing
 from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 
 pytestmark = pytest.mark.multi
@@ -76,7 +77,7 @@ dist.init_process_group("nccl")
 layer = torch.nn.Linear(1, 1, bias=False).cuda()
 layer.weight.data.zero_()
 model, optimizer = torch.nn.parallel.DistributedDataParallel(layer), torch.optim.SGD(layer.parameters(), 1.0)
-batch = torch.full((1, 1), 1.0 + 2 * rank).cuda()
+batch = torch.tensor([[1.0 + 2 * rank]], device="cuda")
 def step():
     optimizer.zero_grad(), model(batch).sum().backward(), optimizer.step()
 def seconds(run):
@@ -86,7 +87,8 @@ eager = min(seconds(step) for _ in range(3))
 with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
     step()
 while True:
-    print(0 < seconds(graph.replay) < 0.9 * eager, layer.weight.item())
+    print(0 < seconds(graph.replay) < eager / 2, layer.weight.item())
 """
-    simulate(text, cluster=load_cluster("dgx-a100"), compute=FittedCompute(), steps=6)
+    cluster = load_cluster("dgx-a100")
+    simulate(text, cluster=cluster, compute=with_eager_timing(FittedCompute(), cluster), steps=6)
     assert sorted(capsys.readouterr().out.splitlines()) == [f"[{r}] True {w}" for r in (0, 1) for w in (-10.0, -8.0)]

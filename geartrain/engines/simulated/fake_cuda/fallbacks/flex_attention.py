@@ -88,18 +88,26 @@ def _allocate_gradients(grad: Tensor, grad_lse: Tensor, wanted: list[int], input
     return [torch.zeros_like(inputs[position]) for position in wanted]
 
 
+def _top_level_dispatch() -> Any:
+    """Return a context in which a kernel can use autograd and vmap, which the dispatcher turns off below itself."""
+    keys, key_set = torch_c.DispatchKey, torch_c.DispatchKeySet
+    included = key_set(keys.BackendSelect) | key_set(keys.ADInplaceOrView)
+    return torch_c._ForceDispatchKeyGuard(included, key_set(keys.AutocastCPU))
+
+
 def _forward_kernel(inputs: list[Tensor], *settings: Any) -> tuple[Tensor, ...]:
     outputs = _allocate_outputs(inputs)
     for queries in _query_chunks(*inputs[:2]):
-        for output, chunk in zip(outputs, _attend_chunk(queries, inputs, *settings), strict=True):
+        with _top_level_dispatch():
+            chunks = _attend_chunk(queries, inputs, *settings)
+        for output, chunk in zip(outputs, chunks, strict=True):
             output[:, :, queries] = chunk
     return outputs
 
 
 def _backward_kernel(grad: Tensor, grad_lse: Tensor, wanted: list[int], inputs: Any, *settings: Any) -> list[Tensor]:
     gradients = _allocate_gradients(grad, grad_lse, wanted, inputs)
-    # Kernels run below autograd, which is needed here to differentiate `score_mod`.
-    with torch_c._SetExcludeDispatchKeyGuard(torch_c.DispatchKey.AutogradFunctionality, False), torch.enable_grad():
+    with _top_level_dispatch(), torch.enable_grad():
         leaves = [x.detach().to(_score_dtype(x)).requires_grad_() if i in wanted else x for i, x in enumerate(inputs)]
         for queries in _query_chunks(*inputs[:2]):
             out, lse, _ = _attend_chunk(queries, leaves, *settings)
