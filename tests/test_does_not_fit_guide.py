@@ -11,8 +11,6 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.perf.cluster import load_cluster
-from geartrain.perf.cluster.spec import Host
 from tests.test_docs import BLOCK, PAGES, ROOT, run_and_capture
 
 BLOCKS = BLOCK.findall(PAGES["how-to/does-not-fit.md"])
@@ -121,17 +119,3 @@ def test_technique_that_keeps_the_order_of_sums_equals_a_plain_loop_bitwise(stra
         model(batch).square().mean().backward()
         optimizer.step()
     torch.testing.assert_close(result.model.state_dict(), model.state_dict(), rtol=0, atol=0)
-
-
-def test_offloading_adds_exactly_its_copy_time():
-    def step_time(strategy, link_bandwidth):
-        cluster = load_cluster("dgx-a100")
-        host = Host(link_bandwidth=link_bandwidth, optimizer_bandwidth=1e15, source="test")
-        cluster = cluster.model_copy(update={"nodes": (cluster.nodes[0].model_copy(update={"host": host}),)})
-        run = gt.Run(workload="alexnet", strategy=strategy, cluster=cluster, workers=1, batch=2048, compute="roofline")
-        return run.predict().step_time
-
-    free, slow = (step_time("fsdp:cpu_offload=true", rate) for rate in (1e15, 1e9))
-    assert free == pytest.approx(step_time("single", 1e9), rel=0.01)
-    # Parameters come in for forward and, except for the last layer's, again for backward. Gradients go out.
-    assert slow - free == pytest.approx(4 * (3 * 61_100_840 - 4_097_000) / 1e9, rel=1e-3)

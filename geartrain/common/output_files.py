@@ -88,6 +88,13 @@ def _format_free_space(path: Path) -> str:
         return "0 B"
 
 
+def reserve_file_space(descriptor: int, nbytes: int) -> None:
+    """Allocate a file that will be memory-mapped, so that a full disk raises `OSError` now instead of SIGBUS later."""
+    os.ftruncate(descriptor, nbytes)
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, nbytes)
+
+
 def make_folder(path: Path) -> None:
     """Create a folder if needed. Raises `TaskError` if files cannot be written to it."""
     try:

@@ -40,6 +40,7 @@ class BlockPlan:
         reshard_after_forward: Whether to free gathered parameters after forward and gather them again in backward.
         activation_checkpoint: "full" saves only the block's input; "selective" also saves the outputs of matmuls.
         cpu_offload: Whether the parameter, gradient and optimizer shards live in host memory.
+        activation_offload: Whether the input that a "full" checkpoint saves waits in host memory.
         weight_slices: If above 1, each linear layer all-gathers its own weight in this many slices, one at a time.
     """
 
@@ -54,6 +55,7 @@ class BlockPlan:
     reshard_after_forward: bool = True
     activation_checkpoint: ActivationCheckpoint = "none"
     cpu_offload: bool = False
+    activation_offload: bool = False
     weight_slices: int = 1
 
     def unsharded(self) -> BlockPlan:
@@ -140,6 +142,8 @@ class ParallelLayout:
         pipeline_rounds: Runs of the pipeline schedule per step, each on an equal share of the micro-batches.
         precision: Communication dtypes.
         overlap: Prefetching.
+        nvme_path: Folder that holds the offloaded optimizer state in place of host memory.
+        delayed_update: Whether the offloaded optimizer step overlaps with the next step.
         rank_order: Rank at each mesh position, in row-major order. None is the identity.
         head: Final linear layers that are sharded over all ranks. The other blocks must be plainly data-parallel.
 
@@ -161,6 +165,8 @@ class ParallelLayout:
     pipeline_rounds: int = 1
     precision: MixedPrecision = MixedPrecision()
     overlap: CommOverlap = CommOverlap()
+    nvme_path: str | None = None
+    delayed_update: bool = False
     rank_order: tuple[int, ...] | None = None
     head: ShardedHead | None = None
 

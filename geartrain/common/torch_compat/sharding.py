@@ -72,6 +72,31 @@ def reduce_missing_grads_as_zeros(module: Any, before_reduction: Callable[[list[
     group.post_backward = fill_and_reduce
 
 
+def hook_fsdp_unshard(module: Any, start: Callable[[list[Tensor]], Callable[[], Sequence[Tensor] | None]]) -> None:
+    """Call `start` with an FSDP unit's flat shards when it is prefetched, and call the result when it is needed.
+
+    If the unit has a single shard, that second call may return copies for FSDP to read in place of the shards.
+    """
+    group = module._get_fsdp_state()._fsdp_param_group
+    unshard, wait_for_unshard, pending = group.unshard, group.wait_for_unshard, list[Any]()
+
+    def start_and_unshard(*args: Any, **kwargs: Any) -> None:
+        if group._all_gather_result is None and not group.is_unsharded:
+            pending[:] = [start([param._sharded_param_data for param in group.fsdp_params])]
+        unshard(*args, **kwargs)
+
+    def wait_and_substitute() -> None:
+        shards = [param._sharded_param_data for param in group.fsdp_params]
+        copies = pending.pop()() if pending else None
+        for param, copy in zip(group.fsdp_params, copies or shards, strict=True):
+            param._sharded_param_data = copy
+        wait_for_unshard()
+        for param, shard in zip(group.fsdp_params, shards, strict=True):
+            param._sharded_param_data = shard
+
+    group.unshard, group.wait_for_unshard = start_and_unshard, wait_and_substitute
+
+
 def run_fsdp_post_backward(root: Any) -> None:
     """Reduce the gradients of all FSDP units and reshard them outside a backward pass, as pipeline schedules do."""
     root._get_fsdp_state()._root_post_backward_final_callback()

@@ -14,12 +14,14 @@ from geartrain.common.torch_compat import all_gather_single, reduce_scatter_sing
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES, shard_workload
+from geartrain.distributed.parallel.host_stream import HostStream
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import (
     COLLECTIVE_LAUNCH,
     HOST_SYNC,
     OpCostSequence,
+    add_simulated_op_time,
     add_simulated_op_times,
 )
 from geartrain.perf.compute.compute_models import OpCost
@@ -28,6 +30,7 @@ from geartrain.perf.graph.mesh_network import deduplicate_tokens, stage_groups
 from geartrain.perf.graph.nodes import (
     Allocate,
     AsyncCollective,
+    AsyncHostOp,
     GraphNode,
     MeshCollective,
     StageRecv,
@@ -74,6 +77,7 @@ class ReplayWorker(Worker):
             for (axes, _, is_async), group in self._groups.items()
             if is_async
         }
+        self._host_streams = dict[str, HostStream]()
         self._events: dict[Hashable, Callable[[], None]] = {None: lambda: None}
 
     @property
@@ -95,6 +99,8 @@ class ReplayWorker(Worker):
                 self._run_collective(node, self._groups[node.axes, node.stages, False])
             elif isinstance(node, AsyncCollective):
                 self._start(node)
+            elif isinstance(node, AsyncHostOp):
+                self._start_host_op(node)
             elif isinstance(node, WaitEvent):
                 self._events[node.event]()
             elif isinstance(node, StageSend):
@@ -120,6 +126,17 @@ class ReplayWorker(Worker):
         self._streams[node.collective.axes].start(function=run)
         self._events[node.event] = lambda: done.put(done.get())  # An event may have several waiters.
 
+    def _start_host_op(self, node: AsyncHostOp) -> None:
+        if node.stream not in self._host_streams:
+            self._host_streams[node.stream] = HostStream(self._ctx, node.stream)
+        wait_for_input = self._events[node.after]
+
+        def run() -> None:
+            wait_for_input()
+            add_simulated_op_time(node.op)
+
+        self._events[node.event] = self._host_streams[node.stream].start_job(run)
+
     def state_dict(self) -> dict[str, Any]:
         return {}
 
@@ -129,6 +146,8 @@ class ReplayWorker(Worker):
     def close(self) -> None:
         for stream in self._streams.values():
             stream.close()
+        for host_stream in self._host_streams.values():
+            host_stream.close()
 
 
 class ShardedReplicasReplayWorker(TaskWorker):

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import RunError, StrategyError
+from geartrain.common.output_files import reserve_file_space
 
 _SHM_DIR = Path("/dev/shm")
 _FILE_NAME_PREFIX = "geartrain-tensor-"
@@ -66,9 +67,7 @@ def _allocate_file(nbytes: int) -> str:
     """Create a file with `nbytes` preallocated and return its path."""
     descriptor, path = tempfile.mkstemp(prefix=_FILE_NAME_PREFIX, dir=_shared_folder())
     try:
-        os.ftruncate(descriptor, nbytes)
-        if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(descriptor, 0, nbytes)
+        reserve_file_space(descriptor, nbytes)
     except OSError as error:
         Path(path).unlink()
         raise RunError(

@@ -124,6 +124,11 @@ def op_cost_cache_disabled() -> Iterator[None]:
         _thread_state.region_cache = previous
 
 
+def is_op_timing_active() -> bool:
+    """Return whether this thread's operators currently advance a simulated or emulated clock."""
+    return _thread_state.account is not None and not _thread_state.paused
+
+
 def is_op_timing_paused() -> bool:
     """Return whether this thread's operators currently run without advancing the simulated clock."""
     return _thread_state.paused

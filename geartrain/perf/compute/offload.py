@@ -2,6 +2,7 @@
 
     copy     bytes / link_bandwidth                     per device and direction
     update   bytes / (optimizer_bandwidth / workers)    the workers of a node share its CPUs
+    disk     bytes / storage_bandwidth                  reads and writes take turns
     gather   like update, for reading and writing node features
     sample   edges / (edges per second * min(1, cores / workers))
     loop     like sample, for the multiply-adds of a compiled loop
@@ -20,7 +21,8 @@ from geartrain.perf.compute.compute_models import OpCost
 
 HOST_COPY_OP, HOST_UPDATE_OP = "copy between device and host", "update on the host"
 _HOST_GATHER_OP, _HOST_SAMPLING_OP = "gather on the host", "sample edges on the host"
-_HOST_LOOP_OP = "compiled loop on the host"
+_HOST_LOOP_OP, _DISK_OP = "compiled loop on the host", "transfer between host and disk"
+HOST_OPS = frozenset({HOST_COPY_OP, HOST_UPDATE_OP, _HOST_GATHER_OP, _HOST_SAMPLING_OP, _HOST_LOOP_OP, _DISK_OP})
 
 _SAMPLED_EDGES_PER_SECOND = 6e6  # on one core; benchmarks/claims/gnn_characterization.py measures it
 _SCATTERED_MULTIPLY_ADDS_PER_SECOND = 5e8  # on one core; benchmarks/claims/sparse_linear.py compares it with real runs
@@ -48,7 +50,7 @@ class HostResourcesPerRank:
         memory: Capacity in bytes, or None if unknown.
         core_fraction: The share of one CPU core, at most 1.
         cores: Number of CPU cores, or None if unknown.
-        storage_bandwidth: Bytes per second when writing a checkpoint.
+        storage_bandwidth: Bytes per second read from or written to disk.
     """
 
     link_bandwidth: float | None
@@ -62,6 +64,8 @@ class HostResourcesPerRank:
         """Return the seconds of a host-device copy or of work on the host, or None for any other operator."""
         if op_cost.name == HOST_COPY_OP:
             return op_cost.nbytes / self.link_bandwidth if self.link_bandwidth else 0.0
+        if op_cost.name == _DISK_OP:
+            return op_cost.nbytes / self.storage_bandwidth
         if op_cost.name == _HOST_LOOP_OP:
             return op_cost.flop / (_SCATTERED_MULTIPLY_ADDS_PER_SECOND * self.core_fraction)
         if op_cost.name == _HOST_SAMPLING_OP:
@@ -97,8 +101,13 @@ def host_copy_cost(nbytes: int) -> OpCost:
     return OpCost(HOST_COPY_OP, flop=0.0, nbytes=nbytes)
 
 
+def disk_transfer_cost(nbytes: int) -> OpCost:
+    """Return the cost of reading or writing `nbytes` bytes on the host's disk."""
+    return OpCost(_DISK_OP, flop=0.0, nbytes=nbytes)
+
+
 def host_gather_cost(nbytes: int) -> OpCost:
-    """Return the cost of collecting `nbytes` bytes of scattered rows into one buffer in host memory."""
+    """Return the cost of copying `nbytes` bytes within host memory, such as scattered rows into one buffer."""
     return OpCost(_HOST_GATHER_OP, flop=0.0, nbytes=2 * nbytes)
 
 

@@ -8,6 +8,7 @@ from functools import lru_cache
 from itertools import groupby
 
 from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost
+from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.perf.graph.framework_profiles import FrameworkProfile
 from geartrain.perf.graph.fsdp_units import has_no_empty_shard
 from geartrain.perf.graph.kernel_fusion import contains_op, drop_permutation_by_rank, fuse_layers
@@ -47,6 +48,11 @@ class BlockSharding:
     slicing: WeightSlicing | None = None
     allows_uneven_tables: bool = False
     overlaps_all_to_alls: bool = False
+
+    @property
+    def offloads_input(self) -> bool:
+        """Whether the block is checkpointed, and its input is copied to the host until backward."""
+        return self.plan.activation_offload and self.plan.activation_checkpoint == "full"
 
     def is_tensor_parallel(self, item: TracedLayer) -> bool:
         """Return whether tensor parallelism shards the layer's features or vocabulary."""
@@ -169,11 +175,13 @@ class _BlockGraphBuilder:
                 yield from _temporary_allocation(peak_bytes_at_batch_size(local.layer.forward_held, self._samples))
                 yield Allocate("activations", local.saved_activation_bytes if local.checkpoint == "none" else 0)
             yield Allocate("activations", self._activation_checkpoint_bytes(segment))
+            yield from self._offloaded_input_copy(segment)
 
     def backward(self, kind: ActionKind, new_gradients: bool) -> Iterator[GraphNode]:
         gradients = 0
         for segment in reversed(self._segments):
             if segment[0].checkpoint != "none" and kind != "W":
+                yield from self._offloaded_input_copy(segment)
                 nodes = list(self._activation_recompute_nodes(segment))
                 yield from nodes if self._split.plan.activation_checkpoint != "none" else _merge_recomputed_ops(nodes)
             for local in reversed(segment):
@@ -186,6 +194,10 @@ class _BlockGraphBuilder:
                     yield from (Allocate("activations", -local.saved_activation_bytes), Allocate("gradients", nbytes))
                     gradients += nbytes
         yield Allocate("gradients", -gradients)
+
+    def _offloaded_input_copy(self, segment: Sequence[_LayerShard]) -> Iterator[GraphNode]:
+        if self._split.offloads_input and segment[0].checkpoint != "none":
+            yield host_copy_cost(round(self._samples * input_bytes(segment[0].layer)))
 
     def _output_gradient_bytes(self, layer: Layer) -> int:
         """Return the bytes of a layer's output gradient, which a zero-bubble pipeline keeps to compute weight
@@ -215,7 +227,7 @@ class _BlockGraphBuilder:
         """Return the bytes that activation checkpointing saves for these layers: input and, if selective, matmul
         outputs.
         """
-        if segment[0].checkpoint == "none" or self._split.framework.offloads_activations:
+        if segment[0].checkpoint == "none" or self._split.offloads_input or self._split.framework.offloads_activations:
             return 0
         outputs = sum(self._saved_output_numel(local) for local in segment if local.checkpoint_saves_output)
         return round(self._samples * (input_bytes(segment[0].layer) + outputs * self._size))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import zip_longest
 
 from geartrain.perf.cluster.batch_split import even_split_size
+from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.offload import HOST_COPY_OP
 from geartrain.perf.graph.block_forward_backward import build_block_subgraph
 from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
 from geartrain.perf.graph.parameter_sync_cost import FlatBufferState, FullyShardState, GraphNodeRecorder, ModelState
@@ -89,7 +91,20 @@ class _StageGraphBuilder:
                 *self._sends(action),
             ]
         self._state.end_step()
+        if any(plan.activation_offload for plan in layout.plans):
+            self._state.host["activations"] = self._peak_offloaded_activation_bytes(actions)
         return StepGraph(Subgraph(tuple(nodes)), dict(self._state.host))
+
+    def _peak_offloaded_activation_bytes(self, actions: Sequence[PipelineAction]) -> int:
+        live = peak = 0.0
+        for action in (action for action in actions if action.kind != "I"):
+            for block in self._model.chunks[action.chunk].blocks:
+                samples = self._block_microbatch_size(block, self._microbatch_size(action))
+                nodes = build_block_subgraph(block.sharding, samples, "F")
+                nbytes = sum(node.nbytes for node in nodes if isinstance(node, OpCost) and node.name == HOST_COPY_OP)
+                live += nbytes if action.kind == "F" else -nbytes
+            peak = max(peak, live)
+        return round(peak)
 
     def _module_buffer_bytes(self) -> int:
         workload = self._model.workload

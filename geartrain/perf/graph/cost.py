@@ -13,6 +13,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.batch_split import even_split_size, split_proportionally
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.offload import host_resources_per_rank
 from geartrain.perf.graph.builder import StepGraph, build_step_graph
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.mesh_network import MeshNetwork
@@ -93,6 +94,8 @@ def _extrapolate_over_microbatches(
 
     Once a pipeline is full, each further `pp` micro-batches add the same time, traffic and memory.
     """
+    if layout.delayed_update:  # further micro-batches add no time while the update takes longer
+        return schedule_step(local_batches, layout.num_microbatches)
     if layout.pipeline_rounds > 1:
         return _extrapolate_over_rounds(schedule_step, layout, local_batches)
     count, period = layout.num_microbatches, layout.pp
@@ -209,6 +212,8 @@ def _time_breakdown(stages: Sequence[tuple[StepGraph, DeviceTimer]], network: Me
     """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication."""
     graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
     compute, busiest = max((timers[stage](graph).seconds_if_device_idle, stage) for stage, graph in enumerate(graphs))
+    if len(stages) == 1 and stages[0][0].host_memory:  # waiting for the host is not the network's fault
+        compute = schedule(graphs, timers, None)
     bubble = max(0.0, schedule(graphs, timers, None) - compute) if len(stages) > 1 else 0.0
     communication = max(
         sum(count * network.seconds(node, stage) for node, count in graph.communication.items())
@@ -257,6 +262,8 @@ def _check_layout_applies_to_model(model: PartitionedModel) -> None:
             f"sequence_parallel=true: {name} has no transformer blocks whose linear layers can all be split evenly; "
             "give another tp, or sequence_parallel=false"
         )
+    if any(plan.activation_offload for plan in plans) and not any(split.offloads_input for split in splits):
+        raise StrategyError(f"{name} has no checkpointed layers whose inputs could move; leave out activation_offload")
     if any(plan.context for plan in plans) and not any(split.cp > 1 for split in splits):
         raise StrategyError(
             f"context parallelism needs fused attention, which {name} lacks; give attention=fused or cp=1"
@@ -290,7 +297,10 @@ def _describe_layout(model: PartitionedModel, placement: Placement, local_batch:
         yield "every rank is assumed to receive the same number of tokens in all-to-alls"
     if any(plan.cpu_offload for plan in layout.plans):
         assumed = "" if placement.host(0) else "; the cluster file does not describe `host`, so usual rates are assumed"
-        yield f"the host stores and updates the shards, and copies to and from it block the device{assumed}"
+        yield f"the host stores and updates the shards; waiting for it counts as compute{assumed}"
+    if layout.nvme_path:
+        rate = host_resources_per_rank(placement, 0).storage_bandwidth / 1e9
+        yield f"every step reads and writes all optimizer state on disk, at {rate:.2g} GB/s (storage_bandwidth)"
     if model.framework.fused != load_framework(framework).fused:
         yield f"layers are predicted for eager PyTorch: the fusions of {framework} cover only 16-bit transformers"
     elif model.framework.name != "eager":

@@ -49,6 +49,18 @@ class AsyncCollective(NamedTuple):
     after: Hashable = None
 
 
+class AsyncHostOp(NamedTuple):
+    """A host-device copy or CPU work that overlaps with compute, and signals `event` when it completes.
+
+    It starts once the event `after` is signaled and earlier operations of the same `stream` have finished.
+    """
+
+    op: OpCost
+    stream: str
+    event: Hashable
+    after: Hashable = None
+
+
 class StageSend(NamedTuple):
     """A non-blocking send to the corresponding rank of another pipeline stage."""
 
@@ -158,4 +170,6 @@ class OverlappedOp(Subgraph):
         return cls((*(AsyncCollective(collective, event) for collective in collectives), op, WaitEvent(event)))
 
 
-GraphNode = OpCost | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent | Allocate | Subgraph
+GraphNode = (
+    OpCost | MeshCollective | AsyncCollective | AsyncHostOp | StageSend | StageRecv | WaitEvent | Allocate | Subgraph
+)

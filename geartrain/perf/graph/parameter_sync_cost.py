@@ -9,10 +9,18 @@ from functools import cached_property, lru_cache
 from itertools import islice
 
 from geartrain.perf.compute.compute_models import OpCost, update_op_cost
-from geartrain.perf.compute.offload import host_copy_cost, host_update_cost
+from geartrain.perf.compute.offload import disk_transfer_cost, host_copy_cost, host_gather_cost, host_update_cost
 from geartrain.perf.graph.block_forward_backward import BlockSharding, local_layers
 from geartrain.perf.graph.kernel_sharding import find_matmul, numel_per_sample
-from geartrain.perf.graph.nodes import Allocate, AsyncCollective, CollectiveKind, GraphNode, MeshCollective, WaitEvent
+from geartrain.perf.graph.nodes import (
+    Allocate,
+    AsyncCollective,
+    AsyncHostOp,
+    CollectiveKind,
+    GraphNode,
+    MeshCollective,
+    WaitEvent,
+)
 from geartrain.perf.graph.partitioned_model import ParameterUnit, PartitionedModel, RankLocalModelBlock
 from geartrain.perf.graph.two_level_collectives import expand_two_level_collective
 from geartrain.perf.layout import MeshAxes, exclude_axes
@@ -235,6 +243,18 @@ class FullyShardState(ModelState):
             else:
                 self._out.nodes.append(Allocate("parameters", unit.shard_bytes(self._stored_size)))
                 self._out.nodes.append(Allocate("optimizer", optimizer))
+        if self._layout.nvme_path:  # which updates one parameter at a time
+            largest = max((unit.shard_numel(p) for unit in self._units for p in unit.trainable), default=0)
+            self.host["optimizer"] = round(largest * self._stored_size * self._workload.optimizer_state)
+            self.host["temporaries"] = self._optimizer_temporary_bytes(largest)
+        if self._layout.delayed_update:  # the previous step's update, with its own weights and gradients
+            self._out.nodes += [AsyncHostOp(op, "optimizer", "update") for op in self._host_update_ops()]
+            self.host["delayed update"] = 2 * self.host["gradients"]
+
+    def _host_update_ops(self) -> list[OpCost]:
+        nbytes, state = self.host["gradients"], self._workload.optimizer_state
+        disk = [disk_transfer_cost(round(2 * state * nbytes))] if self._layout.nvme_path else []
+        return [host_update_cost(nbytes, state), *disk]
 
     def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
         out = self._out
@@ -244,12 +264,15 @@ class FullyShardState(ModelState):
             if unit.plan.optim_shard:
                 out.nodes.append(WaitEvent(("gather", unit)))
                 self._add_memory_bound_op(2 * nbytes)
+            elif unit.plan.cpu_offload:
+                out.nodes.append(WaitEvent(("copy", unit)))
             out.free(("staging", unit))
             if not (unit.plan.optim_shard or unit.plan.cpu_offload):  # only master weights need a copy
                 nbytes = unit.grad_numel * self._param_size if self._param_size != self._stored_size else 0
             out.allocate(("parameters", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes)
             out.free(("gather", unit))
-        if unit.is_gathered:
+        # Without an all-gather, `fully_shard` does not prefetch offloaded parameters. geartrain's worker adds that.
+        if unit.plan.optim_shard or (unit.plan.cpu_offload and self._model.framework.is_eager):
             for other in islice((other for other in upcoming if other.is_gathered), self._layout.overlap.prefetch):
                 self._start_param_all_gather(other)
 
@@ -261,18 +284,19 @@ class FullyShardState(ModelState):
         if ("parameters", unit) in out.live_buffers or ("gather", unit) in out.live_buffers:
             return
         axes = plan.optim_shard if self._pipelined else plan.param_shard or plan.optim_shard
-        if plan.cpu_offload:
-            out.nodes.append(host_copy_cost(unit.shard_bytes(self._stored_size)))
+        copied, copied_bytes = (("copy", unit), unit.shard_bytes(self._stored_size)) if plan.cpu_offload else (None, 0)
+        if copied:
+            out.nodes.append(AsyncHostOp(host_copy_cost(copied_bytes), "copy to device", copied))
         self._add_memory_bound_op(unit.grad_numel * (self._stored_size + size) if size != self._stored_size else 0)
         if (outer := exclude_axes(plan.optim_shard, axes)) and ("group shard", unit) not in out.live_buffers:
             out.allocate(("group shard", unit), "parameters", unit.numel * self._layout.size(outer) * size)
             self._add_collective("all_gather", outer, unit.numel * self._layout.size(outer), size)
-        nbytes = unit.shard_bytes(size) * unit.num_shards if axes else 0
+        nbytes = unit.shard_bytes(size) * unit.num_shards if axes else copied_bytes
         out.allocate(("gather", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes)
         if axes:
             self._add_memory_bound_op(2 * unit.numel * size)
             out.allocate(("staging", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes * self._staging_copy)
-            self._start_collective(MeshCollective("all_gather", axes, nbytes, size), ("gather", unit))
+            self._start_collective(MeshCollective("all_gather", axes, nbytes, size), ("gather", unit), copied)
 
     def after_forward(self, unit: ParameterUnit) -> None:
         if self._should_reshard(unit) and unit.plan.reshard_after_forward:
@@ -328,7 +352,21 @@ class FullyShardState(ModelState):
                 previous = "reduction", unit
                 out.allocate(previous, "gradients", 0)
         if plan.cpu_offload:
-            out.nodes.append(host_copy_cost(unit.grad_numel * self._stored_size))
+            self._start_gradient_copy(unit, after="reduce-scatter" if axes else None)
+
+    def _start_gradient_copy(self, unit: ParameterUnit, after: Hashable) -> None:
+        """Copy a unit's gradients to the host during the next unit's backward, unless the host accumulates them."""
+        self._wait_for_gradient_copy()
+        nbytes = unit.grad_numel * self._stored_size
+        self._out.allocate("gradient copy", _UNSHARDED_MEMORY_CATEGORY, nbytes)
+        self._out.nodes.append(AsyncHostOp(host_copy_cost(nbytes), "copy to host", "gradient copy", after))
+        if unit.plan.grad_shard and self._layout.num_microbatches > 1 and not self._pipelined:
+            self._wait_for_gradient_copy()
+
+    def _wait_for_gradient_copy(self) -> None:
+        if "gradient copy" in self._out.live_buffers:
+            self._out.nodes.append(WaitEvent("gradient copy"))
+            self._out.free("gradient copy")
 
     def _wait_for_reduce_scatter(self) -> None:
         """Keep at most one reduce-scatter in flight, which bounds the memory of their inputs."""
@@ -341,6 +379,7 @@ class FullyShardState(ModelState):
         for unit in self._units if self._pipelined else ():
             out.free(("parameters", unit))
             self._reduce_gradients(unit, last=True)
+        self._wait_for_gradient_copy()
         self._wait_for_reduce_scatter()
         for unit in self._units:
             if ("reduction", unit) in out.live_buffers:
@@ -352,5 +391,7 @@ class FullyShardState(ModelState):
         self._reduce_tied_gradients()
         self._all_reduce_step_scalars(_NUM_ALL_REDUCED_SCALARS + len(self._workload.parameters))
         self._add_optimizer_step(numel, sum(len(unit.trainable) for unit in on_device))
-        if self.host:
-            out.nodes.append(host_update_cost(self.host["gradients"], self._workload.optimizer_state))
+        if self._layout.delayed_update:
+            out.nodes += [WaitEvent("update"), host_gather_cost(self.host["gradients"])]
+        elif self.host:
+            out.nodes += self._host_update_ops()

@@ -14,12 +14,13 @@ from typing import NamedTuple
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.async_launch_timing import StreamClocks
 from geartrain.perf.compute.compute_models import ComputeModel, OpCost
-from geartrain.perf.compute.offload import HOST_COPY_OP, HOST_UPDATE_OP, host_resources_per_rank
+from geartrain.perf.compute.offload import HOST_OPS, host_resources_per_rank
 from geartrain.perf.graph.framework_compute import communication_timing
 from geartrain.perf.graph.mesh_network import MeshNetwork
 from geartrain.perf.graph.nodes import (
     Allocate,
     AsyncCollective,
+    AsyncHostOp,
     MeshCollective,
     OverlappedOp,
     StageRecv,
@@ -72,7 +73,7 @@ class DeviceTimer:
 
     def _time_op(self, op: OpCost) -> StreamBusyTime:
         device, speed = self._placement.device(self._rank), self._placement.speed(self._rank)
-        if op.name in (HOST_COPY_OP, HOST_UPDATE_OP):
+        if op.name in HOST_OPS:
             seconds = host_resources_per_rank(self._placement, self._rank).seconds(op) or 0.0
         elif self._compute_model.is_async:
             clocks, launches = StreamClocks(), self._compute_model.launches(op, device)
@@ -132,7 +133,7 @@ def _run_stages(
     return max(stage.now for stage in stages)
 
 
-_StreamOperation = StreamBusyTime | MeshCollective | AsyncCollective | StageSend | StageRecv | WaitEvent
+_StreamOperation = StreamBusyTime | MeshCollective | AsyncCollective | AsyncHostOp | StageSend | StageRecv | WaitEvent
 
 
 class _PipelineStageClock:
@@ -169,6 +170,9 @@ class _PipelineStageClock:
                 self._events[node.event] = self._streams[axes] = start + self._comm_seconds(
                     node.collective, self._stage
                 )
+            elif isinstance(node, AsyncHostOp):
+                start = max(self.now, self._streams[node.stream], self._events[node.after])
+                self._events[node.event] = self._streams[node.stream] = start + self._timer(node.op).device
             elif isinstance(node, StageSend):
                 self._posted[node.tag] = self.now
             elif isinstance(node, StageRecv):
@@ -253,12 +257,15 @@ class _RecordingStageClock(_PipelineStageClock):
                 in_flight.append(
                     ScheduledSpan("in_flight", name, end - self._comm_seconds(collective, self._stage), end)
                 )
+            elif isinstance(node, AsyncHostOp):
+                end = self._events[node.event]
+                in_flight.append(ScheduledSpan("in_flight", node.stream, end - self._timer(node.op).device, end))
             elif isinstance(node, StreamBusyTime):
                 self._record("compute", "kernels", start)
             elif awaits_stage or isinstance(node, MeshCollective):
                 self._record("wait", "waiting for another stage", start)
             else:
-                self._record("exposed", "waiting for a collective", start)
+                self._record("exposed", "waiting for a transfer", start)
         self.spans += in_flight
 
     def _record(self, kind: str, name: str, start: float) -> None:

@@ -53,8 +53,8 @@ class FSDP(ParallelPreset):
         step time: predicted by scheduling the kernels and collectives; see `geartrain.perf.graph`
 
     With `cpu_offload`, the device holds only unsharded blocks and activations. Each all-gather starts with a copy from
-    the host, and each reduce-scatter ends with a copy to it. The cost model treats these copies as blocking, while
-    PyTorch partly hides them.
+    the host, and each reduce-scatter ends with a copy to it. Both overlap with compute, except for gradients that
+    the host accumulates. `parallel` can also offload activations, use a disk and delay the update.
 
     Use it if the model and optimizer state do not fit on one device. If they do, `synchronous` sends a third less.
 

@@ -83,6 +83,10 @@ class Parallel(Strategy):
         reshard_after_forward: free a block's parameters after forward and gather them again in backward.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
+        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
+        delayed_update: with `cpu_offload`, step the optimizer during the next forward and backward. Gradients are
+            then one step stale, which changes the result.
         param_dtype: dtype in which parameters are gathered and used; none: their own.
         reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
         prefetch: number of blocks that are all-gathered ahead.
@@ -140,6 +144,9 @@ class Parallel(Strategy):
     reshard_after_forward: bool = True
     activation_checkpoint: ActivationCheckpoint = "none"
     cpu_offload: bool = False
+    activation_offload: bool = False
+    nvme_path: str | None = None
+    delayed_update: bool = False
     param_dtype: FloatDtype | None = None
     reduce_dtype: FloatDtype | None = None
     prefetch: Count = 1
@@ -174,6 +181,8 @@ class Parallel(Strategy):
             raise StrategyError("schedule and split_points apply to pipelines; give pp=2 or more")
         if self.pipeline_rounds > 1 and (self.pp == 1 or self.num_microbatches is None):
             raise StrategyError("pipeline_rounds splits a pipeline's micro-batches; also give pp and num_microbatches")
+        if self.delayed_update:
+            options.update(effect="late", matches_single_process=False, on_resize="refused")
         if (inner := self.replicate) is not None:
             if not isinstance(inner, Strategy):
                 raise StrategyError(f"replicate={inner!r} is not a strategy; give one like geartrain.DiLoCo(period=50)")
@@ -326,6 +335,7 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         reshard_after_forward=options.reshard_after_forward,
         activation_checkpoint=options.activation_checkpoint,
         cpu_offload=options.cpu_offload,
+        activation_offload=options.activation_offload,
         weight_slices=options.weight_slices,
     )
     overrides = parse_overrides(str(options.overrides), default) if options.overrides else ()
@@ -347,6 +357,8 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
             two_level_chunks=options.two_level_chunks,
             two_level_min_size=options.two_level_min_size,
         ),
+        nvme_path=options.nvme_path,
+        delayed_update=options.delayed_update,
         rank_order=parse_rank_order(str(options.rank_order)) if options.rank_order else None,
     )
     _reject_incompatible_options(options, layout)
@@ -356,6 +368,13 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
 def _reject_incompatible_options(options: Parallel, layout: ParallelLayout) -> None:
     if layout.split_points and layout.num_chunks != (expected := options.pp * options.virtual_stages):
         raise StrategyError(f"pp x virtual_stages is {expected} chunks; give {expected - 1} split point(s)")
+    if (options.nvme_path or options.delayed_update) and not all(plan.cpu_offload for plan in layout.plans):
+        raise StrategyError("nvme_path and delayed_update need the whole optimizer on the host; give cpu_offload=true")
+    if options.delayed_update and options.replicate:
+        raise StrategyError("delayed_update would overwrite the weights that replicate= synchronizes; give only one")
+    offloading = {plan.activation_checkpoint for plan in layout.plans if plan.activation_offload}
+    if offloading and offloading - {"none"} != {"full"}:
+        raise StrategyError("activation_offload moves the inputs of checkpoints; give activation_checkpoint=full")
     for plan in layout.plans:
         if options.replicate and "dp_replicate" in (*plan.optim_shard, *plan.tensor, *plan.context, *plan.expert):
             raise StrategyError("with replicate=, each replica is a whole model; do not shard over dp_replicate")

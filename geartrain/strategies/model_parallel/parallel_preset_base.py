@@ -16,7 +16,15 @@ from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
-_SINGLE_WORKER_OPTIONS = ("num_microbatches", "activation_checkpoint", "cpu_offload", "param_dtype", "framework")
+_SINGLE_WORKER_OPTIONS = (
+    "num_microbatches",
+    "activation_checkpoint",
+    "cpu_offload",
+    "prefetch",
+    "reshard_after_forward",
+    "param_dtype",
+    "framework",
+)
 
 
 @dataclass(frozen=True, kw_only=True)

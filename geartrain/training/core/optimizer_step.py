@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
-from geartrain.training.core.backward import step_optimizer, step_optimizer_on_host
+from geartrain.training.core.backward import step_optimizer
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.named_optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from geartrain.training.core.optimizer_shardability import optimizer_supports_split, reject_lbfgs
@@ -36,7 +36,6 @@ class OptimizerStep:
     Attributes:
         parameters: This rank's trainable parameters. Tied parameters appear once.
         scheduler, scaler: None unless the task has a schedule, or computes in float16.
-        on_host: Set this if the parameters are offloaded, so that a simulation charges the update to the CPU.
 
     Raises:
         StrategyError: If the optimizer needs a closure.
@@ -58,7 +57,7 @@ class OptimizerStep:
         reject_lbfgs(self.optimizer)
         self.scheduler = task.build_scheduler(self.optimizer) if self.parameters else None
         mark_optimizer_stepped(self.optimizer)  # the first update may be skipped or deferred
-        self.scaler, self.on_host = LossScaler.for_task(task), False
+        self.scaler = LossScaler.for_task(task)
         self._lr_scale = lr_scale * task.lr_scale
         self._multiply_learning_rates(self._lr_scale)
 
@@ -121,7 +120,10 @@ class OptimizerStep:
     def update(self) -> None:
         """Step the optimizer, unless the gradients overflowed."""
         if not (self.scaler and self.scaler.overflowed):
-            (step_optimizer_on_host if self.on_host else step_optimizer)(self._task, self.optimizer)
+            self._step_optimizer()
+
+    def _step_optimizer(self) -> None:
+        step_optimizer(self._task, self.optimizer)
 
     def advance_lr_schedule(self) -> None:
         """Advance the learning rate schedule. Call once for each global batch."""

@@ -8,10 +8,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
+from geartrain.perf.capture.compute_accounting import add_simulated_op_time
+from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.perf.layout import ParallelLayout
 
 _SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
@@ -32,6 +34,31 @@ def apply_activation_checkpointing(
         if plan.activation_checkpoint != "none" and (name in (layers or blocks) or plan != layout.default):
             state = [key.removeprefix(f"{name}.") for key in changed_buffers if key.startswith(f"{name}.")]
             block.forward = _checkpointed_forward(block, state, selective=plan.activation_checkpoint == "selective")
+            if plan.activation_offload and plan.activation_checkpoint == "full":
+                block.forward = _with_inputs_saved_on_host(block.forward)
+
+
+def _with_inputs_saved_on_host(checkpointed: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep the inputs that a checkpointed function saves in host memory. The copies run on the compute stream."""
+    hooks = torch.autograd.graph.save_on_cpu(pin_memory=torch.cuda.is_initialized())
+
+    def pack(tensor: Tensor) -> Any:
+        if tensor.is_cpu:  # a simulated device
+            add_simulated_op_time(host_copy_cost(tensor.nbytes))
+        return hooks.pack_hook(tensor)
+
+    def unpack(packed: Any) -> Tensor:
+        tensor = hooks.unpack_hook(packed)
+        if tensor.is_cpu:
+            add_simulated_op_time(host_copy_cost(tensor.nbytes))
+        return tensor
+
+    @functools.wraps(checkpointed)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+            return checkpointed(*args, **kwargs)
+
+    return run
 
 
 def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: bool) -> Callable[..., Any]:
@@ -47,8 +74,15 @@ def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: 
 
     @functools.wraps(forward)
     def run(*args: Any, **kwargs: Any) -> Any:
+        # `checkpoint` passes only positional tensors to the hooks that offload them.
+        names = [key for key, value in kwargs.items() if isinstance(value, Tensor) and value.requires_grad]
+        inputs = [*map(kwargs.pop, names), *map(_drop_kv_cache, args)]
         bound = functools.partial(forward, **{key: _drop_kv_cache(value) for key, value in kwargs.items()})
-        return checkpoint(bound, *map(_drop_kv_cache, args), use_reentrant=False, context_fn=contexts)
+
+        def call_block(*values: Any) -> Any:
+            return bound(*values[len(names) :], **dict(zip(names, values, strict=False)))
+
+        return checkpoint(call_block, *inputs, use_reentrant=False, context_fn=contexts)
 
     return run
 

@@ -24,8 +24,6 @@ from geartrain.common.torch_compat import all_gather_single
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.parallel.apply_layout.axis_collective import AxisCollective, CallbackWork
 from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
-from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.perf.graph.nodes import CollectiveKind
 from geartrain.perf.layout import BlockPlan, MeshAxes, exclude_axes
 from geartrain.training.core.context import Queue
@@ -125,8 +123,6 @@ class FSDPUnitAllGather(_TwoLevelCollective):
         self._param_shard: Tensor | None = None
 
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
-        if self._offload:
-            add_simulated_op_time(host_copy_cost(input_tensor.nbytes))
         if self._outer is None:
             return self._inner.start(output_tensor, input_tensor)
         if self._param_shard is None:
@@ -181,8 +177,6 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
         total = received.to(output.dtype)
         if self._sum is not None:
             total += self._sum.to(total.device)
-        if self._offload:
-            add_simulated_op_time(host_copy_cost(output.nbytes))
         if not is_last:
             self._sum = total.cpu() if self._offload else total
             return

@@ -26,6 +26,7 @@ from geartrain.distributed.parallel.apply_layout.fsdp_collectives import (
 )
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer, WeightLoader
 from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
+from geartrain.distributed.parallel.apply_layout.offloading import OffloadTransfers
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import uneven_chunk
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.perf.capture.model_blocks import untraced_blocks
@@ -173,6 +174,7 @@ class ShardedModel:
         self._sharded: list[tuple[Any, ShardingUnit]] = []
         self._gathers: list[FSDPUnitAllGather] = []
         self._used = set[Tensor]()
+        self._transfers = OffloadTransfers(mesh.ctx) if any(unit.plan.cpu_offload for unit in units) else None
         self.order_checksum = 0
         self.split_names = {name for name in loaders if isinstance(slots[name], DTensor)}
         for unit in sorted(units, key=lambda unit: -len(unit.module or "")):  # `fully_shard` goes bottom-up
@@ -216,6 +218,8 @@ class ShardedModel:
         module.set_custom_all_gather(gather)
         module.set_custom_reduce_scatter(reduce)
         reduce_missing_grads_as_zeros(module, partial(self._record_unit_reduction, unit))
+        if self._transfers and unit.plan.cpu_offload:
+            self._transfers.prefetch_parameters(module, is_sharded=bool(unit.plan.optim_shard))
         self._sharded.append((module, unit))
         self._gathers.append(gather)
 
@@ -276,6 +280,9 @@ class ShardedModel:
 
     def _record_unit_reduction(self, unit: ShardingUnit, used: Sequence[Tensor]) -> None:
         self._used.update(used)
+        if self._transfers and unit.plan.cpu_offload:
+            accumulates = bool(unit.plan.grad_shard) and self._mesh.layout.num_microbatches > 1
+            self._transfers.time_gradient_copy(used, accumulates=accumulates)
         self.order_checksum = zlib.crc32(str(unit.module).encode(), self.order_checksum)
 
     def _set_prefetch(self, blocks: list[Any]) -> None:
@@ -310,6 +317,8 @@ class ShardedModel:
                 run_fsdp_post_backward(self._root)
         self._replicated.wait()
         self._queue.wait()
+        if self._transfers:
+            self._transfers.wait_for_gradients()
         for gather in self._gathers:
             gather.end_step()
         used, self._used = self._used, set()
@@ -318,6 +327,8 @@ class ShardedModel:
     def close(self) -> None:
         """Stop background communication."""
         self._queue.close()
+        if self._transfers:
+            self._transfers.close()
         self._mesh.close()
 
 

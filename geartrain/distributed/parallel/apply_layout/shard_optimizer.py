@@ -48,6 +48,12 @@ class ShardOptimizerStep(OptimizerStep):
         super().zero_grad()
         self.shards.release_gradients()
 
+    def finish(self) -> None:
+        """Apply an update that is still running in the background to the model."""
+
+    def close(self) -> None:
+        """Stop background work."""
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state by parameter name, with DTensors for sharded values."""
         state = super().state_dict()

@@ -25,6 +25,7 @@ from geartrain.distributed.parallel.apply_layout.full_model_gather import FullMo
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer
 from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
 from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model, check_optimizer
+from geartrain.distributed.parallel.apply_layout.offloading import DelayedOptimizerStep, HostOptimizerStep
 from geartrain.distributed.parallel.apply_layout.pipeline_executor import PipelineExecutor
 from geartrain.distributed.parallel.apply_layout.pipeline_stages import BlockShapeInference, placeholder
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
@@ -92,6 +93,7 @@ class ParallelWorker(Worker):
         self._parallelize(_REPLICA_AXES if replicate else ())
         self._tied = self._tied_parameter_groups()
         self._optimizer = self._build_optimizer()
+        check_optimizer(self._optimizer.optimizer, self._layout)
         self._batch_weight = 1.0
         self._count_group: dist.ProcessGroup | None = None
         self._hooks = self._attach_replica_strategy(replicate) if replicate else NoOpHooks()
@@ -135,10 +137,12 @@ class ParallelWorker(Worker):
     def _build_optimizer(self) -> ShardOptimizerStep:
         stages = self._mesh.group(("pp",)) if self._pipeline else None
         copies = [parameter for group, parameters in self._tied if group.rank() for parameter in parameters]
-        optimizer = ShardOptimizerStep(self._task, self.model, self._sharded.parameters, stages, copies)
-        check_optimizer(optimizer.optimizer, self._layout)
-        optimizer.on_host = self._layout.default.cpu_offload
-        return optimizer
+        arguments, layout = (self._task, self.model, self._sharded.parameters, stages, copies), self._layout
+        if layout.delayed_update:
+            return DelayedOptimizerStep(*arguments, nvme_path=layout.nvme_path, ctx=self._ctx)
+        if layout.default.cpu_offload:
+            return HostOptimizerStep(*arguments, nvme_path=layout.nvme_path)
+        return ShardOptimizerStep(*arguments)
 
     def _attach_replica_strategy(self, strategy: Strategy) -> StepHooks:
         ctx, shards = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES)), self._optimizer.shards
@@ -284,6 +288,7 @@ class ParallelWorker(Worker):
         self._hooks.apply_pending_updates()
 
     def finish(self) -> None:
+        self._optimizer.finish()
         self._hooks.finish()
         self._sync_duplicate_shards()
 
@@ -314,4 +319,5 @@ class ParallelWorker(Worker):
         self._hooks.close()
         self._sharded.close()
         self._full_model.close()
+        self._optimizer.close()
         self._optimizer.zero_grad()

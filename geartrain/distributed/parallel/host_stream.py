@@ -1,0 +1,66 @@
+"""Runs host-device copies and CPU work in the background, so that they overlap with a device's compute."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.perf.capture.compute_accounting import add_simulated_op_time, is_op_timing_active, uncharged
+from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.training.core.context import Context
+
+
+class HostStream:
+    """A background task that runs jobs in order. Each `start` method returns a function that waits for the result."""
+
+    def __init__(self, ctx: Context, name: str) -> None:
+        self._ctx, self._jobs, self._num_threads = ctx, ctx.queue(), torch.get_num_threads()
+        self._cuda_stream = torch.cuda.Stream(ctx.device) if ctx.device.type == "cuda" else None  # type: ignore[no-untyped-call]
+        ctx.spawn(self._run_jobs, name, daemon=True)
+
+    def _run_jobs(self) -> None:
+        torch.set_num_threads(self._num_threads)
+        while (job := self._jobs.get()) is not None:
+            job[1].put(job[0]())
+            del job  # it may hold large tensors
+
+    def start_job(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """Call `function` in the background."""
+        result = self._ctx.queue()
+        self._jobs.put((function, result))
+        return cache(result.get)
+
+    def start_simulated_op(self, cost: OpCost) -> Callable[[], Any]:
+        """Occupy the stream for the estimated time of `cost`. This does nothing on a real device."""
+        if self._cuda_stream is not None or not is_op_timing_active():
+            return lambda: None
+        return self.start_job(lambda: add_simulated_op_time(cost))
+
+    def start_copy_to_device(self, tensors: Sequence[Tensor]) -> Callable[[], list[Tensor]]:
+        """Copy host tensors to the device. Do not modify them until the copies have arrived."""
+        wait = self.start_job(lambda: self._copy_to_device(tensors))
+
+        def wait_for_copies() -> list[Tensor]:
+            copies: list[Tensor] = wait()
+            for tensor in copies if self._cuda_stream is not None else ():
+                tensor.record_stream(torch.cuda.current_stream())  # or the next copy could reuse its memory too early
+            return copies
+
+        return wait_for_copies
+
+    def _copy_to_device(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        if self._cuda_stream is not None:
+            with torch.cuda.stream(self._cuda_stream):
+                return [tensor.detach().to(self._ctx.device) for tensor in tensors]  # blocks only this thread
+        add_simulated_op_time(host_copy_cost(sum(tensor.nbytes for tensor in tensors)))
+        with uncharged():
+            return [tensor.detach().clone() for tensor in tensors]
+
+    def close(self) -> None:
+        """End the background task after its remaining jobs."""
+        self._jobs.put(None)
