@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
-from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import MetaShapeCache
-from geartrain.perf.capture.model_blocks import block_names, tied_parameter_names
+from geartrain.perf.capture.model_blocks import BlockDataflow, block_names, tied_parameter_names
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.definition import Task
 
@@ -70,39 +67,13 @@ def _describe_blocks(task: Task, model: nn.Module, names: Sequence[str], inputs:
 
 def _trace_sequential_outputs(task: str, model: nn.Module, names: Sequence[str], inputs: Tensor) -> list[Tensor]:
     """Return each module's output. Raises `TaskError` unless each takes only the previous output."""
-    entered: list[tuple[Any, int]] = []
-    exited: list[tuple[str, Any, int]] = []
-
-    def enter(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        entered.append((args[0] if len(args) == 1 and not kwargs else None, _tensor_version(*args[:1])))
-
-    def leave(name: str, module: nn.Module, args: Any, output: Any) -> None:
-        exited.append((name, output, _tensor_version(output)))
-
-    handles = [model.get_submodule(name).register_forward_pre_hook(enter, with_kwargs=True) for name in names]
-    handles += [model.get_submodule(name).register_forward_hook(partial(leave, name)) for name in names]
-    try:
-        with torch.no_grad(), MetaShapeCache():
-            result = model(inputs)
-    finally:
-        for handle in handles:
-            handle.remove()
-    # Outputs must reach the next module unmodified. An in-place operator would bump their version.
-    outputs = [(output, version) for _, output, version in exited]
-    passed = [(inputs, _tensor_version(inputs)), *outputs]
-    chained = [name for name, _, _ in exited] == list(names) and all(
-        isinstance(output, Tensor) for output, _ in outputs
-    )
-    received = [*entered, (result, _tensor_version(result))]
-    if not chained or any(a is not b or old != new for (a, old), (b, new) in zip(passed, received, strict=True)):
+    version = inputs._version
+    with MetaShapeCache():
+        flow = BlockDataflow(model, lambda: model(inputs), len(inputs), names)
+    if flow.order != list(names) or not flow.is_chain(inputs, version):
         raise TaskError(
             f"the cuts of task {task!r} are no chain: each module must run once, in this order, on what the one before "
             "returned, the first on the inputs, and the model must return what the last did.\n"
             f"  cuts: {', '.join(names)}"
         )
-    return [output for output, _ in outputs]
-
-
-def _tensor_version(tensor: Any = None) -> int:
-    """Return a tensor's in-place version counter, or 0 for other values."""
-    return tensor._version if isinstance(tensor, Tensor) else 0
+    return [flow.outputs[name] for name in names]

@@ -531,20 +531,11 @@ def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
     if not example.is_pair:
         return ()
     try:
-        blocks = sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
+        return sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
     except TaskError:
         raise
     except Exception:  # the model needs other arguments, or real tensors
         return ()
-    return _forbid_splits_before_first_parameter(model, blocks)
-
-
-def _forbid_splits_before_first_parameter(model: nn.Module, blocks: tuple[Block, ...]) -> tuple[Block, ...]:
-    """Keep leading blocks like `nn.Flatten` from forming a pipeline stage, because every stage runs them itself."""
-    for index, block in enumerate(blocks):
-        if any(list(model.get_submodule(name).parameters()) for name in block.modules):
-            return (*(replace(leading, has_single_output=False) for leading in blocks[:index]), *blocks[index:])
-    return blocks
 
 
 def _meta_batch(example: Tensor, samples: int) -> Tensor:

@@ -110,6 +110,7 @@ class BlockDataflow(DispatchMode):
         model: Model on the meta device.
         run: Callable that runs its forward pass.
         samples: Batch size used by `run`.
+        names: The blocks, if they are not those of `block_names`.
 
     Attributes:
         order: Block names in order of first execution.
@@ -117,7 +118,7 @@ class BlockDataflow(DispatchMode):
         reruns: For each block that ran more than once, the index of the block preceding its last call.
     """
 
-    def __init__(self, model: nn.Module, run: Callable[[], Any], samples: int) -> None:
+    def __init__(self, model: nn.Module, run: Callable[[], Any], samples: int, names: Sequence[str] = ()) -> None:
         super().__init__()
         self.order: list[str] = []
         self.outputs: dict[str, Any] = {}
@@ -128,8 +129,9 @@ class BlockDataflow(DispatchMode):
         self._lifetimes: dict[StorageWeakRef, _TensorLifetime] = {}
         self._computing, self._position = False, 0
         self._reads_activations, self._created = False, set[StorageWeakRef]()
+        self._received, self._returned = list[tuple[Any, int]](), list[tuple[Any, int]]()
         hooks = list[Any]()
-        for name in block_names(model):
+        for name in names or block_names(model):
             block = model.get_submodule(name)
             hooks.append(block.register_forward_pre_hook(partial(self._enter_block, name), with_kwargs=True))
             hooks.append(block.register_forward_hook(partial(self._exit_block, name)))
@@ -141,6 +143,7 @@ class BlockDataflow(DispatchMode):
                 hook.remove()
 
     def _enter_block(self, name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
+        self._received.append(_with_version(args[0] if len(args) == 1 and not kwargs else None))
         if name in self.order:
             self.reruns[name] = len(self.order) - 1
         else:
@@ -152,6 +155,7 @@ class BlockDataflow(DispatchMode):
 
     def _exit_block(self, name: str, module: nn.Module, args: Any, output: Any) -> None:
         self.outputs[name] = output
+        self._returned.append(_with_version(output))
         if not self._reads_activations and not any(True for _ in module.parameters()):
             # A rotary embedding takes the hidden state only for its dtype, so every device can compute it.
             for key in self._created & self._lifetimes.keys():
@@ -182,6 +186,11 @@ class BlockDataflow(DispatchMode):
             else:
                 self._replicated.add(key)
         return result
+
+    def is_chain(self, inputs: Tensor, version: int) -> bool:
+        """Return whether the model only passed `inputs`, at that in-place version, through its blocks in turn."""
+        pairs = zip([(inputs, version), *self._returned], [*self._received, _with_version(self._result)], strict=True)
+        return not self.reruns and all(isinstance(a, Tensor) and a is b and old == new for (a, old), (b, new) in pairs)
 
     def is_output_replicated(self, name: str) -> bool:
         """Return whether every pipeline stage can compute the outputs of module `name` itself, as for a mask."""
@@ -234,6 +243,11 @@ class BlockDataflow(DispatchMode):
     def _has_batch_dim(self, tensor: Tensor) -> bool:
         """Return whether the tensor's first dimension equals the batch size."""
         return tensor.dim() > 0 and len(tensor) == self._samples
+
+
+def _with_version(value: Any) -> tuple[Any, int]:
+    """Return `value` and the number of times that it has been modified in place."""
+    return value, value._version if isinstance(value, Tensor) else 0
 
 
 def _total_bytes(tensors: Iterable[Tensor]) -> int:
