@@ -8,6 +8,7 @@ from .api.compare import compare as compare
 from .api.distributed_init import init as init
 from .api.integrations.experiment_trackers import export as export
 from .api.plan import plan as plan
+from .api.plan_many import plan_many as plan_many
 from .api.predict import predict as predict
 from .api.run import Run as Run
 from .api.simulate import simulate as simulate

@@ -1,32 +1,48 @@
-"""Does SHARP keep all devices busy? Simulated time to train three offloaded models on two GPUs.
+"""Does SHARP beat other ways to train three offloaded models on two GPUs? Simulated times, relative to SHARP.
 
 python -m benchmarks.claims.dl_systems_survey
+
+A small MLP trains on a slowed-down DGX A100 that spends, per parameter, the same shares of time on compute, copies and
+the CPU update as for a large model with the given tokens per step. Activations and NVLink traffic are nearly free.
 """
 
-import geartrain as gt
+import torch
+from torch import nn
 
-STEPS = 16
+import geartrain as gt
+from geartrain.perf.cluster import Cluster, load_cluster
+from geartrain.perf.cluster.device import Device
+from geartrain.perf.cluster.spec import Host
+
+STEPS, BATCH, WIDTH, LAYERS, SLOWDOWN = 6, 8, 128, 8, 1e4
+OFFLOAD = "fsdp:cpu_offload=true"
+TASK = gt.Task(
+    model=lambda: nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))),
+    train_data=list(torch.ones(BATCH * STEPS, WIDTH)),
+    loss=lambda model, batch: model(batch).square().mean(),
+    optimizer=lambda model: torch.optim.AdamW(model.parameters()),
+)
+
+
+def scaled_cluster(tokens: int) -> Cluster:
+    flops = {"fp32": 312e12 * BATCH / tokens / SLOWDOWN}
+    device = Device(name="scaled", flops=flops, memory=2**36, memory_bandwidth=2e12 / SLOWDOWN, source="A100")
+    host = Host(link_bandwidth=25e9 / SLOWDOWN, optimizer_bandwidth=11e9 / SLOWDOWN, source="DGX A100")
+    cluster = load_cluster("dgx-a100")
+    return cluster.model_copy(update={"nodes": (cluster.nodes[0].model_copy(update={"device": device, "host": host}),)})
 
 
 def main() -> None:
-    tasks = dict.fromkeys("abc", "digits")
-    for label, workers, slice_steps in (("one GPU", 1, STEPS), ("job queue", 2, STEPS), ("taking turns", 2, None)):
-        trained = gt.train_many(
-            tasks,
-            steps=STEPS,
-            workers=workers,
-            slice_steps=slice_steps,
-            strategy="fsdp:cpu_offload=true",
-            engine="simulated",
-            cluster="dgx-a100",
-            batch=32,
-        )
-        print(f"{label}: {1e3 * trained.total_time:.1f} ms")
-    for strategy in ("fsdp:cpu_offload=true", "ddp"):
-        result = gt.train(
-            "digits", steps=STEPS, workers=2, strategy=strategy, engine="simulated", cluster="dgx-a100", batch=32
-        )
-        print(f"one after another with {strategy}: {1e3 * len(tasks) * STEPS * (result.step_time or 0):.1f} ms")
+    tasks = dict.fromkeys("abc", TASK)
+    for tokens in (2**14, 2**20):
+        setup = {"steps": STEPS, "batch": BATCH, "engine": "simulated", "cluster": scaled_cluster(tokens)}
+        sharp = gt.train_many(tasks, workers=2, layer_groups=4, **setup).total_time
+        seconds = {
+            "SHARP on one GPU": gt.train_many(tasks, workers=1, layer_groups=4, **setup).total_time,
+            "job queue": gt.train_many(tasks, workers=2, strategy=OFFLOAD, **setup).total_time,
+            "each on both GPUs": len(tasks) * STEPS * gt.train(TASK, workers=2, strategy=OFFLOAD, **setup).step_time,
+        }
+        print(f"{tokens} tokens:", ", ".join(f"{label} {time / sharp:.2f}" for label, time in seconds.items()))
 
 
 if __name__ == "__main__":

@@ -97,9 +97,9 @@ def plan(
     with (
         use_argument_names_in_errors(),
         collect_garbage_less_often(_GC_THRESHOLD),
-        _status_reporter(progress) as report_status,
+        status_reporter(progress) as report_status,
     ):
-        options = _PlanOptions(
+        options = PlanOptions(
             workload=workload
             if workload is None or isinstance(workload, str)
             else user_args.resolve_workload(workload),
@@ -132,18 +132,18 @@ def plan(
 
 
 @dataclass(frozen=True, kw_only=True)
-class _PlanOptions:
+class PlanOptions:
     """The parsed arguments of `plan` that are the same for every type and number of devices."""
 
     workload: str | Workload | None
     task: Task | None
     batch: int | None
     tokens: float | None
-    max_time: float | None
+    max_time: float | None = None
     framework: str | None
-    emit: str | None
-    min_efficiency: float
-    statistics: ConvergenceStats | None
+    emit: str | None = None
+    min_efficiency: float = 0.0
+    statistics: ConvergenceStats | None = None
     compute: str | ComputeModel | None
 
     def __post_init__(self) -> None:
@@ -239,7 +239,7 @@ def _device_name(cluster: Cluster) -> str:
 
 
 def _plan_on_all_hardware(
-    options: _PlanOptions, hardware: Sequence[str | Cluster], counts: Sequence[int] | None, progress: ProgressFn
+    options: PlanOptions, hardware: Sequence[str | Cluster], counts: Sequence[int] | None, progress: ProgressFn
 ) -> tuple[list[Plan], dict[str, str]]:
     """Return a plan for each type and number of devices, and the reasons why some have none. Raise if all fail."""
     plans, errors = list[Plan](), dict[str, ConfigurationError]()
@@ -318,7 +318,7 @@ def _is_heterogeneous(cluster: Cluster, workers: int) -> bool:
 
 
 @contextmanager
-def _status_reporter(progress: ProgressOption) -> Iterator[ProgressFn]:
+def status_reporter(progress: ProgressOption) -> Iterator[ProgressFn]:
     """Yield a function that sends status messages to the user's callback or to a terminal status line."""
     if callable(progress):
         yield lambda message: progress(ProgressUpdate(0, 0, message))

@@ -135,7 +135,8 @@ class Trainer:
             "order of the data": self.seed,
         }
 
-    def __call__(self, ctx: Context) -> dict[str, Any]:
+    def __call__(self, ctx: Context, worker: Worker | None = None) -> dict[str, Any]:
+        """Train on this rank. `worker` replaces the one that the strategy would create."""
         self._check_options(ctx.num_workers, ctx.seed)
         if self.weights_folder and not self.weights_folder.is_dir():
             raise ConfigurationError(
@@ -144,7 +145,7 @@ class Trainer:
             )
         if ctx.uses_meta_tensors:
             check_supports_meta(self.strategy)
-        participant = self.strategy.bind(ctx, self.task)
+        participant = worker or self.strategy.bind(ctx, self.task)
         checkpoint_manager = None
         if self.checkpoints:
             checkpoint_manager = CheckpointManager(

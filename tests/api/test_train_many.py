@@ -8,15 +8,18 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.training.shared_devices import LongestRemainingFirst
+from geartrain.distributed.parallel.sharp.scheduler import LongestRemainingFirst
+from tests.distributed.parallel.apply_layout import test_offloading as offloading
 
-SIMULATED = {"engine": "simulated", "cluster": "ethernet-10g"}
+SIMULATED = {"engine": "simulated", "cluster": "dgx-a100"}
 SAMPLES = torch.linspace(-1, 1, 96).view(24, 4)
 
 
 def make_task(lr, dropout=0.3):
     return gt.Task(
-        model=lambda: nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(dropout), nn.Linear(8, 4)),
+        model=lambda: nn.Sequential(
+            nn.Linear(4, 8), nn.Dropout(dropout), nn.BatchNorm1d(8), nn.Linear(8, 4), nn.Dropout(dropout)
+        ),
         train_data=list(SAMPLES),
         loss=lambda model, batch: (model(batch) - batch).square().mean(),
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9),
@@ -35,33 +38,53 @@ def assert_equals_solo_run(result):
 
 
 @pytest.mark.parametrize("engine", [SIMULATED, pytest.param({}, marks=[pytest.mark.multi, pytest.mark.extended])])
-def test_offloaded_models_on_shared_devices_equal_solo_runs_bitwise(engine):
-    trained = gt.train_many(
-        TASKS, steps=4, slice_steps=2, batch=4, workers=2, strategy="fsdp:cpu_offload=true", **engine
-    )
+def test_models_that_change_devices_within_a_step_equal_solo_runs_bitwise(engine):
+    trained = gt.train_many(TASKS, steps=4, layer_groups=3, batch=4, workers=2, **engine)
     for name in TASKS:
         assert_equals_solo_run(trained.results[name])
-
-
-def test_three_models_on_two_devices_take_the_time_of_one_and_a_half():
-    trained = gt.train_many(TASKS, steps=6, slice_steps=3, batch=4, workers=2, **SIMULATED)
-    work = sum(row["end_time"] - row["start_time"] for row in trained.schedule)
-    assert work / 2 <= trained.total_time < 1.1 * work / 2
-    for name in TASKS:
         turns = [row for row in trained.schedule if row["name"] == name]
-        assert all(first["end_time"] <= second["start_time"] for first, second in pairwise(turns))
+        if engine:  # the clocks of real ranks differ slightly
+            assert [row["group"] for row in turns] == [None, 0, 1, 2, 1, 0] * 4 + [None]
+            assert all(first["end_time"] <= second["start_time"] for first, second in pairwise(turns))
+    assert not engine or len({(row["name"], row["worker"]) for row in trained.schedule}) > len(TASKS)
+    work = sum(row["end_time"] - row["start_time"] for row in trained.schedule)
+    assert not engine or work / 2 <= trained.total_time < 1.1 * work / 2
 
 
-def test_slowest_model_goes_first():
-    scheduler = LongestRemainingFirst([range(4)] * 3, num_devices=1, slice_steps=1)
-    for step_time in (1.0, 5.0, 2.0):
-        scheduler.complete_slice(scheduler.next_slice(), step_time)
-    assert [scheduler.next_slice().model for _ in range(3)] == [1, 2, 0]
+@pytest.mark.extended
+def test_transformer_with_tied_weights_and_clipping_equals_its_solo_run_bitwise():
+    transformers = pytest.importorskip("transformers")
+    config = transformers.GPT2Config(vocab_size=24, n_positions=8, n_embd=16, n_layer=3, n_head=2)
+    task = gt.Task(
+        model=lambda: transformers.GPT2LMHeadModel(config),
+        train_data=list(torch.arange(96).view(12, 8) * 7 % 23),
+        loss=lambda model, batch: model(batch, labels=batch).loss,
+        optimizer=lambda model: torch.optim.AdamW(model.parameters()),
+        max_grad_norm=0.1,
+    )
+    trained = gt.train_many({"gpt2": task}, steps=2, layer_groups=3, batch=4, **SIMULATED)
+    assert_equals_solo_run(trained.results["gpt2"])
 
 
-def test_diverged_model_does_not_stop_a_plain_loop_equivalent():
+def test_copies_are_charged_and_prefetched():
+    setup = {"engine": "simulated", "cluster": offloading.make_cluster(link=1e5)}
+    trained = gt.train_many({"mlp": offloading.TASK}, steps=1, layer_groups=3, batch=1, **setup)
+    # Five groups of two layers come in and three go out. Two of those overlap with a prefetch.
+    assert trained.total_time == pytest.approx((5 + 3 - 2) * 2 * offloading.LAYER_BYTES / 1e5, rel=0.01)
+
+
+def test_model_with_the_longest_remaining_time_goes_first():
+    scheduler, order = LongestRemainingFirst([9, 9, 18], num_groups=2, num_devices=1), []
+    for _ in range(30):
+        order.append(scheduler.assign_free_devices()[0].model)
+        scheduler.complete_turn(0, (1.0, 9.0, 2.0)[order[-1]], is_last=False)
+    assert order[:3] == [0, 1, 2] and set(order[18:]) == {1}
+
+
+@pytest.mark.parametrize("options", [{"layer_groups": 2}, {"strategy": "fsdp:cpu_offload=true", "workers": 2}])
+def test_diverged_model_does_not_stop_a_plain_loop_equivalent(options):
     task = make_task(0.1, dropout=0.0)
-    trained = gt.train_many({"bad": make_task(1e30), "good": task}, steps=6, slice_steps=3, batch=4, **SIMULATED)
+    trained = gt.train_many({"bad": make_task(1e30), "good": task}, steps=6, batch=4, **options, **SIMULATED)
     assert "bad: stopped" in repr(trained) and list(trained.results) == ["good"]
     model = task.build_model(0)
     optimizer = task.build_optimizer(model)
@@ -71,17 +94,20 @@ def test_diverged_model_does_not_stop_a_plain_loop_equivalent():
         (model(batch) - batch).square().mean().backward()
         optimizer.step()
         scheduler.step()
-    torch.testing.assert_close(trained.results["good"].model.state_dict(), model.state_dict())
+    torch.testing.assert_close(trained.results["good"].model.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.extended
-def test_runs_resume_together_or_alone_and_are_not_overwritten(tmp_path):
+@pytest.mark.parametrize("layer_groups", [None, 2])
+def test_runs_resume_together_or_alone_and_are_not_overwritten(tmp_path, layer_groups):
     options = {"batch": 4, **SIMULATED}
-    gt.train_many(TASKS, steps=2, workers=2, out=tmp_path, **options)
+    gt.train_many(TASKS, steps=2, workers=2, layer_groups=layer_groups, out=tmp_path, **options)
     with pytest.raises(ConfigurationError, match="resume"):
         gt.train_many(TASKS, steps=4, out=tmp_path, **options)
     assert_equals_solo_run(gt.train(TASKS["lr=0.1"], steps=4, out=tmp_path / "lr=0.1", resume=True, **options))
-    resumed = gt.train_many(TASKS, steps=4, workers=4, out=tmp_path, resume=True, **SIMULATED)
+    resumed = gt.train_many(
+        TASKS, steps=4, workers=4, layer_groups=layer_groups, out=tmp_path, resume=True, **SIMULATED
+    )
     for name in TASKS:
         assert_equals_solo_run(resumed.results[name])
     replaced = gt.train_many(TASKS, steps=1, out=tmp_path, overwrite=True, **options)
@@ -94,7 +120,10 @@ def test_runs_resume_together_or_alone_and_are_not_overwritten(tmp_path):
     [
         ({"tasks": ["digits"]}, "a dict of tasks"),
         ({"tasks": {"../up": "digits"}}, "cannot name a folder"),
-        ({"slice_steps": 0}, "slice_steps"),
+        ({"layer_groups": 1}, "layer_groups"),
+        ({"layer_groups": 9, "batch": 4}, "does not split into 9"),
+        ({"layer_groups": 2, "strategy": "fsdp"}, "leave out"),
+        ({"layer_groups": 2, "batch": 4, "workers": 16}, "one machine"),
         ({"strategy": "parameter_server"}, "several ranks"),
     ],
 )

@@ -167,6 +167,7 @@ FLAGS = {
         "--evaluate",
         "--evaluate-every",
         "--json",
+        "--layer-groups",
         "--max-restarts",
         "--out",
         "--overwrite",

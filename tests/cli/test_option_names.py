@@ -24,6 +24,8 @@ def option_names(command):
 @pytest.mark.parametrize("command", ["compare", "predict", "plan", "sweep", "train", "simulate"])
 def test_flags_match_python_parameters(command):
     parameters = set(inspect.signature(getattr(gt, command)).parameters) - {"progress"}
+    if command == "train":  # with several tasks, it calls `train_many`
+        parameters |= set(inspect.signature(gt.train_many).parameters) - {"progress", "tasks"}
     assert option_names(command) - CLI_ONLY == parameters - CLI_ONLY
 
 

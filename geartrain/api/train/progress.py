@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 from rich.console import Console
@@ -28,9 +29,12 @@ Evaluation results stay on the screen, while other updates replace each other.
 
 @contextmanager
 def step_progress(
-    option: ProgressOption, first_step: int, steps: int, notes: Sequence[str]
+    option: ProgressOption, first_step: int, steps: int, notes: Sequence[str], *, count_calls: bool = False
 ) -> Iterator[StepCallback | None]:
-    """Show `notes` and the progress during the block, and yield the `on_step` function for the `Trainer`."""
+    """Show `notes` and the progress during the block, and yield the `on_step` function for the `Trainer`.
+
+    With `count_calls`, every call advances the progress by one step, so that several trainers can share it.
+    """
     console = Console(stderr=True, highlight=False)
     if not (option or (option is None and (console.is_terminal or console.is_jupyter))):
         yield None
@@ -43,7 +47,9 @@ def step_progress(
     ):
         file, stop = Path(folder, "progress.jsonl"), threading.Event()
         file.touch()
-        follower = threading.Thread(target=_tail_progress_file, args=(file, show, stop), name="progress", daemon=True)
+        calls = count(first_step + 1)
+        report = (lambda *_: show(next(calls), "all models", False)) if count_calls else show
+        follower = threading.Thread(target=_tail_progress_file, args=(file, report, stop), name="progress", daemon=True)
         follower.start()
         try:
             yield partial(_append_step_to_file, file)

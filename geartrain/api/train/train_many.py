@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import median
 from typing import Any
 
+from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run_config import RunConfig
 from geartrain.api.train.output_folder import RESULT_FILE, find_resume_point, open_train_folder
@@ -20,20 +20,22 @@ from geartrain.api.train.run import DEFAULT_CHECKPOINT_EVERY, TrainOptions, buil
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.output_files import write_files_atomically
+from geartrain.common.output_files import remove_outputs, write_files_atomically
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.units import format_time
 from geartrain.common.usercode.stack_frames import report_user_errors
-from geartrain.engines.launch.multinode.run_command import run_multinode_command
+from geartrain.engines.launch.multinode.run_command import current_coordinator, run_multinode_command
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
-from geartrain.training.shared_devices import SharedDeviceTrainer
+from geartrain.training.core.context import Context
+from geartrain.training.shared_devices import JobQueueTrainer
 from geartrain.training.task.preflight import validate_task
 from geartrain.training.trainer import Trainer
 
-_DEFAULT_SLICES_PER_MODEL = 8
-_SCHEDULE_KEYS = ("worker", "start_step", "stop_step", "start_time", "end_time")
+_SCHEDULE_KEYS = ("worker", "phase", "group", "start_time", "end_time")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -43,8 +45,8 @@ class TrainManyResult:
     Attributes:
         results: The result of each task that finished, by name. Its `step_time` is the median.
         errors: Why each other task was stopped, by name.
-        schedule: A dict per time slice, with "name", "worker", "start_step", "stop_step", and "start_time" and
-            "end_time" in seconds.
+        schedule: A dict for each use of a device, with "name", "worker", "phase", "group", and "start_time" and
+            "end_time" in seconds. The phase is "all", or with layer groups "forward", "backward" or "update".
     """
 
     results: dict[str, TrainResult]
@@ -55,6 +57,11 @@ class TrainManyResult:
     def total_time(self) -> float:
         """Seconds from when the first of the models starts training until the last one finishes."""
         return float(max(row["end_time"] for row in self.schedule) - min(row["start_time"] for row in self.schedule))
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the object that `geartrain train --json` prints for several tasks."""
+        results = {name: result.as_json() for name, result in self.results.items()}
+        return {"total_time": self.total_time, "results": results, "errors": self.errors}
 
     def __repr__(self) -> str:
         total = len(self.results) + len(self.errors)
@@ -70,11 +77,14 @@ def train_many(
     *,
     steps: int,
     workers: int | None = None,
-    strategy: StrategyLike = "single",
-    slice_steps: int | None = None,
+    strategy: StrategyLike | None = None,
+    layer_groups: int | None = None,
     batch: int | None = None,
     seed: int = 0,
+    evaluate: bool = True,
+    evaluate_every: int = 0,
     out: str | Path | None = None,
+    checkpoint_every: int | None = None,
     resume: bool = False,
     overwrite: bool = False,
     engine: str = "real",
@@ -84,17 +94,20 @@ def train_many(
 ) -> TrainManyResult:
     """Train several models, such as the trials of a hyperparameter search, on shared devices.
 
-    Each model uses one device at a time, and gets exactly the weights of `train` with one worker. Models take turns,
-    the one with the longest remaining time first. A model whose loss diverges does not stop the others.
+    Each model uses one device at a time, and trains as in `train` with one worker. By default, a free device takes the
+    next model and keeps it to its end. A model whose loss diverges does not stop the others.
 
     Args:
         tasks: The tasks by name. Names may contain letters, digits and `_.=+-`.
         steps: Optimizer steps of each model.
         workers: Number of devices. Default: as in `train`.
-        strategy: How a model trains on its device. Give "fsdp:cpu_offload=true" for models that do not fit on one.
-        slice_steps: Steps per turn, each of which loads and saves a checkpoint. Default: an eighth of `steps`.
+        strategy: How a model trains on its device, such as "fsdp:cpu_offload=true". Default: "single".
+        layer_groups: Use SHARP instead of a strategy: keep all models in the host memory of one machine, each split
+            into this many groups of layers. A free device runs the next group of the model with the longest remaining
+            time, and prefetches another. The CPU steps the optimizers and evaluates.
         out: Folder with a subfolder for each task, as `train` writes it. Default: a temporary folder.
-        batch, seed, resume, overwrite, engine, cluster, timeout, progress: See `train`.
+        batch, seed, evaluate, evaluate_every, checkpoint_every, resume, overwrite: See `train`.
+        engine, cluster, timeout, progress: See `train`.
 
     Raises:
         ConfigurationError: If an argument is invalid, or if `out` holds runs that would be lost.
@@ -103,13 +116,20 @@ def train_many(
     _check_task_names(tasks)
     if not isinstance(out, str | Path | None):
         raise argument_type_error("out", out, "the path of a folder")
-    for name, value in (("workers", workers), ("slice_steps", slice_steps)):
+    for flag, value, minimum in (("--ranks", workers, 1), ("--layer-groups", layer_groups, 2)):
         if value is not None:
-            check_int_range(name, require_int(name, value), minimum=1)
+            check_int_range(flag, require_int(flag, value), minimum=minimum)
+    if layer_groups and strategy is not None:
+        raise ConfigurationError("--layer-groups decides how the models train; leave out --strategy")
+    if checkpoint_every is None:
+        checkpoint_every = 0 if out is None else DEFAULT_CHECKPOINT_EVERY
     options = TrainOptions(
         steps=require_int("steps", steps),
         seed=require_int("seed", seed),
         out=None if out is None else Path(out),
+        evaluate=evaluate,
+        evaluate_every=require_int("evaluate_every", evaluate_every),
+        checkpoint_every=require_int("checkpoint_every", checkpoint_every),
         resume=resume,
         overwrite=overwrite,
         timeout=timeout,
@@ -126,8 +146,7 @@ def train_many(
             runs[name] = RunConfig(
                 task=resolved, strategy=strategy, workers=1, batch=task_batch, engine=engine, cluster=cluster
             )
-        turn = slice_steps or -(-steps // _DEFAULT_SLICES_PER_MODEL)
-        return _train_on_shared_devices(runs, options, workers or default_workers(engine), turn)
+        return _train_on_shared_devices(runs, options, workers or default_workers(engine), layer_groups)
 
     return run_multinode_command(execute)
 
@@ -152,7 +171,7 @@ class _PreparedModel:
 
 
 def _train_on_shared_devices(
-    runs: Mapping[str, RunConfig], options: TrainOptions, workers: int, slice_steps: int
+    runs: Mapping[str, RunConfig], options: TrainOptions, workers: int, layer_groups: int | None
 ) -> TrainManyResult:
     with ExitStack() as stack, report_user_errors():
         models = {}
@@ -161,7 +180,7 @@ def _train_on_shared_devices(
             folder = stack.enter_context(open_train_folder(out, resume=options.resume, overwrite=options.overwrite))
             staging = stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder))
             models[name] = _prepare_training_job(run, options, folder, Path(staging).absolute())
-        records = _run_time_slices(list(models.values()), options, workers, slice_steps)
+        records = _run_models(list(models.values()), options, workers, layer_groups)
         names = list(models)
         schedule = [{"name": names[row["model"]], **{key: row[key] for key in _SCHEDULE_KEYS}} for row in records]
         errors = {names[row["model"]]: row["error"] for row in records if "error" in row}
@@ -181,28 +200,52 @@ def _prepare_training_job(run: RunConfig, options: TrainOptions, folder: Path, w
         )
     start, notes = find_resume_point(folder) if options.resume else (None, ())
     notes += tuple(validate_task(run.task, run.batch, options.seed))
-    trainer = build_trainer(folder, run, replace(options, out=folder, checkpoint_every=DEFAULT_CHECKPOINT_EVERY), start)
+    trainer = build_trainer(folder, run, options, start)
     return _PreparedModel(
         run, replace(trainer, weights_folder=weights_folder), folder, start.step if start else 0, notes
     )
 
 
-def _run_time_slices(
-    models: Sequence[_PreparedModel], options: TrainOptions, workers: int, slice_steps: int
-) -> list[dict[str, Any]]:
-    """Train all models by time-sharing the devices, and return a record of each time slice in start order."""
-    run, first_steps = models[0].run, [model.first_step for model in models]
-    with (
-        step_progress(options.progress, sum(first_steps), options.steps * len(models), ()) as on_progress,
-        open_engine([model.run for model in models], workers, options) as engine,
-    ):
-        main = SharedDeviceTrainer(
-            trainers=[model.trainer for model in models],
-            first_steps=first_steps,
-            slice_steps=slice_steps,
-            on_progress=on_progress,
+def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
+    """Return `cluster` with all workers on one node, or raise `ConfigurationError` if they are on several machines."""
+    if cluster.name == LOCAL_CLUSTER_NAME:  # it has a node for each rank
+        node = cluster.nodes[0].model_copy(update={"devices_per_node": workers})
+        cluster = cluster.model_copy(update={"nodes": (node,)})
+    leader = current_coordinator()
+    if len(set(Placement(cluster, workers).nodes)) > 1 or (leader and leader.topology.num_machines > 1):
+        raise ConfigurationError(
+            f"--layer-groups shares the memory of one machine, but the {workers} devices are on several.\n"
+            "  give fewer --ranks, or leave out --layer-groups"
         )
-        record = engine.run(main, run.cluster, workers=workers, seed=options.seed)
+    return cluster
+
+
+def _run_models(
+    models: Sequence[_PreparedModel], options: TrainOptions, workers: int, layer_groups: int | None
+) -> list[dict[str, Any]]:
+    """Train all models, and return a record of each use of a device in start order."""
+    cluster, first_steps = models[0].run.cluster, [model.first_step for model in models]
+    if layer_groups:
+        from geartrain.distributed.parallel.sharp.spilled_model import check_layer_groups  # slow to import
+
+        cluster = _single_machine_cluster(cluster, workers)
+        for model in models:
+            check_layer_groups(model.trainer.task, layer_groups)
+    with (
+        step_progress(options.progress, sum(first_steps), options.steps * len(models), (), count_calls=True) as on_step,
+        open_engine([model.run for model in models], workers, options) as engine,
+        tempfile.TemporaryDirectory(prefix="geartrain-") as scratch,
+    ):
+        for model in models if options.overwrite else ():
+            remove_outputs(model.folder, [CHECKPOINT_DIR, RESULT_FILE])
+        trainers = [replace(model.trainer, on_step=on_step) for model in models]
+        main: Callable[[Context], Any] = JobQueueTrainer(trainers)
+        if layer_groups:
+            from geartrain.distributed.parallel.sharp.trainer import SharpTrainer  # slow to import
+
+            steps = [options.steps - first for first in first_steps]
+            main = SharpTrainer(trainers=trainers, remaining_steps=steps, num_groups=layer_groups, folder=Path(scratch))
+        record = engine.run(main, cluster, workers=workers, seed=options.seed)
     if record.interrupted:
         raise KeyboardInterrupt(record.interrupted)
     return sorted((row for rows in record.results for row in rows), key=lambda row: row["start_time"])
@@ -213,8 +256,7 @@ def _save_trained_model(model: _PreparedModel, records: Sequence[dict[str, Any]]
     assert model.trainer.weights_folder is not None, "set by _prepare_training_job"
     with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
         model.trainer.weights_folder.replace(folder)
-    outcome = next(row["outcome"] for row in records if "outcome" in row)
-    step_times = [seconds for row in records for seconds in row["step_times"]]
+    outcome, step_time = next((row["outcome"], row["step_time"]) for row in records if "outcome" in row)
     result = TrainResult(
         task=model.trainer.task,
         strategy=str(model.run.strategy),
@@ -226,8 +268,8 @@ def _save_trained_model(model: _PreparedModel, records: Sequence[dict[str, Any]]
         out=options.out and model.folder,
         metrics=outcome["metric"],
         losses=dict(enumerate(outcome["losses"], options.steps + 1 - len(outcome["losses"]))),
-        evaluations={},
-        step_time=median(step_times) if step_times else None,
+        evaluations={step + 1: metrics for step, metrics in outcome["evaluations"]},
+        step_time=step_time,
         resumed_from=model.first_step or None,
         notes=(*model.notes, *outcome["notes"]),
         _weights=FinalWeights(model.folder / WEIGHTS_DIR, in_memory=options.out is None),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from geartrain.cli.commands.predict import ComputeModelFlag, FrameworkFlag, JsonFlag, TaskFlag, WorkloadFlag
+from geartrain.cli.commands.predict import ComputeModelFlag, FrameworkFlag, JsonFlag, TaskFlag
 from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stdout_console, try_write
 from geartrain.cli.parse_world_sizes import parse_worker_counts
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, output_folder, write_files_into_folder
 
 if TYPE_CHECKING:
@@ -25,7 +26,14 @@ HELP_EPILOG = (
 
 
 def plan(
-    workload: WorkloadFlag = None,
+    workload: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="A built-in model (geartrain workloads), NAME:tuning=lora,seq_len=2048, hf:ID or FILE.py:FUNCTION. "
+            "Repeat it to schedule several trials on the same GPUs.",
+        ),
+    ] = None,
     task: TaskFlag = None,
     gpu: Annotated[
         str | None,
@@ -102,11 +110,20 @@ def plan(
     from geartrain.api.plan import plan as find_plan
     from geartrain.api.plan_result import PLAN_FILES
 
+    if workload and len(workload) > 1:
+        if task or cluster or max_time or price or emit or min_efficiency or statistics or explain:
+            raise ConfigurationError(
+                "several workloads take only --gpu, --ranks, --batch, --tokens, --framework, --compute, --out and "
+                "--json; leave out the other options"
+            )
+        options = {"gpu": gpu, "batch": batch, "tokens": tokens, "framework": framework, "compute": compute}
+        _print_trial_schedule(workload, ranks, options, out, overwrite, as_json)
+        return
     if out is None and emit in EMIT_TARGETS:
         out = Path(f"plan-{emit}")
     with output_folder(out, PLAN_FILES, overwrite=overwrite):
         result = find_plan(
-            workload=workload,
+            workload=workload[0] if workload else None,
             task=task,
             gpu=gpu,
             cluster=cluster,
@@ -133,6 +150,26 @@ def plan(
         written = out is None or try_write(lambda: _write_plan_files(result, out, overwrite))
         print_notes(*result.plan.request.compute_model.report())
     raise typer.Exit(0 if written else 1)
+
+
+def _print_trial_schedule(
+    workloads: list[str], ranks: str | None, options: dict[str, Any], out: Path | None, overwrite: bool, as_json: bool
+) -> None:
+    from geartrain.analysis.report.result_base import print_display_items
+    from geartrain.api.plan_many import plan_many
+    from geartrain.api.plan_result import PLAN_FILES
+
+    counts = parse_worker_counts(ranks) if ranks else ()
+    if len(counts) != 1 or not options["gpu"]:
+        raise ConfigurationError("several workloads share one set of GPUs; give it like --gpu a100 --ranks 8")
+    with output_folder(out, PLAN_FILES, overwrite=overwrite):
+        result = plan_many(workloads, workers=counts[0], **options)
+        if as_json:
+            print_json(result.as_json())
+        else:
+            print_display_items(stdout_console(), result.display_items())
+        if out is not None:
+            write_files_into_folder(out, result.files())
 
 
 def _write_plan_files(result: PlanResult, out: Path, overwrite: bool) -> None:

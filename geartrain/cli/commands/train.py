@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -24,7 +27,10 @@ def _typer_option(metavar: str, text: str) -> Any:
 
 
 def train(
-    task: Annotated[str, _typer_option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME.")],
+    task: Annotated[
+        list[str],
+        _typer_option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME. Repeat it to train several."),
+    ],
     steps: Annotated[int, _typer_option("N", "Total number of training steps.")],
     out: Annotated[Path | None, _typer_option("DIR", "Folder for the checkpoints and the final model.")] = None,
     strategy: Annotated[str | None, _typer_option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
@@ -34,6 +40,10 @@ def train(
     ] = None,
     batch: Annotated[
         int | None, _typer_option("N", "Global batch size, over all workers. (default: 32 per worker)")
+    ] = None,
+    layer_groups: Annotated[
+        int | None,
+        _typer_option("N", "Keep the models in host memory and share the GPUs, by N groups of layers (SHARP)."),
     ] = None,
     seed: Annotated[int, _typer_option("N", "Random seed.")] = 0,
     evaluate: Annotated[bool, typer.Option(help="Evaluate the final model.")] = True,
@@ -67,14 +77,12 @@ def train(
     if out is None and not folder.is_dir():
         raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
     load_torch()
-    from geartrain.api.train.run import train as run_training
     from geartrain.cli.launch import run_on_rank_zero
     from geartrain.cli.output import print_json, print_notes, stdout_console
 
     def command() -> int:
         try:
-            result = run_training(
-                task,
+            result = _training_function(task, layer_groups, max_restarts)(
                 steps=steps,
                 strategy=strategy,
                 workers=ranks,
@@ -89,7 +97,6 @@ def train(
                 engine=engine,
                 cluster=cluster,
                 timeout=timeout,
-                max_restarts=max_restarts,
                 progress=True,
             )
         except KeyboardInterrupt:
@@ -99,6 +106,21 @@ def train(
             print_json(result.as_json())
         else:
             stdout_console().print(str(result), markup=False, soft_wrap=True)
-        return 0
+        return 1 if getattr(result, "errors", None) else 0
 
     raise typer.Exit(run_on_rank_zero(command))
+
+
+def _training_function(tasks: list[str], layer_groups: int | None, max_restarts: int) -> Callable[..., Any]:
+    """Return `geartrain.train` or `geartrain.train_many`, bound to the arguments that the other lacks."""
+    from geartrain.api.train.run import train as train_one
+    from geartrain.api.train.train_many import train_many
+
+    if len(tasks) == 1 and layer_groups is None:
+        return partial(train_one, tasks[0], max_restarts=max_restarts)
+    if max_restarts:
+        raise ConfigurationError("--max-restarts applies to a single task; use --resume after a failure")
+    by_folder = {re.sub(r"[^\w.=+-]+", "-", task).strip(".-"): task for task in tasks}
+    if len(by_folder) < len(tasks):
+        raise ConfigurationError("two of the tasks would share a folder in --out; give each --task once")
+    return partial(train_many, by_folder, layer_groups=layer_groups)

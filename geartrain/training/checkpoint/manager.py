@@ -11,16 +11,12 @@ run's clock continues from the time of the checkpoint. See `geartrain.training.c
 
 from __future__ import annotations
 
-import random
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-import numpy as np
-import torch
 
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.output_files import (
@@ -59,6 +55,7 @@ from geartrain.training.checkpoint.serialization import read_state, report_inval
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
+from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
 
 NUM_CHECKPOINTS_KEPT = 2
 """Number of complete checkpoints to keep, in case the newest is corrupt."""
@@ -306,21 +303,9 @@ def _remove_partial_checkpoint_on_failure(checkpoint: Path, rank: int) -> Iterat
 
 
 def _get_rng_state(ctx: Context) -> dict[str, Any]:
-    state = {
-        "upkeep": ctx.control_plane.random_state(),
-        "python": random.getstate(),
-        "numpy": np.random.get_state(),
-        "torch": torch.get_rng_state(),
-    }
-    if ctx.device.type == "cuda":
-        state["cuda"] = torch.cuda.get_rng_state(ctx.device)
-    return state
+    return {"upkeep": ctx.control_plane.random_state(), **get_global_rng_state()}
 
 
 def _set_rng_state(ctx: Context, state: Mapping[str, Any]) -> None:
     ctx.control_plane.load_random_state(state["upkeep"])
-    random.setstate(state["python"])
-    np.random.set_state(state["numpy"])
-    torch.set_rng_state(state["torch"])
-    if ctx.device.type == "cuda" and "cuda" in state:
-        torch.cuda.set_rng_state(state["cuda"], ctx.device)
+    set_global_rng_state(state)

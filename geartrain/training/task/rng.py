@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -36,6 +36,21 @@ def fork_rng(seed: int | None = None) -> Iterator[None]:
         finally:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
+
+
+def get_global_rng_state() -> dict[str, Any]:
+    """Return the state of the global generators, including that of the current CUDA device if CUDA is in use."""
+    cuda = {"cuda": torch.cuda.get_rng_state()} if _cuda_devices() else {}
+    return {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state(), **cuda}
+
+
+def set_global_rng_state(state: Mapping[str, Any]) -> None:
+    """Restore a state that `get_global_rng_state` returned, possibly for another CUDA device."""
+    random.setstate(state["python"])
+    np.random.set_state(state["numpy"])
+    torch.set_rng_state(state["torch"])
+    if "cuda" in state and _cuda_devices():
+        torch.cuda.set_rng_state(state["cuda"])
 
 
 def _cuda_devices() -> list[int]:

@@ -123,7 +123,8 @@ print("aten::_ctc_loss" in [event.key for event in found.key_averages()])
 
 
 @pytest.mark.slow
-def test_cpu_offload_gives_same_weights(simulate, capsys):
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_cpu_offload_gives_same_weights(simulate, capsys, ranks):
     """This uses PyTorch's `CPUOffloadPolicy` with CUDA and NCCL semantics."""
     text = """
 import geartrain
@@ -132,12 +133,12 @@ from geartrain.models.tasks import get_task
 context, task = geartrain.init(), get_task("digits")
 context.device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 found = []
-for name in ("fsdp", "fsdp:cpu_offload=true"):
+for name in ("fsdp", "parallel:dp_shard=0,cpu_offload=true,activation_checkpoint=full,activation_offload=true"):
     worker = parse(name).bind(context, task)
     batches = task.batches(context.rank, context.num_workers, 16, 0)
     losses = [worker.step(batches).loss for _ in range(2)]
     kept = worker.state_dict()["model"]["head.weight"].device.type
-    worker.assemble()
+    worker.gather_full_model()
     found.append((losses, [parameter.detach().cpu() for parameter in worker.model.parameters()]))
     worker.close()
     if context.rank == 0:
@@ -146,5 +147,26 @@ same = all(torch.equal(one, other) for one, other in zip(found[0][1], found[1][1
 if context.rank == 0:
     print(found[0][0] == found[1][0], same)
 """
-    simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
-    assert capsys.readouterr().out.splitlines() == ["[0] cuda", "[0] cpu", "[0] True True"]
+    simulate(PREAMBLE.format(backend="nccl") + text, ranks=ranks, cluster=CLUSTER, fake_cuda=True)
+    assert capsys.readouterr().out.replace("[0] ", "").splitlines() == ["cuda", "cpu", "True True"]
+
+
+@pytest.mark.slow
+def test_sharp_on_gpus_gives_the_losses_of_a_solo_run(simulate, capsys, tmp_path):
+    text = f"""
+import geartrain as gt, pathlib
+from geartrain.distributed.parallel.sharp.trainer import SharpTrainer
+from geartrain.training.trainer import Trainer
+task = gt.Task(
+    model=lambda: nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.BatchNorm1d(8), nn.Linear(8, 4), nn.Dropout()),
+    train_data=list(torch.linspace(-1, 1, 96).view(24, 4)),
+    loss=lambda model, batch: model(batch).square().mean(),
+    optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
+)
+context, trainer = gt.init(), Trainer(strategy=gt.Single(), task=task, steps=3, batch=4)
+context.device = torch.device("cuda", 0)
+sharp = SharpTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=pathlib.Path("{tmp_path}"))
+print(sharp(context)[-1]["outcome"]["losses"] == trainer(context)["losses"])
+"""
+    simulate(PREAMBLE.format(backend="nccl") + text, ranks=1, cluster=CLUSTER, fake_cuda=True)
+    assert capsys.readouterr().out == "True\n"

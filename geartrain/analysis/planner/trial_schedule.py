@@ -1,0 +1,91 @@
+"""Chooses the GPU count, the GPUs and the order of several training jobs so that the last one ends soonest.
+
+A trial runs on all GPUs, or on n of them starting at a multiple of n, where n is a power of two. That keeps small
+trials within a node. Such ranges are nested or disjoint, so running the widest trials first leaves no gaps. An integer
+linear program therefore only has to choose the ranges that minimize the load of the busiest GPU.
+
+Source: Nagrecha and Kumar, Saturn (2023, arXiv 2309.01226).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+TrialTimes = Sequence[Mapping[int, float]]
+"""For each trial, its seconds on each of the `trial_gpu_counts` that it can use."""
+
+_SOLVER_SECONDS = 10.0
+
+
+class ScheduledTrial(NamedTuple):
+    """The GPUs of a trial, and its start and end in seconds."""
+
+    gpus: range
+    start: float
+    end: float
+
+
+def trial_gpu_counts(num_gpus: int) -> list[int]:
+    """Return the numbers of GPUs that a trial may use: the powers of two, and all."""
+    return sorted({num_gpus, *(2**power for power in range(num_gpus.bit_length()))})
+
+
+def schedule_makespan(schedule: Sequence[ScheduledTrial]) -> float:
+    """Return the seconds until the last trial ends."""
+    return max(trial.end for trial in schedule)
+
+
+def best_job_queue(times: TrialTimes, num_gpus: int) -> list[ScheduledTrial]:
+    """Return the best schedule that runs the longest trial first and gives all the same number of GPUs.
+
+    A trial that cannot use that number gets the nearest one that it can.
+    """
+    schedules = []
+    for target in trial_gpu_counts(num_gpus):
+        counts = [min((abs(count - target), count) for count in seconds)[1] for seconds in times]
+        order = sorted((-times[trial][count], trial) for trial, count in enumerate(counts))
+        schedules.append(_start_earliest(times, {trial: _gpu_ranges(counts[trial], num_gpus) for _, trial in order}))
+    return min(schedules, key=schedule_makespan)
+
+
+def schedule_trials(times: TrialTimes, num_gpus: int) -> tuple[list[ScheduledTrial], bool]:
+    """Return the shortest schedule that the solver finds in 10 s, and whether it has proved it optimal."""
+    from scipy.optimize import Bounds, LinearConstraint, milp  # slow to import
+
+    queue = best_job_queue(times, num_gpus)
+    counts = sorted(((count, trial) for trial, seconds in enumerate(times) for count in seconds), key=lambda c: -c[0])
+    choices = [(trial, gpus) for count, trial in counts for gpus in _gpu_ranges(count, num_gpus)]
+    # There is a binary variable for each choice. The last variable is the makespan, relative to that of the queue.
+    is_makespan = np.arange(len(choices) + 1) == len(choices)
+    chosen_once, excess_load = np.zeros((len(times), len(choices) + 1)), np.tile(-1.0 * is_makespan, (num_gpus, 1))
+    for column, (trial, gpus) in enumerate(choices):
+        chosen_once[trial, column] = 1
+        excess_load[gpus, column] = times[trial][len(gpus)] / schedule_makespan(queue)
+    solution = milp(
+        is_makespan,
+        integrality=~is_makespan,
+        bounds=Bounds(0, 1 + is_makespan),
+        constraints=[LinearConstraint(chosen_once, 1, 1), LinearConstraint(excess_load, ub=0)],
+        options={"time_limit": _SOLVER_SECONDS},
+    )
+    if solution.x is None:
+        return queue, False
+    chosen = {trial: [gpus] for (trial, gpus), value in zip(choices, solution.x[:-1], strict=True) if value > 0.5}
+    return min(queue, _start_earliest(times, chosen), key=schedule_makespan), bool(solution.success)
+
+
+def _gpu_ranges(count: int, num_gpus: int) -> list[range]:
+    return [range(first, first + count) for first in range(0, num_gpus - count + 1, count)]
+
+
+def _start_earliest(times: TrialTimes, choices: Mapping[int, Sequence[range]]) -> list[ScheduledTrial]:
+    """Start the trials in the order of `choices`, each on the range of GPUs among its choices that is free first."""
+    free_at, schedule = dict[int, float](), {}
+    for trial, ranges in choices.items():
+        start, index = min((max(free_at.get(gpu, 0.0) for gpu in gpus), index) for index, gpus in enumerate(ranges))
+        schedule[trial] = ScheduledTrial(ranges[index], start, start + times[trial][len(ranges[index])])
+        free_at.update(dict.fromkeys(ranges[index], schedule[trial].end))
+    return [schedule[trial] for trial in range(len(times))]

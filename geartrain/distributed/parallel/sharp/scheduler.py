@@ -1,0 +1,97 @@
+"""Decides which model each free device works on, and which one it prefetches."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
+
+
+class ModelTurn(NamedTuple):
+    """An entry in a model's queue of work.
+
+    With three layer groups, the queue repeats: update, forward 0, forward 1, backward 2, backward 1, backward 0. An
+    update steps the optimizer on the host and loads the next batch. A backward turn first runs the group's forward.
+
+    Attributes:
+        model: Index of the model.
+        position: Number of earlier turns of that model.
+        group: Index of the layer group, or None for an update.
+    """
+
+    model: int
+    position: int
+    phase: Literal["update", "forward", "backward"]
+    group: int | None
+
+
+class LongestRemainingFirst:
+    """Gives each free device the next turn of the waiting model with the most time left. Untimed models go first.
+
+    A device chooses one turn ahead, so that it can prefetch the weights. Another device takes that turn only if it
+    would otherwise idle. Model m is updated by the rank of device `m % num_devices`, which holds its optimizer.
+
+    Args:
+        steps: The number of training steps that each model has yet to run.
+
+    Attributes:
+        running: The current turn of each busy device.
+        reserved: The turn that each of them expects to run next.
+    """
+
+    def __init__(self, steps: Sequence[int], num_groups: int, num_devices: int) -> None:
+        self._steps, self._num_groups, self._num_devices = steps, num_groups, num_devices
+        self._positions = dict.fromkeys(range(len(steps)), 0)
+        self._seconds = [[math.inf] * 2 * num_groups for _ in steps]
+        self.running, self.reserved = dict[int, ModelTurn](), dict[int, ModelTurn]()
+
+    def assign_free_devices(self) -> dict[int, ModelTurn]:
+        """Start a turn on every free device for which there is one, and return those turns by device."""
+        started = {}
+        for device in sorted(set(range(self._num_devices)) - self.running.keys(), key=lambda d: d not in self.reserved):
+            waiting, turn = self._waiting_turns(), self.reserved.pop(device, None)
+            if turn not in waiting:
+                turn = self._choose_turn(device, self._unreserved(waiting)) or self._choose_turn(device, waiting)
+            if turn:
+                started[device] = self.running[device] = turn
+        for device, turn in started.items():
+            candidates = [self._turn_at(turn.model, turn.position + 1), *self._unreserved(self._waiting_turns())]
+            if following := self._choose_turn(device, candidates):
+                self.reserved[device] = following
+        return started
+
+    def complete_turn(self, device: int, seconds: float, *, is_last: bool) -> None:
+        """Record that `device` has finished its turn. `is_last` means that the model has finished or diverged."""
+        turn = self.running.pop(device)
+        times = self._seconds[turn.model]
+        if turn.position:  # the first turn only builds the model; the minimum ignores warm-up and checkpoints
+            times[turn.position % len(times)] = min(seconds, times[turn.position % len(times)])
+        self._positions[turn.model] += 1
+        if is_last:
+            del self._positions[turn.model]
+
+    def _turn_at(self, model: int, position: int) -> ModelTurn:
+        offset = position % (2 * self._num_groups)
+        if offset == 0:
+            return ModelTurn(model, position, "update", None)
+        if offset < self._num_groups:
+            return ModelTurn(model, position, "forward", offset - 1)
+        return ModelTurn(model, position, "backward", 2 * self._num_groups - 1 - offset)
+
+    def _waiting_turns(self) -> list[ModelTurn]:
+        busy = {turn.model for turn in self.running.values()}
+        return [self._turn_at(model, position) for model, position in self._positions.items() if model not in busy]
+
+    def _unreserved(self, turns: Iterable[ModelTurn]) -> list[ModelTurn]:
+        return [turn for turn in turns if turn not in self.reserved.values()]
+
+    def _choose_turn(self, device: int, turns: Iterable[ModelTurn]) -> ModelTurn | None:
+        allowed = (turn for turn in turns if turn.phase != "update" or turn.model % self._num_devices == device)
+        return max(allowed, key=lambda turn: (self._remaining_seconds(turn), -turn.position), default=None)
+
+    def _remaining_seconds(self, turn: ModelTurn) -> float:
+        times = self._seconds[turn.model]
+        if math.inf in times:
+            return math.inf
+        completed_steps, offset = divmod(turn.position, len(times))
+        return (self._steps[turn.model] - completed_steps) * sum(times) + times[0] - sum(times[:offset])
