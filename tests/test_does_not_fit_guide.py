@@ -34,6 +34,13 @@ def test_predicted_run_fits_as_the_comment_says(line, capsys):
 
 
 @pytest.mark.extended
+def test_plan_schedules_several_trials(capsys):
+    (line,) = (line for script in SCRIPTS for line in script if line.count("--workload") > 1)
+    schedule = run_command(line, capsys)
+    assert len(schedule["trials"]) == 4 and schedule["total_time"] < schedule["job_queue_time"]
+
+
+@pytest.mark.extended
 def test_plan_finds_a_run(capsys):
     (line,) = SCRIPTS[0]
     assert "fits" in run_and_capture(line.removeprefix("geartrain "), capsys)
@@ -48,8 +55,10 @@ def test_plan_finds_a_run(capsys):
 def test_training_command_lowers_the_loss(script, engine, workdir, capsys):
     (workdir / "examples").symlink_to(ROOT / "examples")
     for line in (line for line in script if " train " in line):
-        losses = list(run_command(line, capsys, engine)["losses"].values())
-        assert sum(losses[-5:]) < sum(losses[:5]), line
+        output = run_command(line, capsys, engine)
+        for result in output["results"].values() if "results" in output else [output]:
+            losses = list(result["losses"].values())
+            assert sum(losses[-5:]) < sum(losses[:5]), line
 
 
 @pytest.mark.slow

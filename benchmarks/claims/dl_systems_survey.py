@@ -16,8 +16,15 @@ from geartrain.perf.cluster.spec import Host
 
 STEPS, BATCH, WIDTH, LAYERS, SLOWDOWN = 6, 8, 128, 8, 1e4
 OFFLOAD = "fsdp:cpu_offload=true"
+
+
+class TanhLinear(nn.Linear):
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return super().forward(inputs).tanh()
+
+
 TASK = gt.Task(
-    model=lambda: nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))),
+    model=lambda: nn.Sequential(*(TanhLinear(WIDTH, WIDTH) for _ in range(LAYERS))),
     train_data=list(torch.ones(BATCH * STEPS, WIDTH)),
     loss=lambda model, batch: model(batch).square().mean(),
     optimizer=lambda model: torch.optim.AdamW(model.parameters()),
@@ -37,11 +44,11 @@ def main() -> None:
     for tokens in (2**14, 2**20):
         setup = {"steps": STEPS, "batch": BATCH, "engine": "simulated", "cluster": scaled_cluster(tokens)}
         sharp = gt.train_many(tasks, workers=2, layer_groups=4, **setup).total_time
-        seconds = {
-            "SHARP on one GPU": gt.train_many(tasks, workers=1, layer_groups=4, **setup).total_time,
-            "job queue": gt.train_many(tasks, workers=2, strategy=OFFLOAD, **setup).total_time,
-            "each on both GPUs": len(tasks) * STEPS * gt.train(TASK, workers=2, strategy=OFFLOAD, **setup).step_time,
-        }
+        seconds = {"SHARP on one GPU": gt.train_many(tasks, workers=1, layer_groups=4, **setup).total_time}
+        for checkpoint in ("none", "full"):
+            options = {**setup, "workers": 2, "strategy": f"{OFFLOAD},activation_checkpoint={checkpoint}"}
+            seconds[f"job queue ({checkpoint})"] = gt.train_many(tasks, **options).total_time
+            seconds[f"each on both GPUs ({checkpoint})"] = len(tasks) * STEPS * gt.train(TASK, **options).step_time
         print(f"{tokens} tokens:", ", ".join(f"{label} {time / sharp:.2f}" for label, time in seconds.items()))
 
 

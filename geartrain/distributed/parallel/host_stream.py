@@ -20,7 +20,7 @@ class HostStream:
 
     def __init__(self, ctx: Context, name: str) -> None:
         self._ctx, self._jobs, self._num_threads = ctx, ctx.queue(), torch.get_num_threads()
-        self._cuda_stream = torch.cuda.Stream(ctx.device) if ctx.device.type == "cuda" else None  # type: ignore[no-untyped-call]
+        self._cuda_stream = torch.cuda.Stream(ctx.device) if ctx.device.type == "cuda" else None
         ctx.spawn(self._run_jobs, name, daemon=True)
 
     def _run_jobs(self) -> None:

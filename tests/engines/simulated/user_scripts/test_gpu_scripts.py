@@ -155,6 +155,7 @@ if context.rank == 0:
 def test_sharp_on_gpus_gives_the_losses_of_a_solo_run(simulate, capsys, tmp_path):
     text = f"""
 import geartrain as gt, pathlib
+from types import SimpleNamespace
 from geartrain.distributed.parallel.sharp.trainer import SharpTrainer
 from geartrain.training.trainer import Trainer
 task = gt.Task(
@@ -165,6 +166,10 @@ task = gt.Task(
 )
 context, trainer = gt.init(), Trainer(strategy=gt.Single(), task=task, steps=3, batch=4)
 context.device = torch.device("cuda", 0)
+# A script's context has no shared memory and no coordination log. One rank needs only these stand-ins.
+entries, context.tensor_shared_within_node = [], torch.zeros_like
+log = SimpleNamespace(post=entries.append, wait=lambda: [entries.pop()])
+context.control_plane = SimpleNamespace(open_coordination_log=lambda _: log, elastic=False, has_virtual_clock=True)
 sharp = SharpTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=pathlib.Path("{tmp_path}"))
 print(sharp(context)[-1]["outcome"]["losses"] == trainer(context)["losses"])
 """
