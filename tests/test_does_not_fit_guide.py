@@ -33,7 +33,7 @@ def test_predicted_run_fits_as_the_comment_says(line, capsys):
     assert {prediction["fits"] for prediction in run_command(line, capsys)["predictions"]} == {expected}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_schedules_several_trials(capsys):
     (line,) = (line for script in SCRIPTS for line in script if line.count("--workload") > 1)
     schedule = run_command(line, capsys)
