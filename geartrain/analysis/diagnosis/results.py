@@ -25,7 +25,7 @@ class ScriptLine:
         """Return `file:line: code`, shortened to the terminal's width."""
         path = os.sep.join(self.file.removeprefix(os.getcwd() + os.sep).split(os.sep)[-2:])
         text = f"{' ' * indent}{path}:{self.line}: {self.code}"
-        return text if len(text) <= _WIDTH else f"{text[: _WIDTH - 3]}..."
+        return text if len(text) <= _WIDTH else f"{text[: _WIDTH - 6]} [...]"
 
 
 @dataclass(frozen=True)
