@@ -93,7 +93,7 @@ class ScriptRun(Result):
         diagnosis, num_ranks = self.diagnosis, self.record.world_size
         ranks = f"{num_ranks} {self.record.engine} rank{'' if num_ranks == 1 else 's'}"
         if diagnosis.step_time is None:
-            return f"{ranks}; a step time needs at least 2 optimizer steps"
+            return f"{ranks}; too few optimizer steps recorded for a step time"
         return (
             f"{ranks}, {diagnosis.steps} steps ({diagnosis.warmup_steps} as warm-up), {format_time(self.time)} in total"
         )

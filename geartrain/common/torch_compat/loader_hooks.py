@@ -9,6 +9,8 @@ from typing import Any
 from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from geartrain.common.torch_compat.compiler import disable_compile
+
 MethodWrapper = Callable[[Any, Callable[[], Any]], Any]
 """Runs instead of a method. It receives the instance, and a function that makes the original call."""
 
@@ -52,6 +54,7 @@ def observe_worker_loaders(
 def _wrap_method(owner: type, name: str, wrapper: MethodWrapper) -> None:
     original = getattr(owner, name)
 
+    @disable_compile
     @functools.wraps(original)
     def method(instance: Any, *args: Any) -> Any:
         return wrapper(instance, functools.partial(original, instance, *args))

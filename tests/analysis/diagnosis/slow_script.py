@@ -75,7 +75,7 @@ for _ in steps:  # loader
     if active == "logging":
         dist.all_reduce(loss.detach())  # logging
     if active == "barrier":
-        dist.barrier()  # barrier
+        dist.barrier(device_ids=[torch.cuda.current_device()])  # barrier
     optimizer.step()
     optimizer.zero_grad()
 dist.destroy_process_group()

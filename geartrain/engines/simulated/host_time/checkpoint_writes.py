@@ -36,6 +36,8 @@ def _timed_save(host: SimulatedHost, save: Callable[..., Any], arg_names: tuple[
         if isinstance(target, io.BytesIO) or not host.is_timed_thread():  # pickling a tensor saves it to memory
             return save(*args, **kwargs)
         with host.charging_as(TimeCategory.CHECKPOINT):
+            if host.gpu_ops:
+                torch.cuda.current_stream().synchronize()  # the weights have to be final
             result = save(*args, **kwargs)
             is_file = isinstance(target, str | os.PathLike) and os.path.isfile(target)
             nbytes = _tensor_bytes(state, set()) or (os.path.getsize(str(target)) if is_file else 0)

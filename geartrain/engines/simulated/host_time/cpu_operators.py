@@ -57,7 +57,7 @@ class ScriptOpTimingMode(OpTimingMode):
         if not isinstance(func, OpOverload) or not self._host.is_timed_thread():
             return
         cost = self._cost(func, args, kwargs, result)
-        if not cost.num_kernels:
+        if not cost.num_kernels or self._host.category is TimeCategory.CHECKPOINT:  # its bandwidth includes copying
             return
         is_random = torch.Tag.nondeterministic_seeded in func.tags and cost.flop < cost.nbytes
         resources = self._host.resources

@@ -124,3 +124,22 @@ time.sleep(5)
 times.update(tqdm=bar.format_dict["elapsed"], timeit=timeit.default_timer() - start)
 """)
     assert times == pytest.approx({"tqdm": 5, "timeit": 5})
+
+
+def test_gpu_follows_injected_slowdowns_and_straggling(time_sections, tmp_path):
+    (tmp_path / "cluster.toml").write_text("""
+name = "unsteady"
+source = "chosen"
+nodes = [{ name = "gpu", count = 1, device = "a100-sxm4-80gb" }]
+topology = { kind = "star", link = { bandwidth = "1 Gbit/s", latency = "50 us" } }
+events = [{ at = "1 s", node = "gpu-0", action = "slows to 0.25 for 1 s" }]
+overrides.nodes = [{ node = "gpu-0", straggler = { probability = 1, factor = 3 } }]
+""")
+    text = """
+for name in ("before", "during", "after"):
+    with timed(name): tiny.add_(1)
+    time.sleep(1.1)
+    torch.optim.SGD([tiny], lr=1).step()
+"""
+    times, _ = time_sections(text, load_cluster(str(tmp_path / "cluster.toml")))
+    assert times["during"] == pytest.approx(4 * times["after"]) and times["after"] == pytest.approx(3 * times["before"])
