@@ -74,8 +74,8 @@ class ScriptRun(Result):
         diagnosis, record = self.diagnosis, self.record
         yield Paragraph(wrap_text(diagnosis.format_headline(self.time)), "bold")
         yield Paragraph(self._describe_run(), label="Run")
-        yield from script_memory.describe_memory(record)
         yield from diagnosis.straggler_paragraphs()
+        yield from script_memory.describe_memory(record)
         yield from diagnosis.cause_paragraphs(self.time, details)
         yield from script_memory.describe_shapes_only(record)
         if details:

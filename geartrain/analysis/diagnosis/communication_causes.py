@@ -11,8 +11,6 @@ from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByLocat
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun, RecordedTransfer
 from geartrain.analysis.diagnosis.replay import RunChange
 from geartrain.common.units import format_size
-from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.transfer_times import route_collective
 from geartrain.perf.trace.rank_log import OpKey
 
 _SCALAR_BYTES = 64
@@ -58,7 +56,7 @@ class _TransferGroup:
 
 def propose_communication_fixes(run: RecordedRun) -> Iterator[CandidateFix]:
     """Yield a candidate for each group of communication operations in the steady-state steps."""
-    collective_seconds = _collective_cost_model(run)
+    collective_seconds = functools.cache(run.record.collective_seconds or _relative_collective_time)
     for group in _group_transfers(run):
         if group.kind == "barrier":
             fix = "remove the barrier; collectives already keep the ranks in step"
@@ -89,18 +87,9 @@ def _group_transfers(run: RecordedRun) -> list[_TransferGroup]:
     return [group for group in groups.values() if group.steady_transfers]
 
 
-def _collective_cost_model(run: RecordedRun) -> _CollectiveSeconds:
-    """Return a function from (type, ranks, bytes) to a collective's time. Only the ratios of its results are used."""
-    if run.record.cluster is None:
-        return lambda _kind, _ranks, nbytes: _LATENCY_BOUND_BYTES + nbytes
-    placement = Placement(run.record.cluster, run.record.world_size)
-
-    @functools.cache
-    def collective_seconds(kind: str, ranks: tuple[int, ...], nbytes: int) -> float:
-        routed = route_collective(placement, kind, ranks, nbytes)
-        return routed.overhead_seconds + routed.transmission_seconds
-
-    return collective_seconds
+def _relative_collective_time(kind: str, ranks: tuple[int, ...], nbytes: int) -> float:
+    """Guess a collective's time on an unknown network, in arbitrary units. Only ratios of these times are used."""
+    return _LATENCY_BOUND_BYTES + nbytes
 
 
 def _sync_gradients_once(group: _TransferGroup) -> CandidateFix | None:

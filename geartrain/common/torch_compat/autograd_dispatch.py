@@ -80,8 +80,8 @@ def without_dispatch_modes() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def without_modes_of_type(mode_class: type) -> Iterator[None]:
-    """Take the dispatch modes of one class off this thread's stack. Other modes and tensor subclasses keep working."""
+def without_modes_of_type(mode_class: type) -> Iterator[list[Any]]:
+    """Take the dispatch modes of one class off this thread's stack, and yield the modes that remain active."""
 
     def replace_stack(modes: list[Any]) -> None:
         for _ in range(torch._C._len_torch_dispatch_stack()):
@@ -90,9 +90,10 @@ def without_modes_of_type(mode_class: type) -> Iterator[None]:
             torch._C._push_on_torch_dispatch_stack(mode)
 
     original = [torch._C._get_dispatch_stack_at(index) for index in range(torch._C._len_torch_dispatch_stack())]
-    replace_stack([mode for mode in original if not isinstance(mode, mode_class)])
+    remaining = [mode for mode in original if not isinstance(mode, mode_class)]
+    replace_stack(remaining)
     try:
-        yield
+        yield remaining
     finally:
         replace_stack(original)
 

@@ -15,8 +15,8 @@ import torch
 from geartrain.common.torch_compat.compiler import disable_compile
 from geartrain.common.torch_compat.loader_hooks import wrap_loader_next
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
-from geartrain.engines.simulated.user_scripts.training_steps import TrainingStepTracker
 from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
+from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.trace.script_activity import HostInterval, ScriptActivity, TimeCategory
 
 
@@ -30,7 +30,7 @@ class HostActivityRecorder:
 
     def install(self) -> None:
         """Patch this process, before the script starts."""
-        recorder, steps = self._recorder, disable_compile(TrainingStepTracker)()
+        recorder, steps = self._recorder, TrainingStepTracker()
         recorder.log.activity = self._activity
         steps.install_hooks(recorder.now)
         steps.on_step_end.append(lambda _, end_time: recorder.log.step_ends.append(end_time))

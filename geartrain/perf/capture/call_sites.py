@@ -26,6 +26,10 @@ _ORIGIN_BY_MODULE = {
 }
 
 _FileKind = Literal["user", "package", "python", "import", "torch", "module_call", "geartrain", "launcher"]
+_GEARTRAIN_FILE_KINDS: dict[str, _FileKind] = {
+    "main_module.py": "launcher",
+    "pinned_memory.py": "python",  # thin wrappers: the time of `torch.tensor(long_list)` is the script's
+}
 
 
 @cache
@@ -36,7 +40,7 @@ def _classify_file(filename: str) -> _FileKind:
         return "user"
     path = Path(filename).resolve()
     if is_geartrain_file(filename):
-        return "launcher" if path.name == "main_module.py" else "geartrain"
+        return _GEARTRAIN_FILE_KINDS.get(path.name, "geartrain")
     if path.is_relative_to(_TORCH_FOLDER):
         return "module_call" if path == _TORCH_FOLDER / "nn" / "modules" / "module.py" else "torch"
     return "package" if any(map(path.is_relative_to, _PACKAGE_FOLDERS)) else "python"

@@ -6,11 +6,11 @@ time into communication and waiting for slower ranks.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.units import format_time
-from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.script_activity import ScriptActivity
 from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
 
@@ -167,7 +167,7 @@ class RunRecord:
         incidents: Injected faults that occurred.
         restarts: Restarts in order.
         notes: Caveats about the run, e.g. the use of fake CUDA devices.
-        cluster: The cluster on which a script was simulated.
+        collective_seconds: For a simulated script, maps (type, ranks, bytes) to a collective's time on idle links.
         gpu_memory: Peak memory of each rank of a script that used a simulated GPU.
         equivalent_ranks: In a shapes-only run, the ranks that each running rank stands for. Only those have a log.
         placeholder_uses: In a shapes-only run, the lines at which made-up values affected the script.
@@ -187,7 +187,7 @@ class RunRecord:
     incidents: list[Incident] = field(default_factory=list)
     restarts: list[Restart] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    cluster: Cluster | None = None
+    collective_seconds: Callable[[str, tuple[int, ...], int], float] | None = field(default=None, compare=False)
     gpu_memory: dict[int, PeakGpuMemory] = field(default_factory=dict)
     equivalent_ranks: dict[int, list[int]] = field(default_factory=dict)
     placeholder_uses: list[PlaceholderUse] = field(default_factory=list)

@@ -27,7 +27,7 @@ def summarise(record: RunRecord, breakdown: RunBreakdown, straggler: int | None 
     Args:
         straggler: The rank to describe as the slowest. Default: the one that ended last.
     """
-    slowest = _slowest_rank(breakdown) if straggler is None else breakdown.ranks[straggler]
+    slowest = next((rank for rank in breakdown.ranks if rank.rank == straggler), None) or _slowest_rank(breakdown)
     lost = [f"Rank {rank} {cause}; the others continued." for rank, cause in record.lost.items()]
     return {
         "engine": record.engine,

@@ -22,7 +22,8 @@ if device == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if device == "cuda" else "gloo")
 rank = dist.get_rank()
-width, depth, batch = {"fp32": (1024, 1, 1024), "no_sync": (512, 1, 16), "tiny": (8, 12, 8)}.get(problem, (256, 2, 64))
+sizes = {"overlap": (4096, 8, 8192), "fp32": (1024, 1, 1024), "no_sync": (512, 1, 16), "tiny": (8, 12, 8)}
+width, depth, batch = sizes.get(problem, (256, 2, 64))
 torch.set_float32_matmul_precision("high" if problem == "fp32" and repaired else "highest")
 module = nn.Sequential(*(nn.Linear(width, width) for _ in range(depth))).to(device)
 model = module if problem in ("tiny", "fp32") or active == "overlap" else DistributedDataParallel(module)

@@ -58,7 +58,6 @@ def find_cause(run, kind):
 def test_predicted_gain_matches_repaired_script(problem, cluster, kind, straggler):
     slow, repaired = (simulate_repeatably(problem, *args, cluster=cluster) for args in ([], ["repaired"]))
     cause = find_cause(slow, kind)
-    print("GAIN", problem, slow.step_time, cause.gain, cause.gain / (slow.step_time - repaired.step_time), [c.kind for c in slow.diagnosis.causes])
     # A repair has side effects that the replay ignores, such as a kernel that flattens the gradients.
     assert cause.gain == pytest.approx(slow.step_time - repaired.step_time, rel=0.1)
     assert problem in cause.lines[0].code.partition("#")[2].split()
@@ -82,16 +81,23 @@ def test_summary_json_and_trace_agree_and_repeat():
 
 
 @pytest.mark.extended
+def test_gain_of_overlap_is_bounded_at_full_size():
+    slow, repaired = (
+        simulate_repeatably("overlap", *args, cluster="ethernet-10g", shapes_only=True) for args in ([], ["repaired"])
+    )
+    cause = find_cause(slow, "no_overlap")
+    assert cause.upper_bound and cause.gain / 2 < slow.step_time - repaired.step_time <= cause.gain
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "kind"), [("pipeline_1f1b", "pipeline_bubble"), ("fsdp2", "exposed_communication")])
 def test_model_parallel_scripts_are_replayed(name, kind):
     run = simulate_repeatably(script=EXAMPLES / f"{name}.py", cluster="ethernet-1g", steps=4)
-    print(run)
     assert find_cause(run, kind).upper_bound
 
 
 @pytest.mark.extended
 def test_real_run_records_steps_host_work_and_lines():
     run = ScriptRun(launch_script(SCRIPT, ["storage"], ranks=2))
-    print(run)
     cause = find_cause(run, "sleep")
     assert run.diagnosis.steps == 5 and cause.ranks == (1,) and cause.lines[0].code.endswith("# storage")

@@ -19,12 +19,25 @@ from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.perf.trace.script_activity import TimeCategory
 
 
-def time_checkpoint_writes(host: SimulatedHost) -> None:
+def time_checkpoint_writes(host: SimulatedHost, shapes_only: bool) -> None:
     """Charge `host` whenever the script saves tensors to a file."""
 
     def patch_safetensors(module: Any) -> None:
         module.save_file = _timed_save(host, module.save_file, ("tensors", "filename"))
 
+    def patch_distributed_checkpoint(module: Any) -> None:
+        timed_save = _timed_save(host, module.save, ("state_dict", "checkpoint_id"))
+
+        def save(state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+            expanded = {
+                key: item.state_dict() if hasattr(item, "state_dict") else item for key, item in state_dict.items()
+            }
+            return timed_save(expanded, *args, **kwargs)
+
+        module.save = save
+
+    if shapes_only:  # which skips distributed checkpoints before they reach `torch.save`
+        patch_on_import({"torch.distributed.checkpoint": patch_distributed_checkpoint})
     torch.save = torch.serialization.save = _timed_save(host, torch.save, ("obj", "f"))
     patch_on_import({"safetensors.torch": patch_safetensors})
 
@@ -55,7 +68,7 @@ def _tensor_bytes(state: Any, visited: set[int]) -> int:
     if isinstance(state, torch.Tensor):
         local = state.to_local() if hasattr(state, "to_local") else state
         return int(local.nbytes) if local.layout is torch.strided else 0
-    if isinstance(state, torch.nn.Module):
+    if isinstance(state, torch.nn.Module):  # its `state_dict` could start collectives
         state = [*state.parameters(), *state.buffers()]
     children = state.values() if isinstance(state, Mapping) else state if isinstance(state, list | tuple) else ()
     return sum(_tensor_bytes(child, visited) for child in children)

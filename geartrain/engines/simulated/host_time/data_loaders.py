@@ -11,6 +11,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import count
 from time import thread_time
@@ -18,15 +19,19 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import get_worker_info
 
+from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import without_modes_of_type
 from geartrain.common.torch_compat.loader_hooks import observe_worker_loaders, wrap_batch_fetch, wrap_loader_next
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.perf.capture.call_sites import current_script_line
+from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.trace.script_activity import ActivityEvent, PrefetchQueue, TimeCategory
 
 WORKER_STARTUP_SECONDS = 0.01
 """Approximate time to fork one worker from a process that has imported PyTorch."""
+
+_CORE_MEMORY_BANDWIDTH = 10e9
 
 
 class _TimedBatch(NamedTuple):
@@ -78,11 +83,27 @@ def _time_fetches_in_workers() -> None:
     wrap_batch_fetch(timed_fetch)
 
 
-def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
-    """Return the result and the CPU seconds of `load`, whose operators bypass the simulator."""
-    with without_modes_of_type(OpTimingMode):
+class _ModeledOperatorTimes(DispatchMode):
+    """Sums the `correction` that replaces the measured CPU time of operators with a modeled one."""
+
+    _costs = OpCostCache()
+    correction = 0.0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         start = thread_time()
-        return load(), thread_time() - start
+        result = func(*args, **(kwargs or {}))
+        modeled = self._costs(func, args, kwargs, result).nbytes / _CORE_MEMORY_BANDWIDTH
+        self.correction += modeled - (thread_time() - start)
+        return result
+
+
+def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
+    """Return the result and the CPU seconds of `load`, whose operators bypass the simulator's timing."""
+    modeled = _ModeledOperatorTimes()
+    # Shapes-only mode has to stay active. It slows small operators down and skips large ones, so they are not measured.
+    with without_modes_of_type(OpTimingMode) as other_modes, modeled if other_modes else nullcontext():
+        start = thread_time()
+        return load(), thread_time() - start + modeled.correction
 
 
 class _LoaderEpoch(NamedTuple):

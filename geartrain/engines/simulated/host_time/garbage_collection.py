@@ -15,8 +15,8 @@ from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.perf.capture.call_sites import runs_script_code
 from geartrain.perf.trace.script_activity import TimeCategory
 
-PYTORCH_HEAP_SECONDS = 0.05
-"""Approximate time of a full collection in a process that has only imported PyTorch."""
+PYTORCH_HEAP_SECONDS = 0.1
+"""Assumed time to scan the several hundred thousand objects that importing PyTorch and its compiler creates."""
 
 _OLDEST_GENERATION = 2
 

@@ -8,12 +8,13 @@ few samples of their own pool them with earlier gaps that ended at the same call
 from __future__ import annotations
 
 import dis
+import functools
 import signal
 import sys
 from collections import defaultdict
 from dataclasses import dataclass, field
 from time import thread_time
-from types import FrameType
+from types import CodeType, FrameType
 
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
@@ -99,11 +100,32 @@ class PythonTimeMeter:
         seconds = self._last_sample_time - previous
         samples = self._samples = self._samples or _GapSamples()
         samples.sampled_seconds += seconds
-        if frame.f_code.co_code[frame.f_lasti] == _RESUME_OPCODE:
+        is_deferred = frame.f_code.co_code[frame.f_lasti] == _RESUME_OPCODE
+        if is_deferred:
             frame = frame.f_back  # Python handles signals on entering a function, so the time was its caller's
         if runs_script_code(frame) and not compute_accounting.is_op_timing_paused():
             samples.script_samples += 1
-            samples.seconds_by_line[current_script_line()] += seconds
+            line = current_script_line()
+            if is_deferred and frame is not None and line == (frame.f_code.co_filename, frame.f_lineno):
+                line = frame.f_code.co_filename, _preceding_operator_line(frame.f_code, frame.f_lasti) or frame.f_lineno
+            samples.seconds_by_line[line] += seconds
+
+
+@functools.cache
+def _preceding_operator_line(code: CodeType, offset: int) -> int | None:
+    """Return the line of the first operator, such as NumPy's `a @ b`, between the call at `offset` and the one before.
+
+    Python does not handle signals after operators, so a sample that falls into one arrives at the next call.
+    """
+    line = None
+    for instruction in dis.get_instructions(code):
+        if instruction.offset >= offset:
+            break
+        if instruction.opname.startswith(("CALL", "JUMP_BACKWARD")):
+            line = None
+        elif instruction.opname.startswith("BINARY_") and instruction.positions is not None:
+            line = line or instruction.positions.lineno
+    return line
 
 
 def _user_cpu_seconds() -> float:

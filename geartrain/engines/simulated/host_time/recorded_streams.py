@@ -88,7 +88,8 @@ class RecordedGpuTimeline(GpuTimeline):
         recorder.update_clock()
         begin = self.host.now
         blocked_seconds = super().block_until(float(until), stream)
-        action, ref = until.dependency if isinstance(until, CompletionTime) else ("wait_mark", None)
+        all_streams: tuple[EventAction, None] = ("wait_mark", None)
+        action, ref = until.dependency if isinstance(until, CompletionTime) else all_streams
         category = TimeCategory.COMMUNICATION if action == "wait_comm" else recorder.category or TimeCategory.HOST_SYNC
         recorder.record_event(ActivityEvent(action, category, current_script_line(), ref=ref), begin)
         return blocked_seconds

@@ -22,7 +22,7 @@ from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.autograd_dispatch import tensor_storages
 from geartrain.common.units import format_size
 from geartrain.common.usercode.stack_frames import SourceLocation, innermost_model_location
-from geartrain.engines.simulated.user_scripts.training_steps import TrainingStepTracker
+from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.memory import allocator_cache_bytes, gpu_memory_overhead
 from geartrain.perf.trace.script_reports import PeakGpuMemory, short_source_line

@@ -110,7 +110,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
             if mode is not None:
                 stack.enter_context(mode)
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
-                _time_host_work(client.shared.host)
+                _time_host_work(client.shared.host, program.shapes_only)
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
             _run_as_main(program, rank, notes)
@@ -224,9 +224,9 @@ def _reset_exit_handlers() -> None:
         atexit.register(handler)
 
 
-def _time_host_work(host: SimulatedHost) -> None:
+def _time_host_work(host: SimulatedHost, shapes_only: bool) -> None:
     DataLoaderTiming(host).install()
-    time_checkpoint_writes(host)
+    time_checkpoint_writes(host, shapes_only)
     time_garbage_collection(host)
     if host.measures:
         host.meter.start_sampling()

@@ -23,6 +23,7 @@ from geartrain.engines.simulated.user_scripts.rank_processes import run_script_i
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.comm.transfer_times import route_collective
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord
 
@@ -114,6 +115,11 @@ def _hide_unused_gpus(program: SimulatedScript) -> SimulatedScript:
     return replace(program, environment=environments)
 
 
+def _collective_seconds(cluster: Cluster, world_size: int, kind: str, ranks: tuple[int, ...], nbytes: int) -> float:
+    routed = route_collective(Placement(cluster, world_size), kind, ranks, nbytes)
+    return routed.overhead_seconds + routed.transmission_seconds
+
+
 def _simulate(
     program: SimulatedScript, cluster: Cluster, algorithms: dict[str, str], compute: ComputeModel | None
 ) -> RunRecord:
@@ -126,5 +132,5 @@ def _simulate(
 
     run = partial(run_script_in_forked_ranks, program, compute=compute)
     record = run_shapes_only(make_fabric, run, program.share_ranks) if program.shapes_only else run(make_fabric())
-    record.cluster = cluster
+    record.collective_seconds = partial(_collective_seconds, cluster, len(program.environment))
     return record

@@ -33,7 +33,7 @@ from geartrain.engines.simulated.user_scripts.shared_memory import (
     SharedSparseRef,
     SharedTensorRef,
 )
-from geartrain.engines.simulated.user_scripts.training_steps import TrainingStepTracker
+from geartrain.perf.capture.training_steps import TrainingStepTracker
 
 if TYPE_CHECKING:
     from geartrain.engines.simulated.user_scripts.gpu_timing import SimulatedGpu

@@ -81,7 +81,8 @@ def collate(samples):
     return torch.tensor(samples)
 
 for workers in (0, 1, 2):
-    loader = DataLoader(range(8), collate_fn=collate, num_workers=workers, pin_memory=workers == 1, persistent_workers=workers == 2)
+    options = dict(num_workers=workers, pin_memory=workers == 1, persistent_workers=workers == 2)
+    loader = DataLoader(range(8), collate_fn=collate, **options)
     with timed(f"{workers} workers"): assert [batch.item() for batch in loader] == list(range(8))
 with timed("hidden"): [time.sleep(0.1) for _ in loader]
 batches = iter(loader)

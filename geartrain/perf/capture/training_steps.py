@@ -14,9 +14,11 @@ from typing import Any
 
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from geartrain.common.torch_compat.compiler import disable_compile
 from geartrain.engines.simulated.fake_cuda.graphs.capture import capturable
 
 
+@disable_compile
 class TrainingStepTracker:
     """Counts the training steps of one rank and notifies listeners.
 
@@ -25,7 +27,7 @@ class TrainingStepTracker:
 
     Attributes:
         before_update, after_update: Called with the optimizer around each update.
-        on_step_end: Called with the number of completed steps and the step's end time in virtual seconds.
+        on_step_end: Called with the number of completed steps and the step's end time in seconds.
         end_times: End time of each completed step.
     """
 
