@@ -60,11 +60,12 @@ def reduce_missing_grads_as_zeros(module: Any, before_reduction: Callable[[list[
             if unsharded is None or not unsharded.requires_grad:
                 continue
             if unsharded.grad is None and param.unsharded_accumulated_grad is None:
-                unsharded.grad = torch.zeros_like(unsharded)
+                unsharded.grad = torch.zeros_like(unsharded, dtype=getattr(unsharded, "grad_dtype", None))
             else:
                 used.append(param.sharded_param)
-            param.accumulate_unsharded_grad_if_needed()
-            param.to_accumulated_grad_if_needed()  # a unit's gradients must all have one dtype
+            if hasattr(param, "to_accumulated_grad_if_needed"):  # since PyTorch 2.15, autograd does both
+                param.accumulate_unsharded_grad_if_needed()
+                param.to_accumulated_grad_if_needed()  # a unit's gradients must all have one dtype
         if group.reduce_grads:
             before_reduction(used)
         post_backward(*args)
