@@ -279,7 +279,8 @@ def estimate_op_cost(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] |
         name=op.name,
         flop=_count_flop(op, args, kwargs, named_args, out),
         nbytes=float(_memory_traffic_bytes(op, named_args, outputs)),
-        dtype=_compute_dtype(tensors),
+        # With `out_dtype`, a 16-bit product may be added to an fp32 tensor.
+        dtype=_compute_dtype(tensors[1:] if op.base_name in ("addmm", "baddbmm") else tensors),
         causal=bool(named_args.get("is_causal")),
         key=(
             op.name,

@@ -2,6 +2,8 @@
 
 An allocation's purpose often shows only later: a tensor becomes a gradient or optimizer state after it was created. So
 allocations and frees are logged, and the peak is found after each optimizer update, once the categories are known.
+
+As in `predict`, "activations" include the temporaries of forward and backward, and "temporaries" are the optimizer's.
 """
 
 from __future__ import annotations
@@ -76,7 +78,7 @@ class GpuMemoryProfile:
             location = innermost_model_location(sys._getframe(1))
             allocation = self._live[storage_id] = _GpuAllocation(nbytes, category, location, self._steps.completed)
             self._events.append((allocation, True))
-            if category == "temporaries" and not self._steps.in_update:
+            if in_backward() and not torch.is_grad_enabled():  # recomputing activations enables gradients
                 self._made_by_backward.add(allocation)
         if previous is not None:
             self._events.append((previous, False))
@@ -85,7 +87,7 @@ class GpuMemoryProfile:
             self._process_events()
 
     def on_collective(self, buffers: Iterable[Tensor]) -> None:
-        """Count the buffers of a collective as such, unless autograd tracks them or they have a known purpose."""
+        """Count the buffers of a collective as such, unless a `forward` method made them or their purpose is known."""
         if not torch.is_grad_enabled():
             for allocation in self._allocations_of(buffers):
                 if allocation.category in ("activations", "temporaries") and allocation.location[2] != "forward":
@@ -117,11 +119,9 @@ class GpuMemoryProfile:
         return PeakGpuMemory(kinds, overhead, cached, self._device.memory)
 
     def _category_of_new_tensor(self) -> str:
-        if in_backward():
-            return "activations" if torch.is_grad_enabled() else "temporaries"  # checkpointing enables gradients
-        while self._made_by_backward:  # what outlives a backward pass is its result
+        while self._made_by_backward and not in_backward():  # what outlives a backward pass is its result
             allocation = self._made_by_backward.pop()
-            if allocation.category == "temporaries":
+            if allocation.category == "activations":
                 allocation.category = "gradients"
         return "temporaries" if self._steps.in_update else "activations"
 

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from geartrain.common.torch_compat import TENSOR_ITEM_OP
+from geartrain.common.torch_compat import TENSOR_ITEM_OP, without_dispatch_modes
 from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
 from geartrain.common.torch_compat.compiler import compiled_call_patches
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
@@ -235,7 +235,8 @@ class SimulatedGpu:
 
     def cpu_views(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return CPU tensors that share memory with `tensors`."""
-        return [as_cpu_view(tensor) for tensor in tensors]
+        with without_dispatch_modes():
+            return [as_cpu_view(tensor) for tensor in tensors]
 
     def wait_for_work(self, until: float, work_id: int, blocks_host: bool) -> None:
         """Block the current stream, and optionally the host, until an operation completes."""

@@ -58,8 +58,8 @@ def test_memory_by_category_and_out_of_memory(tmp_path):
     run = gt.simulate(script, [2**16], gpu="h100", workers=512, shapes_only=True)
     report = json.loads(json.dumps(run.as_json()))
     gib = {category: round(nbytes / 2**30) for category, nbytes in report["memory"]["kinds"].items()}
-    # Each weight takes 1 GiB and each activation 4 GiB. The peak is in the backward pass of the third layer.
-    assert gib.items() >= {"parameters": 4, "gradients": 4, "optimizer": 8, "activations": 12, "temporaries": 9}.items()
+    # Each weight takes 1 GiB and each activation 4 GiB. Backward adds one gradient of each size to four inputs.
+    assert gib.items() >= {"parameters": 4, "gradients": 4, "optimizer": 8, "activations": 21}.items()
     assert run.memory.fits and run.memory.total == report["memory"]["allocated"] < run.memory.reserved
     assert report["shapes_only"]["equivalent_ranks"] == {"0": list(range(512))}
     assert "1 of 512 ran" in " ".join(str(run).split())
