@@ -31,6 +31,7 @@ CUDA_VERSION = "12.6"
 NCCL_VERSION = (2, 27, 3)
 
 
+_MEMORY_BUS_BITS = 5120
 _DEFAULT_DEVICE_PROPERTIES = {
     "is_integrated": 0,
     "is_multi_gpu_board": 0,
@@ -115,6 +116,9 @@ class FakeCudaDriver:
             minor=minor,
             total_memory=devices.memory,
             multi_processor_count=devices.multiprocessors,
+            # Libraries derive the bandwidth from the bus width in bits and the double-data-rate clock in kHz.
+            memory_bus_width=_MEMORY_BUS_BITS,
+            memory_clock_rate=round(devices.memory_bandwidth / (2e3 * _MEMORY_BUS_BITS / 8)),
             uuid=f"simulated-{index}",
             pci_bus_id=index,
             **_DEFAULT_DEVICE_PROPERTIES,

@@ -18,6 +18,7 @@ class FakeGpuSpec:
         count: Number of GPUs in the node.
         local_index: Index of the rank's GPU, used in messages. Scripts select their device themselves.
         memory: Bytes of memory per GPU.
+        memory_bandwidth: Bytes per second.
         capability: Compute capability, e.g. (8, 0).
         multiprocessors: Number of multiprocessors per GPU.
         node_usage: Bytes that each rank of the node holds on each GPU, at index `gpu * count + local_index`, in memory
@@ -31,6 +32,7 @@ class FakeGpuSpec:
     capability: tuple[int, int] = (8, 0)
     multiprocessors: int = 108
     node_usage: memoryview | None = None
+    memory_bandwidth: float = 2e12
 
     def physical_index(self, index: int) -> int:
         """Return the node's index of the GPU that the script calls `index`, given its `CUDA_VISIBLE_DEVICES`."""
@@ -47,6 +49,7 @@ class FakeGpuSpec:
             count=count,
             local_index=local,
             memory=int(device.memory),
+            memory_bandwidth=device.memory_bandwidth,
             capability=(int(major), int(minor)),
             multiprocessors=device.multiprocessors or cls.multiprocessors,
             node_usage=node_usage,

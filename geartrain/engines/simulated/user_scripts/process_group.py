@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -220,7 +221,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
 
     def set_requested_backend(self, backend: str) -> None:
         """Adopt the semantics of the requested backend. With gloo, creating a group blocks for all ranks."""
-        self._backend = backend
+        self._backend, self.supports_splitting = backend, "nccl" in backend
         gpu = get_client().shared.gpu
         if gpu is not None and "nccl" in backend:
             gpu.report.driver.available = True
@@ -236,6 +237,11 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
     @property
     def _device_types(self) -> list[torch.device]:
         return device_types(self._backend)
+
+    @property
+    def options(self) -> SimpleNamespace:
+        """The backend's options, from which pipelines copy the timeout when they split a group."""
+        return SimpleNamespace(_timeout=self._timeout or MIN_IGNORED_TIMEOUT)
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._timeout = timeout if timeout < MIN_IGNORED_TIMEOUT else None
