@@ -65,6 +65,7 @@ nav:
           - how-to/calibrate.md
       - Debug:
           - simulate.md
+          - how-to/full-size.md
           - how-to/check.md
           - how-to/find-why-a-script-is-slow.md
           - how-to/emulate.md

@@ -188,15 +188,22 @@ class ShapesOnlyOperator:
             if "device" in self._argument_names[len(args) :]:
                 meta_kwargs["device"] = _META
             try:
-                self._meta_results[key] = self._op(*_map_tensors(_to_meta, args), **meta_kwargs)
+                self._meta_results[key] = self._run_meta_kernel(_map_tensors(_to_meta, args), meta_kwargs)
             except (RuntimeError, AssertionError) as error:
                 lacks_kernel = isinstance(error, NotImplementedError) or "fake impl" in str(error)
                 if not lacks_kernel and any(map(is_dataless, _collect_tensors(args))):
                     raise
                 return None
-            if self._name in _LOSSES_REDUCED_IN_PLACE:
-                storage_of(self._meta_results[key]).resize_(args[0].numel() * self._meta_results[key].element_size())
         return self._meta_results[key]
+
+    def _run_meta_kernel(self, args: _Arguments, kwargs: dict[str, Any]) -> Any:
+        """Run the meta kernel, correcting the cases in which it differs from the real one."""
+        if self._name == "_grouped_mm":  # it accepts only bfloat16
+            return self._op(args[0].bfloat16(), args[1].bfloat16(), *args[2:4]).to(args[0].dtype)
+        result = self._op(*args, **kwargs)
+        if self._name in _LOSSES_REDUCED_IN_PLACE:
+            storage_of(result).resize_(args[0].numel() * result.element_size())
+        return result
 
 
 def _copy_into_gather_buffer(kernel: Callable[..., Any], *args: Any) -> Any:
