@@ -1,9 +1,11 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
 from .analysis.conformance.check_report import CheckReport as CheckReport
+from .analysis.script_check.script_report import ScriptCheckReport as ScriptCheckReport
 from .api.analyze_operators import OperatorAnalysis as OperatorAnalysis
 from .api.analyze_operators import analyze_operators as analyze_operators
 from .api.check import check as check
+from .api.check_script import check_script as check_script
 from .api.compare import compare as compare
 from .api.distributed_init import init as init
 from .api.integrations.experiment_trackers import export as export

@@ -108,7 +108,7 @@ class ScriptRun(Result):
         """Return the data that `geartrain simulate --json` prints."""
         restarts = [asdict(restart) for restart in self.record.restarts]
         lost_work = sum(restart.lost_work for restart in self.record.restarts)
-        diagnostics = {"findings": self.record.findings, "notes": self.record.notes}
+        diagnostics = {"findings": [finding.as_json() for finding in self.record.findings], "notes": self.record.notes}
         return {
             **self.summary,
             "restarts": restarts,
@@ -135,7 +135,7 @@ class ScriptRun(Result):
         return Path(file)
 
 
-def check_script(
+def validate_script_request(
     script: str | Path,
     ranks: int,
     *,

@@ -28,7 +28,7 @@ app = typer.Typer(
         "predict   how long is a step, does it fit, what bounds it? In a second, without running anything.\n\n"
         "sweep     which strategy wins at which bandwidth, batch size or number of workers?\n\n"
         "plan      which GPUs and layout should I use, how long will it take, and at what cost?\n\n"
-        "check     does this strategy train my model correctly?\n\n"
+        "check     does my script, or this strategy, train correctly?\n\n"
         "simulate  how long would my script take on that cluster, and why?\n\n"
         "run       run a script on this machine, and see where its time goes.\n\n"
         "emulate   run a script as real processes on this machine, with the cluster's bandwidth and latency.\n\n"
@@ -574,7 +574,7 @@ def export(
         typer.echo(name)
 
 
-app.command(epilog=check.HELP_EPILOG)(check.check)
+app.command(epilog=check.HELP_EPILOG, context_settings={"allow_interspersed_args": False})(check.check)
 app.command(epilog=train.HELP_EPILOG)(train.train)
 app.command(epilog=predict.HELP_EPILOG)(predict.predict)
 app.command(epilog=sweep.HELP_EPILOG)(sweep.sweep)

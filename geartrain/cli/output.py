@@ -113,3 +113,18 @@ def flush_stdout() -> None:
         os.dup2(devnull, sys.stdout.fileno())
         os.close(devnull)
         raise
+
+
+@contextmanager
+def output_to_stderr() -> Iterator[None]:
+    """Redirect stdout to stderr for this process and its children."""
+    sys.stdout.flush()
+    saved_fd = os.dup(1)
+    saved_stdout, sys.stdout = sys.stdout, sys.stderr
+    try:
+        os.dup2(2, 1)
+        yield
+    finally:
+        sys.stdout = saved_stdout
+        os.dup2(saved_fd, 1)
+        os.close(saved_fd)

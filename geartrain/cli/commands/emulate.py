@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.api.engine_factories import describe_emulation
-from geartrain.api.user_script_result import check_script
+from geartrain.api.user_script_result import validate_script_request
 from geartrain.cli.commands.run_script import run_and_report
 from geartrain.cli.output import print_notes
 from geartrain.common.errors import ConfigurationError
@@ -35,7 +35,7 @@ def emulate(
             return 0
     if script is None:
         raise ConfigurationError("give a SCRIPT to run, or --clean to remove what crashed runs have left")
-    check_script(script, ranks, trace=trace, overwrite=overwrite)
+    validate_script_request(script, ranks, trace=trace, overwrite=overwrite)
     from geartrain.engines.emulated.engine import emulate_script
     from geartrain.engines.emulated.spawn import StartMethod
     from geartrain.engines.launch.local_launcher import parse_timeout

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from geartrain.analysis.report.result_base import print_display_items
-from geartrain.api.user_script_result import ScriptRun, check_script
-from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
+from geartrain.api.user_script_result import ScriptRun, validate_script_request
+from geartrain.cli.output import output_to_stderr, print_json, print_notes, stdout_console, try_write
 from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.perf.trace.rank_log import RunRecord
@@ -40,7 +39,7 @@ def simulate(
     details: bool,
 ) -> int:
     """Run a script in virtual time, print a summary, and return the exit code."""
-    check_script(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
+    validate_script_request(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
     from geartrain.cli.import_torch import load_torch
     from geartrain.perf.compute.parsing import parse_compute
 
@@ -116,7 +115,7 @@ def _run_on_real_engine(
     as_json: bool,
     details: bool,
 ) -> int:
-    check_script(script, ranks, trace=trace, overwrite=overwrite, module=module)
+    validate_script_request(script, ranks, trace=trace, overwrite=overwrite, module=module)
     from geartrain.engines.launch.local_launcher import parse_timeout
     from geartrain.engines.real.engine import launch_script
 
@@ -136,7 +135,7 @@ def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json:
     """
     try:
         if as_json:
-            with _output_to_stderr():
+            with output_to_stderr():
                 record = engine()
         else:
             record = engine()
@@ -169,20 +168,3 @@ def _report_run(record: RunRecord, trace: Path | None, as_json: bool, details: b
 def _save_trace(result: ScriptRun, trace: Path) -> None:
     result.trace(trace, overwrite=True)
     print_notes(f"trace: {trace} (open it at https://ui.perfetto.dev)")
-
-
-@contextmanager
-def _output_to_stderr() -> Iterator[None]:
-    """Redirect stdout to stderr for this process and its children."""
-    import os
-
-    sys.stdout.flush()
-    saved_fd = os.dup(1)
-    saved_stdout, sys.stdout = sys.stdout, sys.stderr
-    try:
-        os.dup2(2, 1)
-        yield
-    finally:
-        sys.stdout = saved_stdout
-        os.dup2(saved_fd, 1)
-        os.close(saved_fd)

@@ -4,22 +4,37 @@ A rank that skips one backward pass (for example, on a batch without valid sampl
 real hardware, gradients of different steps are averaged and nothing fails until the run ends. Three signals reveal
 this:
 
-    steps      the ranks have taken different numbers of optimizer steps when they enter the collective
-    counters   an integer variable (a loop counter) that used to change identically on all ranks now differs
-    lines      two source lines, each of which used to match itself on all ranks, now match each other
+    steps      between two gradient reductions, some ranks stepped their optimizer and others did not
+    counters   the index of an enclosing `for` loop advanced as usual on some ranks and further on others
+    lines      two reductions that all ranks used to make one after the other now match each other
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import ast
+import linecache
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from types import FrameType
+from typing import Literal
 
-from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location
+from geartrain.common.torch_compat import in_backward
+from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file
 from geartrain.engines.simulated.simulation_state import format_ranks
+from geartrain.perf.trace.findings import Finding, format_file_and_line
 
-MAX_DESYNC_WARNINGS = 3
-"""Maximum number of distinct warnings about desynchronized ranks to report."""
+CollectivePurpose = Literal["gradients", "reduction", "copy", "join", "other"]
+_REDUCTIONS = ("all_reduce", "reduce", "reduce_scatter")
+
+
+def classify_collective(kind: str, frame: FrameType) -> CollectivePurpose:
+    """Return the purpose of the collective that `frame` issues. A "copy" may distribute updated weights."""
+    if is_called_from_file(frame, "distributed", "algorithms", "join.py"):
+        return "join"
+    if kind in _REDUCTIONS:
+        return "gradients" if in_backward() else "reduction"
+    in_model = in_backward() or is_called_from_file(frame, "nn", "modules", "module.py")
+    return "other" if in_model or kind == "barrier" else "copy"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,16 +42,15 @@ class CollectiveCallSite:
     """The position in a rank's code at which it issues a collective.
 
     Attributes:
-        optimizer_steps: Number of optimizer steps taken so far.
+        optimizer_updates: Number of calls to `Optimizer.step` so far.
         stack: Call stack of the user's program, innermost frame last.
         int_variables: Integer variables in scope, by name.
-        issued_by_join: Whether PyTorch's `Join` issued the call for a rank that has run out of data.
     """
 
-    optimizer_steps: int
+    optimizer_updates: int
     stack: tuple[SourceLocation, ...]
     int_variables: Mapping[str, int] = field(default_factory=dict)
-    issued_by_join: bool = False
+    purpose: CollectivePurpose = "reduction"
 
     @property
     def line(self) -> tuple[str, int]:
@@ -44,19 +58,19 @@ class CollectiveCallSite:
         return self.stack[-1][:2] if self.stack else ("", 0)
 
 
+CallSites = Mapping[int, CollectiveCallSite]
+
+
 class DesyncDetector:
     """Compares the call sites of the ranks in each collective to detect desynchronization."""
 
     def __init__(self) -> None:
-        self._pending: dict[tuple[object, int], tuple[str, dict[int, CollectiveCallSite]]] = {}
-        self._finding_counts: Counter[str] = Counter()
-        self._self_matched_lines: set[tuple[str, int]] = set()  # lines that have matched themselves on all ranks
-        self._step_leads: dict[tuple[int, ...], dict[int, int]] = {}  # ranks -> each rank's last lead, in steps
-        self._agreed_counters: dict[
-            tuple[object, ...], dict[str, int]
-        ] = {}  # (group, line) -> integer variables that have been equal on all ranks
-        # (group, line) -> agreed variables that have changed
-        self._changing_counters: dict[tuple[object, ...], set[str]] = {}
+        self._pending: dict[tuple[object, int], dict[int, CollectiveCallSite]] = {}
+        self._findings: list[Finding] = []
+        self._self_matched_lines: set[tuple[str, int]] = set()
+        self._last_gradient_reduction: dict[object, CallSites] = {}
+        # (group, line, variable) -> its last two distinct values, or None once the ranks have disagreed
+        self._counter_values: dict[tuple[object, ...], list[int] | None] = {}
 
     def record_collective(
         self, group: object, size: int, sequence: int, description: str, rank: int, call_site: CollectiveCallSite
@@ -65,91 +79,113 @@ class DesyncDetector:
 
         `description` names the collective, e.g. "all_reduce #3 of group 0".
         """
-        _, call_sites = self._pending.setdefault((group, sequence), (description, {}))
-        call_sites[rank] = call_site
-        if len(call_sites) == size:
+        sites = self._pending.setdefault((group, sequence), {})
+        sites[rank] = call_site
+        if len(sites) == size:
             del self._pending[group, sequence]
-            self._compare_call_sites(group, description, call_sites)
+            if not self._findings and (positions := self._find_mismatch(group, sites)):
+                self._findings.append(_describe_mismatch(description, sites, positions))
 
-    def findings(self) -> list[str]:
-        """Return the desynchronization warnings in order of detection."""
-        first_findings = list(self._finding_counts.items())[:MAX_DESYNC_WARNINGS]
-        return [text if count == 1 else f"{text}; seen {count} times" for text, count in first_findings]
+    def findings(self) -> list[Finding]:
+        """Return the first desynchronization, if any. Later ones usually follow from it."""
+        return list(self._findings)
 
-    def _compare_call_sites(
-        self, group: object, description: str, call_sites: Mapping[int, CollectiveCallSite]
-    ) -> None:
-        lines = {call_site.line for call_site in call_sites.values()}
-        min_steps = min(call_site.optimizer_steps for call_site in call_sites.values())
-        step_leads = {rank: call_site.optimizer_steps - min_steps for rank, call_site in call_sites.items()}
-        previous = self._step_leads.get(tuple(sorted(call_sites)), {})
-        self._step_leads[tuple(sorted(call_sites))] = step_leads
-        if any(call_site.issued_by_join for call_site in call_sites.values()):
-            return
-        if any(step_leads.values()) and step_leads != previous:
-            self._record_finding("steps", description, call_sites)
-        elif len(lines) == 1:
-            self._self_matched_lines.update(lines)
-            name = self._find_diverged_counter(
-                (group, *next(iter(lines))), [call_site.int_variables for call_site in call_sites.values()]
-            )
-            if name:
-                self._record_finding("steps", description, call_sites, name)
-        elif lines <= self._self_matched_lines:
-            self._record_finding("lines", description, call_sites)
+    def _find_mismatch(self, group: object, sites: CallSites) -> dict[int, str] | None:
+        """Return a description of each rank's position if the ranks are out of step."""
+        purposes = {site.purpose for site in sites.values()}
+        if purposes & {"join", "copy"}:
+            self._last_gradient_reduction.pop(group, None)
+        if not purposes <= {"gradients", "reduction"}:
+            return None
+        if purposes == {"gradients"}:
+            previous, self._last_gradient_reduction[group] = self._last_gradient_reduction.get(group, sites), sites
+            if len({site.optimizer_updates > previous[rank].optimizer_updates for rank, site in sites.items()}) > 1:
+                return {rank: f"after {site.optimizer_updates} optimizer steps" for rank, site in sites.items()}
+        lines = {site.line for site in sites.values()}
+        if len(lines) == 1:
+            self._self_matched_lines |= lines
+            if name := self._find_skipped_counter(group, sites):
+                return {rank: f"at {name} = {site.int_variables[name]}" for rank, site in sites.items()}
+        elif lines <= self._self_matched_lines - {("", 0)} and not _are_alternatives(sites):
+            return {rank: f"at {format_file_and_line(site.stack[-1])}" for rank, site in sites.items()}
+        return None
 
-    def _find_diverged_counter(self, line: tuple[object, ...], counters: Sequence[Mapping[str, int]]) -> str:
-        """Return the name of a loop counter that used to be equal on all ranks at this source line but now differs.
-
-        Return "" if there is none.
-        """
-        agreed = {name: value for name, value in counters[0].items() if all(c.get(name) == value for c in counters)}
-        previous, changing = self._agreed_counters.get(line), self._changing_counters.setdefault(line, set())
-        if previous is not None:
-            diverged = next((name for name in changing if name not in agreed and name in counters[0]), "")
-            if diverged:
-                return diverged
-            changing.update(name for name, value in agreed.items() if previous.get(name, value) != value)
-            agreed = {name: value for name, value in agreed.items() if name in previous}
-        self._agreed_counters[line] = agreed
-        return ""
-
-    def _record_finding(
-        self, kind: str, description: str, call_sites: Mapping[int, CollectiveCallSite], counter: str = ""
-    ) -> None:
-        existing = next((text for text in self._finding_counts if text.startswith(_MESSAGE_PREFIXES[kind])), None)
-        if existing is not None:
-            self._finding_counts[existing] += 1
-            return
-        groups: dict[str, list[int]] = {}
-        for rank, call_site in sorted(call_sites.items()):
-            groups.setdefault(_format_call_site(call_site, counter), []).append(rank)
-        details = "\n".join(f"  {format_ranks(ranks)}  {text}" for text, ranks in groups.items())
-        self._finding_counts[
-            f"{_MESSAGE_PREFIXES[kind]} {description}\n{details}\n  likely:  {_LIKELY_CAUSE_MESSAGES[kind]}"
-        ] += 1
+    def _find_skipped_counter(self, group: object, sites: CallSites) -> str | None:
+        """Return the name of a loop index that used to be equal on all ranks and has jumped ahead on some."""
+        first = next(iter(sites.values()))
+        for name, value in first.int_variables.items():
+            key = group, first.line, name
+            if (history := self._counter_values.get(key, [])) is None:
+                continue
+            values = {site.int_variables.get(name, value) for site in sites.values()}
+            if len(values) == 1:
+                self._counter_values[key] = history if history[-1:] == [value] else [*history[-1:], value]
+                continue
+            self._counter_values[key] = None
+            if len(history) == 2 and min(values) == 2 * history[1] - history[0] and _is_loop_index(name, *first.line):
+                return name
+        return None
 
 
-def _format_call_site(call_site: CollectiveCallSite, counter: str) -> str:
-    progress = (
-        f"{counter} = {call_site.int_variables[counter]}"
-        if counter
-        else f"after {call_site.optimizer_steps} optimizer steps"
+def _parse_source(file: str) -> list[ast.AST]:
+    linecache.checkcache(file)
+    try:
+        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    except SyntaxError:
+        return []
+
+
+def _spans_line(statements: list[ast.stmt], line: int) -> bool:
+    return bool(statements) and statements[0].lineno <= line <= (statements[-1].end_lineno or 0)
+
+
+def _is_loop_index(name: str, file: str, line: int) -> bool:
+    """Return whether `name` counts the iterations of a loop around `line`, as opposed to holding data."""
+    for loop in _parse_source(file):
+        if isinstance(loop, ast.For) and _spans_line(loop.body, line):
+            target = loop.target.elts[0] if isinstance(loop.target, ast.Tuple) else loop.target
+            counts = any(call in ast.unparse(loop.iter) for call in ("range(", "enumerate(", "count("))
+            if counts and ast.unparse(target) == name:
+                return True
+        elif isinstance(loop, ast.While) and _spans_line(loop.body, line):
+            statements = map(ast.unparse, loop.body)
+            if f"{name} += 1" in statements:
+                return True
+    return False
+
+
+def _are_alternatives(sites: CallSites) -> bool:
+    """Return whether the ranks took different branches of one `if` or `try`, as for a dummy backward pass."""
+    stacks = [{frame[:2] for frame in site.stack} for site in sites.values()]
+    frames = set.union(*stacks) - set.intersection(*stacks)
+    for file in {file for file, _ in frames}:
+        lines = [line for other, line in frames if other == file]
+        for node in _parse_source(file):
+            if isinstance(node, ast.If | ast.ExceptHandler):
+                outside = [line for line in lines if not _spans_line(node.body, line)]
+                leaves = isinstance(node, ast.ExceptHandler) or isinstance(node.body[-1], ast.Continue | ast.Return)
+                in_else = isinstance(node, ast.If) and any(_spans_line(node.orelse, line) for line in outside)
+                if 0 < len(outside) < len(lines) and (leaves or in_else):
+                    return True
+    return False
+
+
+def _describe_mismatch(description: str, sites: CallSites, positions: Mapping[int, str]) -> Finding:
+    ranks_by_position: dict[str, list[int]] = {}
+    for rank, position in sorted(positions.items()):
+        ranks_by_position.setdefault(position, []).append(rank)
+    details = "; ".join(f"{format_ranks(ranks)} {position}" for position, ranks in ranks_by_position.items())
+    stack = sites[min(sites)].stack
+    return Finding(
+        rule="out-of-step",
+        message=f"Ranks are in different steps in {description}: {details}.",
+        fix="Skip a batch or an update on all ranks or on none: all-reduce the condition first.",
+        ranks=tuple(sorted(sites)),
+        step=min(site.optimizer_updates for site in sites.values()),
+        location=stack[-1] if stack else None,
     )
-    return f"{progress}\n      {format_source_location(call_site.stack[-1])}" if call_site.stack else progress
 
 
-_MESSAGE_PREFIXES = {
-    "steps": "ranks were in different steps when they met in",
-    "lines": "ranks came from different calls of the program when they met in",
-}
-_LIKELY_CAUSE_MESSAGES = {
-    "steps": "one rank skipped a backward or a step (an empty batch, a `continue`), so gradients of different steps "
-    "are averaged from here on",
-    "lines": "one rank skipped a call that the others made, and the next call has the same size",
-}
-
-
-def format_findings(findings: Sequence[str]) -> str:
-    """Format warnings about desynchronized ranks as indented lines to append to an error message."""
-    return "".join("\n  noticed before:  " + finding.replace("\n", "\n  ") for finding in findings)
+def format_findings(findings: Sequence[Finding]) -> str:
+    """Format findings as indented lines to append to an error message."""
+    return "".join("\n  noticed before:  " + str(finding).replace("\n", "\n  ") for finding in findings)

@@ -16,6 +16,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import route_collective, route_uneven_all_to_all
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_compute import communication_timing
+from geartrain.perf.trace.findings import Finding
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
 from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
 
@@ -114,7 +115,7 @@ class Fabric:
         self.sample_delivery: Callable[[Sequence[int]], bool] = lambda links: True  # whether a datagram arrives
         self.shared_tensors: dict[tuple[str, int, int], torch.Tensor] = {}  # by (scope, node, index)
         self.control_logs: dict[str, Any] = {}  # out-of-band messages between ranks, by log name
-        self.findings: Callable[[], Sequence[str]] = tuple  # non-fatal warnings about the program
+        self.findings: Callable[[], Sequence[Finding]] = tuple  # non-fatal warnings about the program
         self.notes: list[str] = []  # caveats about the run, shown with its results
         self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
         self._registries: dict[type, dict[Hashable, Any]] = {}

@@ -28,6 +28,7 @@ class TrainingStepTracker:
     Attributes:
         before_update, after_update: Called with the optimizer around each update.
         on_step_end: Called with the number of completed steps and the step's end time in seconds.
+        num_updates: Number of updates so far.
         end_times: End time of each completed step.
     """
 
@@ -39,7 +40,7 @@ class TrainingStepTracker:
         self._registered_params: weakref.WeakKeyDictionary[Optimizer, set[int]] = weakref.WeakKeyDictionary()
         self._updated_params: set[int] = set()
         self._previous_step_params: set[int] = set()
-        self._nesting_depth = 0
+        self.num_updates = self._nesting_depth = 0
         self._last_update_time = 0.0
         self._read_clock: Callable[[], float] = float
 
@@ -97,6 +98,7 @@ class TrainingStepTracker:
         self._nesting_depth -= 1
         if self.in_update:
             return
+        self.num_updates += 1
         for listener in self.after_update:
             listener(optimizer)
         self._last_update_time = self._read_clock()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.units import format_time
+from geartrain.perf.trace.findings import Finding
 from geartrain.perf.trace.script_activity import ScriptActivity
 from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
 
@@ -182,7 +183,7 @@ class RunRecord:
     link_bytes: dict[str, float] = field(default_factory=dict)
     emulation: dict[str, Any] = field(default_factory=dict)
     lost: dict[int, str] = field(default_factory=dict)
-    findings: list[str] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
     missed: dict[int, list[tuple[int, float]]] = field(default_factory=dict)
     incidents: list[Incident] = field(default_factory=list)
     restarts: list[Restart] = field(default_factory=list)

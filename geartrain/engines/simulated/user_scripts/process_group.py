@@ -27,8 +27,9 @@ from geartrain.common.torch_compat import (
     register_backend,
     without_dispatch_modes,
 )
-from geartrain.common.usercode.stack_frames import integer_locals_in_user_frames, is_called_from_file
+from geartrain.common.usercode.stack_frames import integer_locals_in_user_frames
 from geartrain.engines.simulated import collective_results
+from geartrain.engines.simulated.desync_detector import classify_collective
 from geartrain.engines.simulated.fake_cuda import as_cpu_view
 from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     graph_state,
@@ -78,7 +79,7 @@ class SchedulerBackedWork(dist.Work):
         self._gpu, self._blocks_host, self._end_time = gpu, blocks_host, 0.0
         self.number = next(_handle_ids)
         self.launch_time: float | None = None  # set for collectives
-        self._done = False
+        self.completion = threading.Event()
         self._request_lock = threading.Lock()  # a future may be completed by another thread than the one that waits
         self._source = -1
         self._future: Any = None
@@ -104,7 +105,7 @@ class SchedulerBackedWork(dist.Work):
         """Write the outputs without blocking a stream, unless another thread is already waiting for them."""
         if self._request_lock.acquire(blocking=False):
             try:
-                if not self._done:
+                if not self.completion.is_set():
                     self._finish(self._request_result(None))
             finally:
                 self._request_lock.release()
@@ -112,7 +113,7 @@ class SchedulerBackedWork(dist.Work):
     def wait(self, timeout: Any = None) -> bool:
         """Block in virtual time until the operation completes. Raises `RuntimeError` on timeout."""
         with self._request_lock:
-            if not self._done:
+            if not self.completion.is_set():
                 limit = timeout or self._timeout
                 try:
                     self._finish(self._request_result(limit.total_seconds() if limit else None))
@@ -136,11 +137,11 @@ class SchedulerBackedWork(dist.Work):
 
     def is_completed(self) -> bool:
         with self._request_lock:
-            if not self._done:
+            if not self.completion.is_set():
                 outcome = get_client().request("poll", self.number)
                 if outcome is not None:
                     self._finish(outcome)
-        return self._done
+        return self.completion.is_set()
 
     def is_success(self) -> bool:
         return self.is_completed()
@@ -152,7 +153,7 @@ class SchedulerBackedWork(dist.Work):
         self.wait()
 
     def result(self) -> list[Tensor]:
-        if not self._done:
+        if not self.completion.is_set():
             raise RuntimeError("the operation has no result before wait() has returned")
         return self._result
 
@@ -184,7 +185,7 @@ class SchedulerBackedWork(dist.Work):
             for earlier in list(self._queue.values()):
                 if earlier.number < self.number and (earlier.runs_on_stream or self._blocks_host):
                     earlier.deliver_outputs()
-        self._done = True
+        self.completion.set()
         self._source, self._end_time = outcome.source, outcome.end_time
         shared = get_client().shared
         if self.launch_time is not None:
@@ -264,6 +265,10 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         work = SchedulerBackedWork(outputs, result, self._timeout, gpu, blocks_host)
         self._enqueue_collective(work, call)
         _charge_launch(work, gpu)
+        if client.shared.on_comm_launch is not None:
+            inputs = [tensor for item in call.items for tensor in item.inputs]
+            is_source = call.kind == "broadcast" and call.root == self.group_rank
+            client.shared.on_comm_launch(work, call.kind, self._ranks, inputs, [] if is_source else result)
         with torch.no_grad(), without_dispatch_modes():
             _resolve_reduce_op(call)
             pack = (
@@ -276,13 +281,16 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             ]
         launch_args = self._group_id, work.number, call.kind, items, call.op, call.root
         frame = sys._getframe(1)
-        joined = is_called_from_file(frame, "distributed", "algorithms", "join.py")
         with nullcontext() if gpu is None else gpu.use_stream_time():
             work.launch_time = client.sim_thread.now
             client.send(
                 "launch",
                 *launch_args,
-                (client.shared.steps.completed, integer_locals_in_user_frames(frame), joined),
+                (
+                    client.shared.steps.num_updates,
+                    integer_locals_in_user_frames(frame),
+                    classify_collective(call.kind, frame),
+                ),
                 stack=current_user_stack(),
             )
         return work
@@ -353,6 +361,13 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         _charge_launch(work, gpu)
         with torch.no_grad(), without_dispatch_modes():
             packed = client.shared.region.store_tensor(data) if is_send else _shape_only_ref(data)
+        if client.shared.on_comm_launch is not None:
+            if is_send and peer is not None:
+                client.shared.on_comm_launch(
+                    work, "send", (self._ranks[self.group_rank], *self._ranks[peer:][:1]), [data], []
+                )
+            else:
+                client.shared.on_comm_launch(work, "recv", self._ranks, [], [data])
         tag = 0 if "gloo" not in self._backend else tag  # NCCL has no tags: messages of a pair match in order
         with nullcontext() if gpu is None else gpu.use_stream_time():
             client.send("post", self._group_id, work.number, packed, is_send, peer, tag, stack=current_user_stack())

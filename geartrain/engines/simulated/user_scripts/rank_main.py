@@ -13,7 +13,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -60,6 +60,9 @@ from geartrain.perf.trace.script_activity import ActivityEvent, TimeCategory
 
 _LOOPBACK_ADDRESS = "127.0.0.1"
 
+ScriptObserver = Callable[[SchedulerClient, Callable[[], None]], AbstractContextManager[None]]
+"""Returns a context for a rank's script to run in, given the rank's client and a function that ends the rank."""
+
 
 @dataclass(frozen=True)
 class SimulatedScript:
@@ -75,6 +78,7 @@ class SimulatedScript:
         measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
         shapes_only: Whether large tensors hold no data.
         share_ranks: Whether, with `shapes_only`, equivalent ranks share a process.
+        observer: Observes the script in each rank.
     """
 
     main: MainModule
@@ -86,6 +90,7 @@ class SimulatedScript:
     measure_host: bool = False
     shapes_only: bool = False
     share_ranks: bool = True
+    observer: ScriptObserver | None = None
 
 
 def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient, mode: OpTimingMode | None) -> None:
@@ -111,6 +116,8 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 stack.enter_context(mode)
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
                 _time_host_work(client.shared.host, program.shapes_only)
+            if program.observer is not None:
+                stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
             _run_as_main(program, rank, notes)

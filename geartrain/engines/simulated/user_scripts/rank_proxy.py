@@ -21,7 +21,7 @@ from torch import Tensor
 from geartrain.common.errors import ScriptError
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, IdenticalMetaTensorList
 from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location
-from geartrain.engines.simulated.desync_detector import CollectiveCallSite, DesyncDetector
+from geartrain.engines.simulated.desync_detector import CollectiveCallSite, CollectivePurpose, DesyncDetector
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.process_group import SimulatedGroup, SimulatedWork, make_group
 from geartrain.engines.simulated.simulation_state import Fabric
@@ -223,7 +223,7 @@ class RankProxy:
         items: Sequence[tuple[Sequence[SharedTensorRef | SharedSparseRef], Sequence[SharedTensorRef]]],
         op: str | None,
         root: int,
-        progress: tuple[int, Mapping[str, int], bool],
+        progress: tuple[int, Mapping[str, int], CollectivePurpose],
     ) -> None:
         results: dict[int, Sequence[Tensor]] = {}
         call = CollectiveCall(

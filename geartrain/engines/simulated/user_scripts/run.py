@@ -18,7 +18,7 @@ from geartrain.engines.simulated.hide_host_gpus import call_in_forkable_process,
 from geartrain.engines.simulated.shapes_only.run import DEFAULT_STEPS, run_shapes_only
 from geartrain.engines.simulated.simulation_state import Fabric
 from geartrain.engines.simulated.user_scripts.preload import preload_torch_modules
-from geartrain.engines.simulated.user_scripts.rank_main import SimulatedScript
+from geartrain.engines.simulated.user_scripts.rank_main import ScriptObserver, SimulatedScript
 from geartrain.engines.simulated.user_scripts.rank_processes import run_script_in_forked_ranks
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
@@ -44,6 +44,7 @@ def simulate_script(
     measure_host: bool = False,
     shapes_only: bool = False,
     share_ranks: bool = True,
+    observer: ScriptObserver | None = None,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -65,6 +66,7 @@ def simulate_script(
             hold. Losses and other computed values are then placeholders.
         share_ranks: With `shapes_only`, run one process for each class of equivalent ranks.
         measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
+        observer: Observes the script in each rank's process. It must be picklable.
 
     Raises:
         ScriptError: If the script cannot be simulated.
@@ -98,6 +100,7 @@ def simulate_script(
         measure_host=measure_host,
         shapes_only=shapes_only,
         share_ranks=share_ranks,
+        observer=observer,
     )
     simulate = partial(_simulate, cluster=cluster, algorithms=dict(algorithms or {}), compute=compute)
     try:

@@ -120,6 +120,7 @@ class RankProcessState:
         host: The rank's simulated host.
         shapes_only: Whether large tensors hold no data.
         gpu: The rank's simulated GPU, if any.
+        on_comm_launch: Called with the work, kind, ranks, inputs and outputs of each collective and message.
         overlap: Tracks the collectives that slow down this rank's compute.
     """
 
@@ -132,6 +133,7 @@ class RankProcessState:
     host: SimulatedHost = field(init=False)
     shapes_only: bool = False
     gpu: SimulatedGpu | None = None
+    on_comm_launch: Callable[..., None] | None = None
     overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
 
 

@@ -1,0 +1,1 @@
+"""Checks the invariants of correct distributed training on recorded runs of a script."""

@@ -1,0 +1,126 @@
+"""Decides which runs of a script are needed, and applies all rules to them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from geartrain.analysis.script_check import data_rules, output_rules, parameter_rules
+from geartrain.analysis.script_check.one_rank_comparison import OneRankComparison, ReferenceVerdict
+from geartrain.analysis.script_check.recorded_run import RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.replica_groups import ParameterLayout
+from geartrain.common.errors import ConfigurationError
+from geartrain.engines.simulated.training_recorder.data_loaders import SHORT_EPOCH_BATCHES
+from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions
+from geartrain.engines.simulated.training_recorder.records import LoaderPass
+from geartrain.perf.trace.findings import FINDING_RULES, Finding, FindingRule
+
+DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
+_COMPARISON_STEPS = 10
+"""Length of the runs that serve only to compare gradients."""
+_COMPARISON_RULES: tuple[FindingRule, ...] = ("gradient-mismatch", "update-mismatch")
+_RULES_WITHOUT_STEPS = ("buffer-in-flight", "out-of-step", "file-race", "wrong-metric")
+
+
+class ScriptChecker:
+    """Runs a script on several ranks and on one, and checks the records.
+
+    Args:
+        record_run: Runs the script on a number of ranks.
+        steps: Run exactly this many steps of the unchanged script, instead of applying `DEFAULT_BOUNDS`.
+
+    Attributes:
+        run: The distributed run.
+        notes: The bounds and changes that were applied to the script, and the extent of the comparison.
+    """
+
+    def __init__(
+        self, record_run: Callable[[int, RecordingOptions], RecordedRun], num_ranks: int, steps: int | None
+    ) -> None:
+        self._record_run, self._num_ranks, self._may_extend = record_run, num_ranks, steps is None
+        self.notes: list[str] = []
+        self._reference_error = "the script failed"
+        self.run = record_run(num_ranks, DEFAULT_BOUNDS if steps is None else RecordingOptions(max_steps=steps))
+        if self.run.shortened and (self.run.error or not self.run.num_steps):  # the script may rely on whole epochs
+            self.run = record_run(num_ranks, replace(DEFAULT_BOUNDS, shorten_epochs=False))
+
+    def apply_rules(self) -> Iterator[RuleOutcome]:
+        """Yield all findings, and the rules that could not be checked."""
+        reference, equal_steps = None, -1
+        if self.run.num_steps:
+            if not self.run.error:
+                steps = self.run.num_steps * self._num_ranks + 1 if self.run.complete else _COMPARISON_STEPS
+                reference = self._record_reference(replace(self.run.options, max_steps=steps))
+            yield from self._check_replicas(reference)
+            yield from data_rules.check_disjoint_data(self.run)
+            yield from data_rules.check_reshuffling(self.run)
+            if reference is None:
+                yield UncheckedRules(("missing-data", "inputs-differ", *_COMPARISON_RULES), self._reference_error)
+            else:
+                yield from data_rules.check_data_against_reference(self.run, reference)
+                verdict = OneRankComparison(self.run, reference).compare_steps()
+                equal_steps = verdict.equal_steps
+                yield from self._report_comparison(*self._remove_obstacles(verdict, reference))
+        else:
+            rules = tuple(rule for rule in FINDING_RULES if rule not in _RULES_WITHOUT_STEPS)
+            yield UncheckedRules(rules, "the script took no optimizer step")
+        yield from self.run.findings
+        yield from (finding for rank in self.run.ranks for finding in rank.records_of(Finding))
+        yield from parameter_rules.check_updates(self.run)
+        yield from output_rules.check_file_races(self.run)
+        yield from output_rules.check_printed_metrics(self.run, reference, equal_steps)
+        if self.run.shortened:
+            self.notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; --steps N keeps them whole.")
+        if self.run.limit:
+            self.notes.append(f"The script was stopped at the {self.run.limit}; --steps N checks more of it.")
+
+    def _record_reference(self, options: RecordingOptions) -> RecordedRun | None:
+        try:
+            reference = self._record_run(1, options)
+        except ConfigurationError as rejection:
+            error: str | None = str(rejection)
+        else:
+            if reference.num_steps:
+                return reference
+            error = reference.error
+        cause = f" ({error.splitlines()[0]})" if error else ""
+        self._reference_error = f"the script does not train on one rank{cause}"
+        return None
+
+    def _check_replicas(self, reference: RecordedRun | None) -> list[RuleOutcome]:
+        """Check the replicas, in a longer run if that is needed to tell local SGD from a missing all-reduce."""
+        layout = ParameterLayout(self.run, reference)
+        outcomes = list(parameter_rules.check_replicas(self.run, layout))
+        if parameter_rules.NOT_SYNCHRONIZED_YET in outcomes and self._may_extend and self.run.limit != "time limit":
+            options = replace(DEFAULT_BOUNDS, max_steps=parameter_rules.LONG_RUN_STEPS, shorten_epochs=False)
+            long_run = self._record_run(self._num_ranks, options)
+            outcomes = list(parameter_rules.check_replicas(long_run, ParameterLayout(long_run, reference)))
+        return [*outcomes, *parameter_rules.check_optimizer_settings(self.run, layout)]
+
+    def _remove_obstacles(self, verdict: ReferenceVerdict, reference: RecordedRun) -> tuple[ReferenceVerdict, str]:
+        """Compare again with the same global batch and without dropout, if needed. Also describe these changes."""
+        options, changes = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS)), ""
+        factor = round(len(self.run.global_batch(0)) / max(len(reference.global_batch(0)), 1))
+        can_scale = not verdict.equal_steps and factor > 1 and reference.ranks[0].records_of(LoaderPass)
+        if can_scale and (scaled := self._record_reference(replace(options, batch_factor=factor))):
+            reference, verdict = scaled, OneRankComparison(self.run, scaled).compare_steps()
+            changes += f", with {factor} times the loader's batch size"
+        if verdict.depends_on_split:
+            options = replace(options, split_invariant=True)
+            run = self._record_run(self._num_ranks, options)
+            invariant = self._record_reference(replace(options, batch_factor=reference.options.batch_factor))
+            if invariant and run.num_steps:
+                verdict = OneRankComparison(run, invariant).compare_steps()
+                changes += ", with dropout and batch norm statistics off"
+        return verdict, changes
+
+    def _report_comparison(self, verdict: ReferenceVerdict, changes: str) -> Iterator[RuleOutcome]:
+        steps = verdict.equal_steps
+        if steps > 0:
+            self.notes.append(f"Training matches one rank for {steps} step{'s' * (steps > 1)}{changes}.")
+        elif verdict.finding and changes:
+            self.notes.append(f"Training was compared with one rank{changes}.")
+        if verdict.finding:
+            yield verdict.finding
+        elif verdict.obstacle:
+            yield UncheckedRules(_COMPARISON_RULES, (f"from step {steps}, " if steps > 0 else "") + verdict.obstacle)

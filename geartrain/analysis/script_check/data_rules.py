@@ -1,0 +1,220 @@
+"""Checks that the ranks train on disjoint data that covers the dataset and is reshuffled each epoch."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from itertools import combinations
+
+from geartrain.analysis.script_check.recorded_run import RecordedRank, RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.replica_groups import find_pipeline_stages
+from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.engines.simulated.training_recorder.records import (
+    DrawnPermutation,
+    LoaderPass,
+    ScriptStep,
+    WorkerRandomState,
+)
+from geartrain.perf.trace.findings import Finding
+
+_MIN_SHARED_SAMPLES = 10
+"""Two ranks that sample with replacement share this many before either repeats one with probability 2**-10."""
+_MAX_COVERAGE = 0.55
+"""Sharding twice leaves at most half of the data, plus padding. Dropping the last batch leaves more."""
+_MIN_SHUFFLED_INDICES = 8
+
+
+def check_disjoint_data(run: RecordedRun) -> Iterator[RuleOutcome]:
+    """Yield findings for ranks or loader workers that repeat each other's samples."""
+    yield from _check_sampler_seeds(run)
+    for rank in run.ranks:
+        yield from _check_loader_workers(rank)
+    batches = {frozenset(run.global_batch(step)) for step in range(run.num_aligned_steps)} - {frozenset[int]()}
+    if len(batches) < 2:
+        reason = "every step uses the same batch" if batches else "no batch was seen entering a model"
+        yield UncheckedRules(("duplicate-data",), reason)
+        return
+    stages = find_pipeline_stages(run)
+    pairs = [(a, b) for a, b in combinations(run.ranks, 2) if stages[a.rank] == stages[b.rank]]
+    for first, second in pairs:
+        steps = list(zip(first.steps[: run.num_aligned_steps], second.steps, strict=False))
+        steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
+        repeated, shared = [b for a, b in steps if _repeats_work(a, b)], _find_shared_samples(steps)
+        finding = partial(_input_finding, ranks=(first.rank, second.rank))
+        if 2 * len(repeated) > len(steps):
+            yield finding(repeated[0])(
+                rule="duplicate-data",
+                message="Data-parallel ranks train on the same batches.",
+                fix="Use a DistributedSampler, shard an IterableDataset by rank, or seed random sampling by rank.",
+            )
+        elif len(shared) >= _MIN_SHARED_SAMPLES + math.log2(len(pairs)):
+            yield finding(shared[0])(
+                rule="duplicate-data",
+                message="The ranks' shards of the data overlap within one epoch.",
+                fix="Shuffle with the same seed on all ranks, and then give each rank its own slice.",
+            )
+
+
+def _input_finding(step: ScriptStep, ranks: tuple[int, ...]) -> partial[Finding]:
+    batch = step.train_inputs[0]
+    tensor = f"model input {list(batch.shape)}"
+    return partial(Finding, ranks=ranks, step=step.index, tensors=(tensor,), location=batch.location)
+
+
+def _repeats_work(first: ScriptStep, second: ScriptStep) -> bool:
+    """Return whether two ranks compute the same from one batch. Model-parallel ranks compute different parts."""
+    differs_by_chance = bool(first.random_draws ^ second.random_draws) and not first.exchanges
+    same_results = first.first_payload == second.first_payload or differs_by_chance
+    return same_results and first.train_samples == second.train_samples
+
+
+def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[ScriptStep]:
+    """Return one step for each sample that both ranks use in the first epoch, which ends when a rank repeats one."""
+    seen: tuple[set[int], set[int]] = set(), set()
+    shared: list[ScriptStep] = []
+    num_within_epoch = 0
+    for pair in steps:
+        common = set.intersection(*({batch.samples for batch in step.train_inputs} for step in pair))
+        own = [{batch.samples for batch in step.train_inputs} - common for step in pair]
+        samples = [[sample for batch in batches for sample in batch] for batches in own]
+        if any(len(set(new) - old) < len(new) for new, old in zip(samples, seen, strict=True)):
+            break
+        has_unseen, shared_before = bool({*samples[0], *samples[1]} - seen[0] - seen[1]), len(shared)
+        for new, old in zip(samples, seen, strict=True):
+            old.update(new)
+        shared += [pair[1]] * (len(seen[0] & seen[1]) - shared_before)
+        # Ranks may swap shards between epochs, but then no unseen sample follows a shared one.
+        if has_unseen and shared_before:
+            num_within_epoch = len(shared)
+    return shared[:num_within_epoch]
+
+
+def _training_passes(rank: RecordedRank) -> list[LoaderPass]:
+    """Return the loader passes that fed training. A validation iterator that spans many steps yields few batches."""
+    passes = sorted(rank.records_of(LoaderPass), key=lambda loader_pass: loader_pass.first_step)
+    return [p for p in passes if 0 < p.last_step - p.first_step <= 2 * p.num_batches]
+
+
+def _check_sampler_seeds(run: RecordedRun) -> Iterator[Finding]:
+    firsts = [(rank.rank, p) for rank in run.ranks for p in _training_passes(rank)[:1] if p.sampler_seed is not None]
+    for rank, loader_pass in firsts[1:]:
+        if loader_pass.sampler_seed != firsts[0][1].sampler_seed:
+            yield Finding(
+                rule="duplicate-data",
+                message="The ranks' DistributedSamplers shuffle differently, so their shards overlap.",
+                fix="Pass the same seed and epoch to the sampler on all ranks.",
+                ranks=(firsts[0][0], rank),
+                step=loader_pass.first_step,
+                tensors=("sample indices",),
+                location=loader_pass.location,
+            )
+
+
+def _check_loader_workers(rank: RecordedRank) -> Iterator[Finding]:
+    finding = partial(Finding, rule="duplicate-data", ranks=(rank.rank,))
+    for loader_pass in _training_passes(rank):
+        hashes, workers = loader_pass.batch_hashes, loader_pass.num_workers
+        if len(set(hashes)) > 1 and all(a == b for a, b in zip(hashes[::workers], hashes[1::workers], strict=False)):
+            yield finding(
+                message="The workers of a DataLoader yield the same batches.",
+                fix="Shard or seed the dataset by torch.utils.data.get_worker_info().",
+                step=loader_pass.first_step,
+                tensors=("loader batch",),
+                location=loader_pass.location,
+            )
+    first_worker: dict[tuple[int, int], int] = {}
+    for state in rank.records_of(WorkerRandomState):
+        if first_worker.setdefault((state.step, state.digest), state.worker) != state.worker:
+            yield finding(
+                message="The workers of a DataLoader draw the same random numbers.",
+                fix="Seed the generator in each worker with torch.utils.data.get_worker_info().seed.",
+                step=state.step,
+                tensors=(state.generator,),
+                location=state.location,
+            )
+
+
+def check_reshuffling(run: RecordedRun) -> Iterator[RuleOutcome]:
+    """Yield a finding for each rank that shuffles its data into the same order in every epoch."""
+    saw_two_shuffles = False
+    for rank in run.ranks:
+        for repeated, step, location in (*_loader_shuffles(rank), *_manual_shuffles(rank)):
+            saw_two_shuffles = True
+            if repeated:
+                yield Finding(
+                    rule="no-reshuffle",
+                    message="The data is shuffled into the same order in every epoch.",
+                    fix="Call sampler.set_epoch(epoch) before each epoch, or add the epoch to the shuffle's seed.",
+                    ranks=(rank.rank,),
+                    step=step,
+                    tensors=("sample indices",),
+                    location=location,
+                )
+    if not saw_two_shuffles:
+        yield UncheckedRules(("no-reshuffle",), "the run had no second shuffled epoch")
+
+
+def _loader_shuffles(rank: RecordedRank) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+    """For each dataset that is shuffled twice, yield whether the order repeats, and the second epoch's start."""
+    by_dataset = defaultdict(list)
+    for loader_pass in _training_passes(rank):
+        head = loader_pass.indices[:-1]  # the last index may be padding
+        if len(loader_pass.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head):
+            by_dataset[loader_pass.dataset_id].append(loader_pass)
+    for first, *later in by_dataset.values():
+        if later and later[0].first_step > first.first_step:
+            repeated = all(a == b for other in later for a, b in zip(first.indices, other.indices, strict=False))
+            yield repeated, later[0].first_step, later[0].location
+
+
+def _manual_shuffles(rank: RecordedRank) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+    """Yield the same as `_loader_shuffles` for each line that calls `torch.randperm`."""
+    by_line = defaultdict(list)
+    for permutation in rank.records_of(DrawnPermutation):
+        if permutation.step < len(rank.steps) and rank.steps[permutation.step].train_inputs:
+            by_line[permutation.location].append(permutation)
+    for location, drawn in by_line.items():
+        if len(drawn) > 1 and drawn[1].step > drawn[0].step + 1:
+            orders = {(p.digest, rank.steps[p.step].train_inputs[0].samples) for p in drawn}
+            yield len(orders) == 1, drawn[1].step, location
+
+
+def check_data_against_reference(run: RecordedRun, reference: RecordedRun) -> Iterator[RuleOutcome]:
+    """Yield findings for samples that only a one-rank run uses, and for tensor-parallel ranks with different inputs."""
+    yield from _check_tensor_parallel_inputs(run, reference)
+    readers = [rank for rank in run.ranks if rank.steps and rank.steps[0].train_inputs]
+    used, expected = ({sample for i in range(r.num_steps) for sample in r.global_batch(i)} for r in (run, reference))
+    if not run.complete:
+        yield UncheckedRules(("missing-data",), "the run did not cover all of training")
+    elif not readers or not (used <= expected or expected <= used):
+        yield UncheckedRules(("missing-data",), "one rank draws other samples")
+    elif len(used) <= _MAX_COVERAGE * len(expected):
+        yield _input_finding(readers[0].steps[0], tuple(rank.rank for rank in readers))(
+            rule="missing-data",
+            message=f"Together, the ranks train on {len(used)} of the {len(expected)} samples that one rank uses.",
+            fix="Shard the data exactly once, by the rank and size of the data-parallel group.",
+        )
+
+
+def _check_tensor_parallel_inputs(run: RecordedRun, reference: RecordedRun) -> Iterator[Finding]:
+    """Report ranks that add up per-sample activations of different samples."""
+    full = reference.ranks[0]
+    for rank in run.ranks:
+        if not rank.steps or not rank.steps[0].train_inputs or not full.steps[0].train_inputs:
+            continue
+        step, shape = rank.steps[0], rank.steps[0].train_inputs[0].shape
+        is_split = any(full.parameters.get(name, p).shape != p.shape for name, p in rank.parameters.items())
+        # Inputs that are sharded by feature or position differ on purpose.
+        if not is_split or not step.exchanges or shape[1:] != full.steps[0].train_inputs[0].shape[1:]:
+            continue
+        exchange = step.exchanges[0]
+        per_sample = len(exchange.shape) > 1 and exchange.shape[0] in (shape[0], math.prod(shape[:2]))
+        peers = [other for peer in exchange.ranks for other in run.ranks[peer].steps[:1]]
+        if exchange.kind == "all_reduce" and per_sample and any(p.train_samples != step.train_samples for p in peers):
+            yield _input_finding(step, exchange.ranks)(
+                rule="inputs-differ",
+                message="Tensor-parallel ranks add up activations that they computed from different samples.",
+                fix="Shard and seed the data by the data-parallel rank, so that a TP group shares each batch.",
+            )

@@ -1,0 +1,292 @@
+"""Compares the gradients and updates of a distributed run with those of the same script on one rank."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import reduce
+
+from geartrain.analysis.script_check.recorded_run import RecordedRun
+from geartrain.analysis.script_check.replica_groups import LocalParameter, ParameterLayout, ReplicaSet
+from geartrain.engines.simulated.training_recorder.records import ParameterSnapshot
+from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSummary
+from geartrain.perf.trace.findings import Finding
+
+_FLOAT32_TOLERANCE = 5e-3
+"""Relative error that counts as rounding. It is far above epsilon because rounding can flip a ReLU (heuristic)."""
+_EPSILON_MULTIPLE = 16
+"""Tolerance in half precision, in machine epsilons: 1.6% for float16 and 12.5% for bfloat16 (heuristic)."""
+_NOISE_FLOOR = 0.02
+"""Share of the whole model's gradient norm below which a tensor's gradient may be all rounding error."""
+_UPDATE_TOLERANCE = 0.1
+"""Tolerance for the whole model's update. Adam turns gradients that are pure rounding error into full-size steps."""
+_MAX_DRIFT = 0.1
+"""Share of the tolerance by which the weights may drift apart before gradients are no longer compared."""
+
+SummaryPairs = list[tuple[str, TensorSummary, TensorSummary]]
+"""For each parameter, its name, its summary in the distributed run, and its summary on one rank."""
+
+
+@dataclass(frozen=True)
+class ReferenceVerdict:
+    """The number of steps that matched, and the finding or the obstacle that ended the comparison.
+
+    `depends_on_split` says that the obstacle was randomness or batch statistics.
+    """
+
+    equal_steps: int
+    finding: Finding | None = None
+    obstacle: str = ""
+    depends_on_split: bool = False
+
+
+@dataclass(frozen=True)
+class _ParameterMatch:
+    """A parameter of the one-rank run, and the shards that make up one copy of it in the distributed run."""
+
+    full: LocalParameter
+    shards: list[ReplicaSet]
+
+
+class OneRankComparison:
+    """Compares two runs step by step, for as long as their weights and global batches are the same."""
+
+    def __init__(self, run: RecordedRun, reference: RecordedRun) -> None:
+        self._run, self._reference = run, reference
+        self._matches = _match_parameters(ParameterLayout(run, reference), reference)
+        steps = [step for rank in (*run.ranks, *reference.ranks) for step in rank.steps]
+        self._epsilon = max(step.epsilon for step in steps)
+        self._tolerance = max(_FLOAT32_TOLERANCE, _EPSILON_MULTIPLE * self._epsilon)
+        self._largest_gradient = 0.0
+
+    def compare_steps(self) -> ReferenceVerdict:
+        """Return the first difference that rounding does not explain, or the reason why the comparison ended."""
+        if not self._matches:
+            return ReferenceVerdict(-1, obstacle="one rank starts from other weights")
+        num_steps = min(self._run.num_aligned_steps, self._reference.num_steps)
+        for step in range(num_steps):
+            if obstacle := self._find_obstacle(step):
+                return ReferenceVerdict(step, obstacle=obstacle)
+            same_settings = self._have_same_settings(step)
+            if finding := self._compare_step(step, same_settings):
+                return self._excuse_difference(step) or ReferenceVerdict(step, finding)
+            if not same_settings and self._update_error(step) > self._tolerance:
+                obstacle = "the gradients match, but one rank uses other optimizer settings"
+                return ReferenceVerdict(step, obstacle=obstacle)
+        return ReferenceVerdict(num_steps)
+
+    def _find_obstacle(self, step: int) -> str:
+        batch = self._run.global_batch(step)
+        if not batch:
+            return "no batch was seen entering a model"
+        if batch != self._reference.global_batch(step) or self._has_padding(step):
+            return "one rank gets another global batch"
+        if any(_replicas_differ(replicas, step + 1) for match in self._matches for replicas in match.shards):
+            return "the replicas take different steps"
+        drift = _relative_error(self._weight_changes(0, step))
+        if drift > _MAX_DRIFT * self._tolerance and _relative_error(self._summaries(step, _weights)) > 1e-6:
+            return "rounding has moved the weights apart"
+        return ""
+
+    def _has_padding(self, step: int) -> bool:
+        """Return whether a sampler repeated some samples to give all ranks equally many."""
+        counts = [
+            sum(map(len, {batch.samples for s in run.steps_at(step) for batch in s.train_inputs}))
+            for run in (self._run, self._reference)
+        ]
+        return 0 < counts[0] - counts[1] < len(self._run.ranks)
+
+    def _compare_step(self, step: int, same_settings: bool) -> Finding | None:
+        gradients = self._summaries(step, lambda state: state.gradient)
+        norm, expected_norm = (math.hypot(*(pair[side].norm for pair in _values(gradients))) for side in (0, 1))
+        self._largest_gradient = max(self._largest_gradient, expected_norm)
+        # After its last step, a script may load other weights.
+        is_last = step + 1 >= min(self._run.num_aligned_steps, self._reference.num_steps)
+        update_error = 0.0 if is_last else self._update_error(step)
+        if wrong := self._find_outliers(gradients, 1.0):
+            factor = norm / expected_norm if expected_norm else 0.0
+            if not factor or self._find_outliers(gradients, factor):
+                return self._gradient_finding(step, wrong, None)
+            if not self._is_scale_intended(step, factor, same_settings, update_error):
+                return self._gradient_finding(step, wrong, factor)
+        elif same_settings and update_error > max(_UPDATE_TOLERANCE, 4 * self._tolerance):
+            return self._update_finding(step, update_error)
+        return None
+
+    def _is_scale_intended(self, step: int, factor: float, same_settings: bool, update_error: float) -> bool:
+        """Return whether the optimizer makes up for gradients that are `factor` times those of one rank."""
+        if math.isclose(factor * self._reference.options.batch_factor, 1, rel_tol=self._tolerance):
+            return True  # a loss that is summed over the batch grows with our larger batch
+        settings = [state.settings for state in self._reference.steps_at(step)[0].parameters.values()]
+        is_builtin = all(str(group["optimizer"]).startswith("torch.optim") for group in settings if group)
+        return update_error <= _UPDATE_TOLERANCE and not (same_settings and is_builtin)
+
+    def _find_outliers(self, gradients: SummaryPairs, factor: float) -> SummaryPairs:
+        floor = _NOISE_FLOOR * self._largest_gradient
+        return [
+            (name, actual, expected)
+            for name, actual, expected in gradients
+            if actual.scaled(1 / factor).distance(expected) > self._tolerance * (expected.magnitude + floor)
+        ]
+
+    def _excuse_difference(self, step: int) -> ReferenceVerdict | None:
+        steps, expected = self._run.steps_at(step), self._reference.steps_at(step)[0]
+        if any(s.compressed for s in steps):
+            return ReferenceVerdict(step, obstacle="the gradients are compressed")
+        if any(s.batch_statistics for s in steps):
+            obstacle = "the loss depends on statistics of each rank's batch"
+        elif any(s.random_draws != expected.random_draws for s in steps):
+            obstacle = "one rank draws other random numbers"
+        else:
+            return None
+        return ReferenceVerdict(step, obstacle=obstacle, depends_on_split=True)
+
+    def _gradient_finding(self, step: int, wrong: SummaryPairs, factor: float | None) -> Finding:
+        if factor is None:
+            difference = f"differ by about {_relative_error(wrong):.0%} from"
+            fix = (
+                "Divide the loss by the global number of samples or tokens, clip by the global norm after the "
+                "all-reduce, and use differentiable collectives in the forward pass."
+            )
+        else:
+            difference = f"are {factor:.3g} times"
+            fix = "Average the gradients exactly once over ranks and micro-batches, and clip by the global norm."
+        recorded = self._run.steps_at(step)[0]
+        return Finding(
+            rule="gradient-mismatch",
+            message=f"The gradients {difference} those of one rank with the same weights and global batch.",
+            fix=fix,
+            ranks=tuple(range(len(self._run.ranks))),
+            step=step,
+            tensors=tuple(f"{name}.grad" for name, _, _ in wrong),
+            location=recorded.location,
+        )
+
+    def _update_finding(self, step: int, error: float) -> Finding:
+        return Finding(
+            rule="update-mismatch",
+            message=f"The update differs by about {error:.0%} from that of one rank with the same weights, global "
+            "batch and optimizer settings.",
+            fix="Give every shard its optimizer state and settings, and compute norms over whole tensors.",
+            ranks=tuple(range(len(self._run.ranks))),
+            step=step,
+            tensors=tuple(
+                pair[0] for pair in self._weight_changes(step, step + 1) if _relative_error([pair]) > error / 2
+            ),
+            location=self._run.steps_at(step)[0].location,
+        )
+
+    def _have_same_settings(self, step: int) -> bool:
+        """Return whether some rank uses the hyperparameters of the one-rank run."""
+        actual, expected = (
+            [
+                {key: value for key, value in state.settings.items() if key != "optimizer"}
+                for recorded in run.steps_at(step)
+                for state in recorded.parameters.values()
+                if state.settings
+            ]
+            for run in (self._run, self._reference)
+        )
+        return all(settings in actual for settings in expected)
+
+    def _update_error(self, step: int) -> float:
+        """Return the relative error of the update, apart from the rounding of the weights and of tiny gradients."""
+        threshold = 1e-4 * self._largest_gradient
+        noisy = {name for name, _, g in self._summaries(step, lambda state: state.gradient) if g.norm < threshold}
+        changes = [pair for pair in self._weight_changes(step, step + 1) if pair[0] not in noisy]
+        weight_norm = math.hypot(*(expected.norm for _, _, expected in self._summaries(step, _weights)))
+        return _relative_error(changes, floor=1e-6 * weight_norm)
+
+    def _weight_changes(self, start: int, end: int) -> SummaryPairs:
+        changes = []
+        for match in self._matches:
+            before, after = _summarize_match(match, start, _weights), _summarize_match(match, end, _weights)
+            if before and after:
+                # The sketch of a constant tensor is one sum, which would outweigh the other parameters.
+                scale = match.full.numel**-0.5 if match.full.record.constant else 1.0
+                a, b = (TensorSummary(scale * (y.sketch - x.sketch), 0.0) for x, y in zip(before, after, strict=True))
+                changes.append((match.full.record.name, a, b))
+        return changes
+
+    def _summaries(self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]) -> SummaryPairs:
+        pairs = ((match.full.record.name, _summarize_match(match, step, select)) for match in self._matches)
+        return [(name, *pair) for name, pair in pairs if pair]
+
+
+def _weights(state: ParameterSnapshot) -> TensorSummary:
+    return state.weights
+
+
+def _values(pairs: SummaryPairs) -> list[tuple[TensorSummary, TensorSummary]]:
+    return [(actual, expected) for _, actual, expected in pairs]
+
+
+def _relative_error(pairs: SummaryPairs, floor: float = 0.0) -> float:
+    error = math.hypot(*(actual.distance(expected) for actual, expected in _values(pairs)))
+    scale = math.hypot(*(expected.magnitude for _, expected in _values(pairs))) + floor
+    return error / scale if scale else float(error > 0)
+
+
+def _replicas_differ(replicas: ReplicaSet, step: int) -> bool:
+    weights = [p.snapshots[step].weights for p in replicas if step in p.snapshots and step < len(p.owner.steps)]
+    return any(other.distance(weights[0]) > 1e-6 * other.magnitude for other in weights[1:])
+
+
+def _summarize_match(
+    match: _ParameterMatch, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
+) -> tuple[TensorSummary, TensorSummary] | None:
+    """Return the summary of the joined shards and of the full tensor, or None if one is missing or ambiguous."""
+    summaries = []
+    for replicas in ([match.full], *match.shards):
+        copies = [summary for p in replicas if step in p.snapshots and (summary := select(p.snapshots[step]))]
+        # Gradients differ between replicas if the optimizer itself reduces them.
+        if not copies or any(other.distance(copies[0]) > 1e-5 * other.magnitude for other in copies[1:]):
+            return None
+        summaries.append(copies[0])
+    return reduce(operator.add, summaries[1:]), summaries[0]
+
+
+def _match_parameters(layout: ParameterLayout, reference: RecordedRun) -> list[_ParameterMatch]:
+    """Pair up the trained parameters by their initial values. Return [] unless both runs train the same model."""
+    candidates: dict[int, list[list[ReplicaSet]]] = defaultdict(list)
+    for partition in layout.replica_sets.values():
+        for shards in [*([replicas] for replicas in partition), *([partition] if len(partition) > 1 else [])]:
+            if any(p.is_trained for replicas in shards for p in replicas):
+                candidates[sum(replicas[0].record.checksum for replicas in shards)].append(shards)
+    owner = reference.ranks[0]
+    trained = [p for record in owner.parameters.values() if (p := LocalParameter(owner, record, 0)).is_trained]
+    matches = []
+    for full in trained:
+        options = candidates[full.record.checksum]
+        if full.record.constant or sum(p.record.checksum == full.record.checksum for p in trained) > 1:
+            options = [shards for shards in options if _is_namesake(full, shards, layout)]
+        matches += [_ParameterMatch(full, shards) for shards in options]
+    local = [p for group in layout.namesakes.values() for p in group if p.is_trained]
+    matched = {p for match in matches for replicas in ([match.full], *match.shards) for p in replicas}
+    # Master weights and optimizer shards need no match, since they mirror the parameters of modules.
+    has_modules = any(p.record.layer_type for p in trained)
+    required = [p for p in (*trained, *local) if not p.record.constant and (p.record.layer_type or not has_modules)]
+    if not matched.issuperset(required) or _grows_with_ranks(matches):
+        return []
+    return matches
+
+
+def _is_namesake(full: LocalParameter, shards: list[ReplicaSet], layout: ParameterLayout) -> bool:
+    """Return whether `shards` are `full` by name and size. Pipeline stages and experts may renumber their layers."""
+    name, first = full.record.name, shards[0][0]
+    in_one_stage = sum(other == name for _, other in layout.namesakes) == 1
+    is_whole = sum(replicas[0].numel for replicas in shards) == full.numel
+    is_only_copy = len(shards) == len(layout.replica_sets[first.stage, first.record.name])
+    return first.record.name == name and in_one_stage and is_whole and is_only_copy
+
+
+def _grows_with_ranks(matches: list[_ParameterMatch]) -> bool:
+    """Return whether equally seeded ranks each built their own expert or stage. Tied weights involve one tensor."""
+    copies: dict[LocalParameter, list[LocalParameter]] = defaultdict(list)
+    for match in matches:
+        copies[match.full].append(match.shards[0][0])
+    repeated = [group for group in copies.values() if len({p.owner.rank for p in group}) > 1]
+    return len(repeated) > 1 or len(repeated) == len(copies) or any(g[0].stage == g[-1].stage for g in repeated)

@@ -1,0 +1,205 @@
+"""Checks that replicas and their optimizer settings stay equal, and that parameters are updated."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+
+from geartrain.analysis.script_check.recorded_run import RecordedRank, RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.replica_groups import LocalParameter, ParameterLayout, have_equal_gradients
+from geartrain.perf.trace.findings import Finding
+
+_DRIFT_TOLERANCE = 1e-3
+"""Share of their total update by which replicas may differ, since ranks may add in different orders."""
+_WEIGHT_ROUNDING = 1e-6
+_MIN_BACKWARD_PASSES_WITHOUT_STEP = 4
+_MAX_SYNC_PERIOD = 512
+LONG_RUN_STEPS = _MAX_SYNC_PERIOD + 8
+"""Steps after which replicas are expected to have synchronized. DiLoCo's published period is 500."""
+
+NOT_SYNCHRONIZED_YET = UncheckedRules(
+    ("replicas-differ",),
+    "the ranks had exchanged neither gradients nor weights when the run stopped. That is a bug unless they average "
+    "their models later: raise --steps to find out",
+)
+
+
+def check_replicas(run: RecordedRun, layout: ParameterLayout) -> Iterator[RuleOutcome]:
+    """Yield a finding for each pair of replicas that diverges, unless it does so on purpose, as in local SGD."""
+    pairs = list(layout.replica_pairs())
+    if not pairs:
+        yield UncheckedRules(("replicas-differ",), "no parameter is recognizably replicated on several ranks")
+    for first, second in pairs:
+        steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_aligned_steps)))
+        step = next((step for step in steps if not _are_equal(first, second, step)), None)
+        if step is None:
+            continue
+        synced = have_equal_gradients(first, second, max(step - 1, steps[0]))
+        last = min(max(first.snapshots), max(second.snapshots))
+        exchanged = any(state.exchanged for p in (first, second) for i, state in p.snapshots.items() if i >= step)
+        reconverged = any(_are_equal(first, second, later) for later in (*steps, last) if later > step)
+        if (exchanged or reconverged) and not (synced and first.snapshots[steps[0]].settings is not None):
+            yield from _check_model_average(first, len(run.ranks))
+            yield UncheckedRules(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
+        elif not (synced or run.complete or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
+            yield NOT_SYNCHRONIZED_YET
+        else:
+            yield _describe_divergence(first, second, step, step == steps[0], synced)
+
+
+def _are_equal(first: LocalParameter, second: LocalParameter, step: int) -> bool:
+    if step not in first.snapshots or step not in second.snapshots:
+        return False
+    a, b = first.snapshots[step].weights, second.snapshots[step].weights
+    if first.record.checksum != second.record.checksum:
+        return a.norm == b.norm
+    moved = a.distance(next(iter(first.snapshots.values())).weights)
+    return not a.distance(b) > _DRIFT_TOLERANCE * moved + _WEIGHT_ROUNDING * a.norm
+
+
+def _describe_divergence(
+    first: LocalParameter, second: LocalParameter, step: int, from_start: bool, synced: bool
+) -> Finding:
+    cause = second.owner.steps[step if from_start else step - 1]
+    location = cause.location
+    if from_start:
+        message = "Replicas start training from different weights."
+        fix = "Broadcast the weights after creating them, and load a checkpoint on every rank."
+        location = cause.train_inputs[0].location if cause.train_inputs else location
+    elif synced:
+        message = "Replicas get equal gradients but end the step with different weights."
+        fix = "Give every rank the same optimizer state, and apply each change to the weights on all ranks."
+    else:
+        message = "Replicas step with different gradients, and their weights drift apart."
+        fix = (
+            "Call the DDP wrapper and not its .module, run the last micro-batch outside no_sync(), and wrap the model "
+            "after adding or unfreezing layers. Scale, clip and skip steps equally on all ranks."
+            if first.record.synced_by_ddp
+            else "All-reduce these gradients over all ranks that hold the parameter, and scale, clip and skip steps "
+            "equally on them. Tensor-parallel ranks also need the same inputs and dropout masks."
+        )
+        location = cause.backward_location or location
+    ranks, names = (first.owner.rank, second.owner.rank), (first.record.name, second.record.name)
+    return Finding(
+        rule="replicas-differ",
+        message=message,
+        fix=fix,
+        ranks=ranks,
+        step=cause.index,
+        tensors=names,
+        location=location,
+    )
+
+
+def _check_model_average(parameter: LocalParameter, num_ranks: int) -> Iterator[Finding]:
+    """Report an exchange of weights that multiplies them by the number of ranks."""
+    for step, after in parameter.snapshots.items():
+        before = parameter.snapshots.get(step - 1)
+        if before is None or not after.exchanged or parameter.record.constant or parameter.numel < 16:
+            continue
+        if after.weights.distance(before.weights.scaled(num_ranks)) < 0.1 * after.weights.norm:
+            yield Finding(
+                rule="update-mismatch",
+                message=f"Exchanging the weights multiplies them by {num_ranks}.",
+                fix="Divide the all-reduced weights by the number of replicas.",
+                ranks=(parameter.owner.rank,),
+                step=step - 1,
+                tensors=(parameter.record.name,),
+                location=parameter.owner.steps[step - 1].location,
+            )
+            return
+
+
+def check_optimizer_settings(run: RecordedRun, layout: ParameterLayout) -> Iterator[Finding]:
+    """Yield a finding for each parameter whose replicas or shards are stepped with different hyperparameters."""
+    pairs = [(first, other) for first, *others in layout.namesakes.values() for other in others]
+    replicas = set(layout.replica_pairs())
+    for first, second in pairs:
+        if not first.record.layer_type and (first, second) not in replicas:
+            continue  # equal positions in two optimizers need not hold the same parameter
+        for step in sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_aligned_steps))):
+            a, b = first.snapshots[step].settings or {}, second.snapshots[step].settings or {}
+            if key := next((key for key in a if b.get(key, a[key]) != a[key]), None):
+                values = [f"{value:g}" if isinstance(value, float) else value for value in (a[key], b[key])]
+                yield Finding(
+                    rule="optimizer-settings",
+                    message=f"{key} is {values[0]} on rank {first.owner.rank} but {values[1]} on rank "
+                    f"{second.owner.rank}.",
+                    fix="Step the scheduler and load its state on every rank. All-reduce any metric that it uses.",
+                    ranks=(first.owner.rank, second.owner.rank),
+                    step=step,
+                    tensors=(first.record.name,),
+                    location=second.owner.steps[step].location,
+                )
+                break
+
+
+def check_updates(run: RecordedRun) -> Iterator[Finding]:
+    """Yield findings for parameters that are never updated, get stale gradients or become non-finite."""
+    updated = {name for rank in run.ranks for name in rank.parameters if rank.is_updated(name)}
+    for rank in run.ranks:
+        for name in rank.parameters if rank.steps else ():
+            yield from _check_values(rank, name)
+            if name not in updated and not run.error:
+                yield from _check_unchanged_parameter(rank, name, bool(updated))
+        tail = rank.exit.tail if rank.exit and rank.exit.has_optimizer and run.complete and not run.num_steps else None
+        if tail and len(tail.train_inputs) >= _MIN_BACKWARD_PASSES_WITHOUT_STEP:
+            yield Finding(
+                rule="not-updated",
+                message="The script computes gradients, but its optimizer never steps.",
+                fix="Call optimizer.step() after backward, and check the condition or loss scaler that guards it.",
+                ranks=(rank.rank,),
+                step=0,
+                location=tail.backward_location,
+            )
+
+
+def _check_values(rank: RecordedRank, name: str) -> Iterator[Finding]:
+    snapshots, finding = rank.snapshots(name), partial(Finding, ranks=(rank.rank,), tensors=(name,))
+    if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
+        yield finding(
+            rule="stale-gradient",
+            message="The gradients still contain those that the previous step applied.",
+            fix="Call optimizer.zero_grad() after each step.",
+            step=stale[0],
+            location=rank.steps[stale[0]].backward_location,
+        )
+    broken = [step for step, state in snapshots.items() if not math.isfinite(state.weights.norm)]
+    if broken and broken[0] > min(snapshots):
+        yield finding(
+            rule="non-finite",
+            message="The step makes the weights NaN or infinite.",
+            fix="Look for an empty batch, an overflow in half precision, or a learning rate that is too high.",
+            step=broken[0] - 1,
+            location=rank.steps[broken[0] - 1].location,
+        )
+
+
+def _check_unchanged_parameter(rank: RecordedRank, name: str, others_updated: bool) -> Iterator[Finding]:
+    snapshots = rank.snapshots(name)
+    states = list(snapshots.values())
+    if len(states) < 2:
+        return
+    step = rank.steps[min(snapshots)]
+    finding = partial(Finding, rule="not-updated", ranks=(rank.rank,), step=step.index, tensors=(name,))
+    in_optimizer = any(state.settings is not None for state in states)
+    has_gradient = any(state.has_gradient for state in states)
+    if in_optimizer and has_gradient and not any(state.gradient and state.gradient.norm for state in states):
+        has_gradient = others_updated  # a few gradients may be zero, but not all
+    elif any(state.written for state in states):
+        return  # a learning rate of 0, or an update that is too small for the dtype
+    if has_gradient and not in_optimizer:
+        yield finding(
+            message="Trainable parameters get gradients, but no optimizer updates them.",
+            fix="Create the optimizer after sharding, moving or extending the model. To freeze a parameter, call "
+            "requires_grad_(False).",
+            location=step.location,
+        )
+    elif in_optimizer and not has_gradient and any(state.affects_loss for state in states):
+        yield finding(
+            message="The loss depends on these parameters, but they never have a gradient when the optimizer steps.",
+            fix="Remove the detach() or non-differentiable collective that cuts the graph, and do not call "
+            "zero_grad() between backward() and step().",
+            location=step.backward_location or step.location,
+        )

@@ -1,0 +1,142 @@
+"""Runs a script under the training recorder and loads the records of all ranks."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TypeVar
+
+from geartrain.common.errors import RunError
+from geartrain.common.usercode.main_module import MainModule
+from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
+from geartrain.engines.simulated.training_recorder.file_journal import restore_files_on_exit
+from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions, record_training
+from geartrain.engines.simulated.training_recorder.records import (
+    ActivationExchange,
+    LoaderPass,
+    ParameterRecord,
+    ParameterSnapshot,
+    RankExit,
+    ScriptStep,
+    read_records,
+)
+from geartrain.engines.simulated.user_scripts.run import simulate_script
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.findings import Finding, FindingRule
+from geartrain.perf.trace.rank_log import RunRecord
+
+RecordT = TypeVar("RecordT")
+
+
+@dataclass(frozen=True)
+class UncheckedRules:
+    """Rules that could not be checked, or only in part, and the reason."""
+
+    rules: tuple[FindingRule, ...]
+    reason: str
+
+
+RuleOutcome = Finding | UncheckedRules
+
+
+class RecordedRank:
+    """The records of one rank. `exit` is None if another rank's end cut it off."""
+
+    def __init__(self, rank: int, records: list[object]) -> None:
+        self.rank, self._records = rank, records
+        self.steps = self.records_of(ScriptStep)
+        self.parameters = {record.name: record for record in self.records_of(ParameterRecord)}
+        self.exit = next(iter(self.records_of(RankExit)), None)
+        self.steps_and_tail = [*self.steps, *([self.exit.tail] if self.exit else [])]
+
+    def records_of(self, record_type: type[RecordT]) -> list[RecordT]:
+        """Return the records of one type, in order."""
+        return [record for record in self._records if isinstance(record, record_type)]
+
+    def snapshots(self, name: str) -> dict[int, ParameterSnapshot]:
+        """Return a parameter's snapshots by step, including the one at the end of the run."""
+        return {step.index: step.parameters[name] for step in self.steps_and_tail if name in step.parameters}
+
+    def is_updated(self, name: str) -> bool:
+        """Return whether a parameter's values changed during the run."""
+        weights = [snapshot.weights for snapshot in self.snapshots(name).values()]
+        return any(later.distance(weights[0]) for later in weights[1:])
+
+
+@dataclass(frozen=True)
+class RecordedRun:
+    """The records of all ranks, the simulator's own findings, and the error message if the script failed."""
+
+    ranks: list[RecordedRank]
+    options: RecordingOptions
+    findings: list[Finding]
+    error: str | None
+
+    @property
+    def num_steps(self) -> int:
+        """The largest number of steps that a rank took."""
+        return max(len(rank.steps) for rank in self.ranks)
+
+    @cached_property
+    def num_aligned_steps(self) -> int:
+        """The number of steps before a rank ran out of data, after which step numbers differ between ranks."""
+        joined = [step.index for rank in self.ranks for step in rank.steps if step.joined]
+        return min([*joined, *(len(rank.steps) for rank in self.ranks if rank.steps)], default=0)
+
+    @property
+    def limit(self) -> str | None:
+        """The limit that stopped the script, if any."""
+        return next((rank.exit.reason for rank in self.ranks if rank.exit and "limit" in rank.exit.reason), None)
+
+    @cached_property
+    def shortened(self) -> bool:
+        """Whether an epoch was ended early."""
+        return any(loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of(LoaderPass))
+
+    @property
+    def complete(self) -> bool:
+        """Whether the script ran all of its steps."""
+        return not (self.error or self.limit or self.shortened)
+
+    @cached_property
+    def exchanges(self) -> set[ActivationExchange]:
+        """The distinct exchanges of activations. Pure data parallelism has none."""
+        return {exchange for rank in self.ranks for step in rank.steps for exchange in step.exchanges}
+
+    def steps_at(self, index: int) -> list[ScriptStep]:
+        """Return step `index` of each rank that took it."""
+        return [rank.steps[index] for rank in self.ranks if index < len(rank.steps)]
+
+    def global_batch(self, index: int) -> set[int]:
+        """Return the hashes of all samples that the ranks trained on in step `index`."""
+        return {sample for step in self.steps_at(index) for sample in step.train_samples}
+
+
+def record_script(
+    main: MainModule, cluster: Cluster, seed: int, num_ranks: int, options: RecordingOptions
+) -> RecordedRun:
+    """Simulate a script with recording, and undo its changes to files. Termination raises `KeyboardInterrupt`."""
+    error: str | None = None
+    with (
+        tempfile.TemporaryDirectory(prefix="geartrain-check-") as folder,
+        raise_on_signals(),
+        restore_files_on_exit() as journal,
+    ):
+        observer = partial(record_training, options, Path(folder), journal)
+        try:
+            record: object = simulate_script(
+                main.name, main.arguments, cluster, num_ranks, seed=seed, module=main.is_module, observer=observer
+            )
+        except RunError as failure:
+            record, error = failure.record, f"{type(failure).__name__}: {failure}"
+        except SignalReceived:
+            raise KeyboardInterrupt from None
+        ranks = [RecordedRank(rank, read_records(Path(folder), rank)) for rank in range(num_ranks)]
+    if error is None and isinstance(record, RunRecord) and record.interrupted:
+        raise KeyboardInterrupt
+    reasons = {rank.exit.reason for rank in ranks if rank.exit}
+    if reasons & {"step limit", "time limit"} and "error" not in reasons:
+        error = None  # the other ranks were left waiting for the one that stopped
+    return RecordedRun(ranks, options, record.findings if isinstance(record, RunRecord) else [], error)

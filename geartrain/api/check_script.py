@@ -1,0 +1,102 @@
+"""Implements `geartrain.check_script`, which finds silent errors in a distributed training script."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from geartrain.analysis.compare.fault_impact import cluster_without_faults
+from geartrain.analysis.script_check.checker import ScriptChecker
+from geartrain.analysis.script_check.recorded_run import RecordedRun, UncheckedRules, record_script
+from geartrain.analysis.script_check.script_report import ScriptCheckReport
+from geartrain.analysis.script_check.suppression import parse_ignored_rules, split_suppressed
+from geartrain.api import user_args
+from geartrain.api.progress import ProgressOption, make_progress
+from geartrain.api.user_args import ClusterLike
+from geartrain.api.user_script_result import validate_script_request
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.common.usercode.main_module import MainModule
+from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions
+from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
+from geartrain.perf.trace.findings import Finding
+
+_MAX_OUTPUT_LINES = 10
+
+
+@use_argument_names_in_errors()
+def check_script(
+    script: str | Path,
+    args: Sequence[object] = (),
+    *,
+    workers: int = 2,
+    module: bool = False,
+    steps: int | None = None,
+    ignore: str | Iterable[str] = (),
+    seed: int = 0,
+    cluster: ClusterLike = LOCAL_CLUSTER_NAME,
+    progress: ProgressOption = None,
+) -> ScriptCheckReport:
+    """Find errors that make a torchrun script train wrongly without failing.
+
+    The script runs on simulated ranks and again on one rank. Its output is hidden, and its changes to files are undone.
+
+    Args:
+        script: A Python file, for the CPU or for CUDA.
+        args: The script's command-line arguments.
+        workers: Number of ranks, at least 2.
+        module: Treat `script` as a module name, like `python -m`.
+        steps: Number of optimizer steps to check. Default: up to 100 steps or a minute of CPU time per rank, with
+            long epochs cut short.
+        ignore: Findings to suppress, each as "RULE" or "RULE:PATTERN" with a glob pattern for tensor or file names.
+        seed: Seed of the ranks' initial RNG states.
+        cluster: The simulated cluster, which determines the GPUs and the ranks per node.
+        progress: See `geartrain.compare`.
+
+    Returns:
+        A report that is true if the script ran without findings, so that `assert check_script("train.py")` is a test.
+
+    Raises:
+        ConfigurationError: If an argument is invalid, or the script is missing or cannot be simulated.
+
+    Example:
+        >>> check_script("train.py", ["--epochs", 2], workers=4).findings  # doctest: +SKIP
+    """
+    check_int_range("--ranks", user_args.require_int("workers", workers), minimum=2)
+    check_int_range("--seed", user_args.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
+    if steps is not None:
+        check_int_range("--steps", user_args.require_int("steps", steps), minimum=2)
+    validate_script_request(script, workers, module=module, simulated=True)
+    ignored, main = parse_ignored_rules(ignore), MainModule(str(script), tuple(map(str, args)), module)
+    resolved_cluster = cluster_without_faults(user_args.resolve_cluster(cluster))
+
+    def record_run(num_ranks: int, options: RecordingOptions) -> RecordedRun:
+        description = f"{script} on {num_ranks} rank{'s' * (num_ranks > 1)}"
+        with make_progress(progress, 1) as reporter:
+            reporter.start(description)
+            run = record_script(main, resolved_cluster, seed, num_ranks, options)
+            reporter.done(description)
+        return run
+
+    checker = ScriptChecker(record_run, workers, steps)
+    outcomes = list(checker.apply_rules())
+    findings, suppressed = split_suppressed((item for item in outcomes if isinstance(item, Finding)), ignored)
+    return ScriptCheckReport(
+        script=str(script),
+        workers=workers,
+        steps=checker.run.num_steps,
+        findings=findings,
+        suppressed=suppressed,
+        unchecked=tuple(dict.fromkeys(item for item in outcomes if isinstance(item, UncheckedRules))),
+        error=_describe_failure(checker.run),
+        notes=tuple(checker.notes),
+    )
+
+
+def _describe_failure(run: RecordedRun) -> str | None:
+    """Return the run's error with the failed rank's last output, which may be the script's usage message."""
+    for rank in run.ranks:
+        if run.error and rank.exit and rank.exit.reason == "error" and rank.exit.output:
+            lines = rank.exit.output.splitlines()[-_MAX_OUTPUT_LINES:]
+            return "\n  ".join([f"{run.error}\nLast output of rank {rank.rank}:", *lines])
+    return run.error

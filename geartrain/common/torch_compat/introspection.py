@@ -1,0 +1,94 @@
+"""Read-only access to the private state of operators, DTensors, DDP, FSDP1 and data loaders."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves as tree_leaves
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+LOADER_ITERATOR_CLASS: Any = _BaseDataLoaderIter
+MAP_FETCHER_CLASS: Any = _MapDatasetFetcher
+"""Its `fetch` method loads one batch from its map-style `dataset`."""
+
+
+class OperatorSignature(NamedTuple):
+    """The parts of an operator's schema that determine its data flow."""
+
+    namespace: str
+    name: str
+    arguments: tuple[str, ...]
+    written: tuple[str, ...]
+    is_view: bool
+    is_random: bool
+
+
+@functools.cache
+def operator_signature(op: Any) -> OperatorSignature:
+    """Return the signature of an `OpOverload`."""
+    schema = op._schema
+    namespace, _, name = schema.name.partition("::")
+    written = tuple(arg.name for arg in schema.arguments if arg.alias_info and arg.alias_info.is_write)
+    is_view = op.is_view or torch.Tag.inplace_view in op.tags or name in ("_unsafe_view", "record_stream")
+    arguments = tuple(arg.name for arg in schema.arguments)
+    is_random = torch.Tag.nondeterministic_seeded in op.tags
+    return OperatorSignature(namespace, name, arguments, written, is_view, is_random)
+
+
+def unwrap_local_tensor(tensor: Tensor) -> Tensor:
+    """Return the plain tensor inside a `DTensor` or an `AsyncCollectiveTensor`, without running an operator."""
+    local = getattr(tensor, "_local_tensor", tensor)
+    return getattr(local, "elem", local)
+
+
+def has_plain_storage(tensor: Tensor) -> bool:
+    """Return whether `tensor` is dense, and neither a meta tensor nor a subclass that handles its own operators."""
+    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    return not (is_wrapper or tensor.is_meta or tensor.is_nested) and bool(torch._C._has_storage(tensor))
+
+
+raw_storage: Callable[[Tensor], Any] = torch._C.TensorBase.untyped_storage
+"""Return a tensor's storage. Attributes set on it last as long as its memory."""
+
+
+def in_derivative_formula() -> bool:
+    """Return whether autograd is computing a gradient, as opposed to accumulating or communicating one."""
+    node = torch._C._current_autograd_node()
+    return node is not None and "AccumulateGrad" not in node.name()
+
+
+def has_comm_hook(ddp_module: Any) -> bool:
+    """Return whether a `DistributedDataParallel` module has a Python communication hook."""
+    return bool(ddp_module._comm_hooks)
+
+
+def is_flattened_by_fsdp(parameter: Tensor) -> bool:
+    """Return whether `parameter` is a flat parameter of FSDP1 or a view of one."""
+    return bool(getattr(parameter, "_is_flat_param", False) or getattr(parameter, "_fsdp_flattened", False))
+
+
+def observe_loader_passes(on_start: Callable[[Any, Any], None], on_indices: Callable[[Any, Any], None]) -> None:
+    """Call `on_start(iterator, loader)` before each pass over a loader, and `on_indices(iterator, indices)` per batch.
+
+    `on_start` may be called twice in a row.
+    """
+
+    def notify_start(method: Callable[..., None]) -> Callable[..., None]:
+        def start(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+            on_start(iterator, loader)
+            method(iterator, loader, *args, **kwargs)
+
+        return start
+
+    def next_index(iterator: Any) -> Any:
+        indices = original_next_index(iterator)
+        on_indices(iterator, indices)
+        return indices
+
+    base, original_next_index = LOADER_ITERATOR_CLASS, LOADER_ITERATOR_CLASS._next_index
+    base.__init__, base._reset, base._next_index = notify_start(base.__init__), notify_start(base._reset), next_index

@@ -1,0 +1,1 @@
+"""Records the data, gradients, weights, buffers and files of a simulated script, for `geartrain check`."""

@@ -1,0 +1,144 @@
+"""Observes collectives and messages: the data that they carry, and uses of their buffers before they complete."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from geartrain.common.torch_compat.introspection import has_plain_storage
+from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file
+from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
+from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
+from geartrain.engines.simulated.training_recorder.provenance import (
+    ACTIVATION,
+    BATCH_STATISTICS,
+    GRADIENT,
+    LOSSY,
+    MODEL,
+    ProvenanceTracker,
+    StorageState,
+)
+from geartrain.engines.simulated.training_recorder.records import (
+    ActivationExchange,
+    RecordWriter,
+    current_script_location,
+)
+from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors
+from geartrain.engines.simulated.user_scripts.process_group import SchedulerBackedWork
+from geartrain.perf.trace.findings import Finding, format_file_and_line
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class _InFlightBuffer:
+    completion: threading.Event
+    footprint: NDArray[Any]
+    is_output: bool
+    kind: str
+    location: SourceLocation | None
+
+
+class CommunicationObserver:
+    """Propagates dependencies through communication, and reports buffers that are used while in flight."""
+
+    def __init__(
+        self,
+        rank: int,
+        tracker: ProvenanceTracker,
+        forward: ForwardObserver,
+        parameters: ParameterObserver,
+        writer: RecordWriter,
+    ) -> None:
+        self._rank, self._tracker, self._writer = rank, tracker, writer
+        self._forward, self._parameters = forward, parameters
+        self._reported: set[SourceLocation | None] = set()
+
+    def record_launch(
+        self,
+        work: SchedulerBackedWork,
+        kind: str,
+        ranks: tuple[int, ...],
+        inputs: Sequence[Tensor],
+        outputs: Sequence[Tensor],
+    ) -> None:
+        """Record an operation among `ranks` that reads `inputs` and will write `outputs`."""
+        tracker, location = self._tracker, current_script_location()
+        tracker.comm_count += 1
+        tracker.step.joined |= is_called_from_file(sys._getframe(), "algorithms", "join.py") and not self._forward.depth
+        bits = tracker.combined_bits(inputs) | tracker.functional_input_bits
+        if kind not in ("barrier", "broadcast") and bits != MODEL:
+            tracker.step.eval_reduced |= bool(tracker.step.inputs) and not tracker.step.backward_location
+        if inputs and len(ranks) > 1:
+            bits |= self._record_payload(kind, ranks, inputs, bits, location)
+        for state in map(tracker.state_of, outputs):
+            state.bits = (state.bits | bits) & ~BATCH_STATISTICS
+            state.last_comm, state.writes = tracker.comm_count, state.writes + 1
+        buffers = [(tensor, True) for tensor in outputs] + [(tensor, False) for tensor in inputs]
+        buffers = [(tensor, is_output) for tensor, is_output in buffers if has_plain_storage(tensor)]
+        if not work.runs_on_stream:  # NCCL runs its operations in order
+            for tensor, is_output in buffers:
+                self.check_access(tensor, tracker.state_of(tensor), is_write=is_output)
+        for tensor, is_output in buffers:
+            state = tracker.state_of(tensor)
+            buffer = _InFlightBuffer(work.completion, _footprint(tensor), is_output, kind, location)
+            state.in_flight = [*(other for other in state.in_flight if not other.completion.is_set()), buffer]
+
+    def check_access(self, tensor: Tensor, state: StorageState, *, is_write: bool) -> None:
+        """Report an access to `tensor` that races with communication."""
+        state.in_flight = [buffer for buffer in state.in_flight if not buffer.completion.is_set()]
+        for buffer in state.in_flight:
+            conflicts = (is_write or buffer.is_output) and buffer.location not in self._reported
+            if conflicts and np.shares_memory(buffer.footprint, _footprint(tensor)):
+                self._reported.add(buffer.location)
+                finding = Finding(
+                    rule="buffer-in-flight",
+                    message=f"A tensor is {'written' if is_write else 'read'} while the {buffer.kind} started at "
+                    f"{format_file_and_line(buffer.location)} may still be using it.",
+                    fix="Call wait() on the handle first, or communicate a copy.",
+                    ranks=(self._rank,),
+                    step=self._tracker.step.index,
+                    tensors=(self._parameters.describe_tensor(tensor),),
+                    location=current_script_location(),
+                )
+                self._writer.write(finding)
+
+    def _record_payload(
+        self, kind: str, ranks: tuple[int, ...], inputs: Sequence[Tensor], bits: int, location: SourceLocation | None
+    ) -> int:
+        """Record the sending of gradients or activations. Return the bits to add to the outputs."""
+        tracker, step, first = self._tracker, self._tracker.step, inputs[0]
+        tracker.mark_trained(bits & LOSSY)
+        is_small = sum(tensor.numel() for tensor in inputs) <= 1 or (kind == "broadcast" and first.dim() < 2)
+        if bits & ACTIVATION != ACTIVATION or is_small or not first.is_floating_point():
+            return 0
+        if step.first_payload is None:
+            step.first_payload = hash_tensors(list(inputs))
+        if bits & GRADIENT:
+            return 0
+        if kind == "all_to_all":
+            self._forward.record_all_to_all(tracker.state_of(first).last_comm or tracker.comm_count)
+        exchange = ActivationExchange(kind=kind, ranks=ranks, shape=tuple(first.shape), location=location)
+        if kind == "send":
+            step.exchanges.append(exchange)
+            return 0
+        return tracker.add_source(lambda: step.exchanges.append(exchange))
+
+
+def _footprint(tensor: Tensor) -> NDArray[Any]:
+    """Return an array that is laid out like `tensor` in its storage, for overlap tests. It must never be read."""
+    size, base_address = tensor.element_size(), 4096
+    interface = {
+        "version": 3,
+        "data": (base_address + int(tensor.storage_offset()) * size, True),
+        "shape": tuple(tensor.shape),
+        "strides": tuple(stride * size for stride in tensor.stride()),
+        "typestr": f"|V{size}",
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface))

@@ -1,0 +1,46 @@
+"""Patches that make runs of a script on different numbers of ranks compute the same gradients."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.data import BatchSampler, DataLoader
+
+
+def scale_loader_batches(factor: int) -> None:
+    """Multiply the batch size of each `DataLoader`, so that one rank consumes the global batch of `factor` ranks."""
+    original_iter = DataLoader.__iter__
+
+    # Scaling on first use instead of construction scales only once if a library rebuilds the loader.
+    @functools.wraps(original_iter)
+    def iterate_scaled(loader: DataLoader[Any]) -> Any:
+        sampler = loader.batch_sampler
+        if type(sampler) is BatchSampler:
+            sampler.batch_size = factor * vars(sampler).setdefault("unscaled_batch_size", sampler.batch_size)
+        return original_iter(loader)
+
+    setattr(DataLoader, "__iter__", iterate_scaled)  # noqa: B010  (mypy rejects assigning to a method)
+
+
+def disable_dropout_and_batch_statistics() -> None:
+    """Turn off dropout and make batch norm use fixed statistics. Both depend on how a batch is split."""
+    attention = F.scaled_dot_product_attention
+
+    def attention_without_dropout(*args: Any, **kwargs: Any) -> Tensor:
+        kwargs.pop("dropout_p", None)
+        arguments: list[Any] = [0.0 if position == 4 else value for position, value in enumerate(args)]
+        return attention(*arguments, **kwargs)
+
+    def normalize_with_fixed_statistics(layer: Any, input: Tensor) -> Tensor:
+        like = input if layer.weight is None else layer.weight
+        mean, variance = like.new_zeros(layer.num_features), like.new_ones(layer.num_features)
+        return F.batch_norm(input, mean, variance, layer.weight, layer.bias, training=False, eps=layer.eps)
+
+    vars(F)["scaled_dot_product_attention"] = attention_without_dropout
+    for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
+        setattr(F, name, lambda input, *args, **kwargs: input)
+    for layer_class in (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm):
+        setattr(layer_class, "forward", normalize_with_fixed_statistics)  # noqa: B010  (as above)

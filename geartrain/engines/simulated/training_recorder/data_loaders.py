@@ -1,0 +1,135 @@
+"""Observes the order and the batches of data loaders, and shortens epochs that a bounded run could not finish."""
+
+from __future__ import annotations
+
+import dis
+import pickle
+import random
+import sys
+import weakref
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DistributedSampler, get_worker_info
+
+from geartrain.common.torch_compat.introspection import LOADER_ITERATOR_CLASS, MAP_FETCHER_CLASS, observe_loader_passes
+from geartrain.engines.simulated.training_recorder.forward_passes import find_tensors
+from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
+from geartrain.engines.simulated.training_recorder.records import (
+    LoaderPass,
+    RecordWriter,
+    WorkerRandomState,
+    current_script_location,
+)
+from geartrain.engines.simulated.training_recorder.tensor_summary import hash_bytes, hash_tensors
+
+SHORT_EPOCH_BATCHES = 32
+"""Length of a shortened epoch. It is a multiple of the usual numbers of gradient accumulation steps."""
+_NUM_RECORDED = 32
+"""Number of indices and of batches to record at the start of each pass."""
+
+
+class LoaderObserver:
+    """Records each pass over a `DataLoader`.
+
+    Args:
+        shorten_epochs: Whether to end a `for` loop over a long loader after `SHORT_EPOCH_BATCHES`.
+    """
+
+    def __init__(self, tracker: ProvenanceTracker, writer: RecordWriter, shorten_epochs: bool) -> None:
+        self._tracker, self._writer, self._shorten_epochs = tracker, writer, shorten_epochs
+        self._current: weakref.WeakKeyDictionary[Any, LoaderPass] = weakref.WeakKeyDictionary()
+        self._unwritten: list[LoaderPass] = []
+        self._worker_has_fetched = False
+
+    def install(self) -> None:
+        """Patch PyTorch's data loaders in this process and in the workers that it forks."""
+        observe_loader_passes(self._start_pass, self._record_indices)
+        next_batch, fetch = LOADER_ITERATOR_CLASS.__next__, MAP_FETCHER_CLASS.fetch
+        LOADER_ITERATOR_CLASS.__next__ = lambda iterator: self._next_batch(next_batch, iterator, sys._getframe(1))
+        MAP_FETCHER_CLASS.fetch = lambda fetcher, indices: self._fetch_batch(fetch, fetcher, indices)
+
+    def write_passes(self) -> None:
+        """Write the passes that have yielded a batch."""
+        for loader_pass in self._unwritten:
+            if loader_pass.num_batches:
+                self._writer.write(loader_pass)
+        self._unwritten.clear()
+
+    def _start_pass(self, iterator: Any, loader: Any) -> None:
+        sampler, step = getattr(loader.batch_sampler, "sampler", loader.sampler), self._tracker.step.index
+        is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle and sampler.num_replicas > 1
+        self._current[iterator] = LoaderPass(
+            location=current_script_location(),
+            dataset_id=id(loader.dataset),
+            length=_count_batches(loader),
+            num_workers=loader.num_workers,
+            first_step=step,
+            last_step=step,
+            sampler_seed=sampler.seed + sampler.epoch if is_shuffled else None,
+        )
+        self._unwritten.append(self._current[iterator])
+
+    def _record_indices(self, iterator: Any, indices: Any) -> None:
+        recorded = self._current[iterator].indices
+        for index in indices if isinstance(indices, list) else [indices]:
+            if len(recorded) < _NUM_RECORDED and isinstance(index, int | np.integer):
+                recorded.append(int(index))
+
+    def _next_batch(self, next_batch: Callable[[Any], Any], iterator: Any, caller: FrameType) -> Any:
+        loader_pass = self._current[iterator]
+        loader_pass.last_step = self._tracker.step.index
+        is_long = self._shorten_epochs and (loader_pass.length or 0) > 2 * SHORT_EPOCH_BATCHES
+        # Only a `for` loop is sure to expect StopIteration.
+        if is_long and loader_pass.num_batches == SHORT_EPOCH_BATCHES and _is_in_for_statement(caller):
+            loader_pass.shortened = True
+            self._writer.write(loader_pass)  # now, in case the early end makes the run fail
+            self._unwritten = [other for other in self._unwritten if other is not loader_pass]
+            raise StopIteration
+        batch = next_batch(iterator)
+        loader_pass.num_batches += 1
+        if loader_pass.num_workers > 1 and len(loader_pass.batch_hashes) < _NUM_RECORDED:
+            loader_pass.batch_hashes.append(hash_tensors(find_tensors(batch)))
+        return batch
+
+    def _fetch_batch(self, fetch: Callable[[Any, Any], Any], fetcher: Any, indices: Any) -> Any:
+        worker = get_worker_info()
+        if worker is None or self._worker_has_fetched:
+            return fetch(fetcher, indices)
+        self._worker_has_fetched = True
+        before = _generator_states(fetcher.dataset)
+        batch = fetch(fetcher, indices)
+        for name, state in _generator_states(fetcher.dataset).items():
+            if before.get(name, state) != state:
+                digest, location = hash_bytes(before[name] + state), current_script_location()
+                self._writer.write(WorkerRandomState(worker.id, name, digest, self._tracker.step.index, location))
+        return batch
+
+
+def _count_batches(loader: Any) -> int | None:
+    try:
+        return len(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+    except (TypeError, NotImplementedError, ValueError):
+        return None
+
+
+def _is_in_for_statement(frame: FrameType) -> bool:
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
+
+
+def _generator_states(dataset: Any) -> dict[str, bytes]:
+    """Return the states of the global random generators and of those that `dataset` holds, by name."""
+    states: dict[str, Any] = {
+        "random": random.getstate(),
+        "numpy.random": np.random.get_state(),
+        "torch.default_generator": hash_tensors([torch.get_rng_state()]),
+    }
+    for name, value in getattr(dataset, "__dict__", {}).items():
+        if isinstance(value, torch.Generator):
+            states[f"dataset.{name}"] = hash_tensors([value.get_state()])
+        elif type(value) in (random.Random, np.random.RandomState, np.random.Generator):
+            states[f"dataset.{name}"] = value
+    return {name: pickle.dumps(state) for name, state in states.items()}

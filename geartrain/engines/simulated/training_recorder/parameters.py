@@ -1,0 +1,202 @@
+"""Names a script's parameters and summarizes their values and gradients at each optimizer step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from geartrain.common.torch_compat.introspection import has_comm_hook, is_flattened_by_fsdp
+from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
+from geartrain.engines.simulated.training_recorder.provenance import MODEL, ProvenanceTracker
+from geartrain.engines.simulated.training_recorder.records import (
+    ParameterRecord,
+    ParameterSnapshot,
+    RecordWriter,
+    ScriptStep,
+)
+from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSketcher, local_array
+
+_WRAPPER_ATTRIBUTES = frozenset(
+    ("module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
+)
+_NON_NUMERICAL_SETTINGS = frozenset(("params", "foreach", "fused", "capturable", "initial_lr", "step", "rank"))
+
+
+@dataclass
+class _TrackedParameter:
+    name: str
+    tensor: Tensor
+    layer: nn.Module | None
+    sketcher: TensorSketcher
+    writes: int
+    last_comm: int
+    exchanged: bool = False
+
+
+class ParameterObserver:
+    """Tracks the parameters of the trained modules and of all stepped optimizers."""
+
+    def __init__(self, tracker: ProvenanceTracker, forward: ForwardObserver, writer: RecordWriter) -> None:
+        self._tracker, self._forward, self._writer = tracker, forward, writer
+        self._by_id: dict[int, _TrackedParameter] = {}
+        self._by_slot: dict[tuple[int, str], _TrackedParameter] = {}
+        self._names: set[str] = set()
+        self._prefixes: dict[int, str] = {}
+
+    def tensors(self) -> list[Tensor]:
+        """Return all tracked parameters."""
+        return [tracked.tensor for tracked in self._by_id.values()]
+
+    def discover_module_parameters(self) -> None:
+        """Track the parameters that the trained modules have gained or replaced."""
+        models = list(self._forward.trained_models.values())
+        used = {id(layer) for model in models for layer in model.modules()}
+        for root in {id(root): root for root in map(self._forward.outermost_ancestor, models)}.values():
+            wrappers = _ddp_wrappers([root, *models])
+            slots = [slot for slot in _parameter_slots(root) if id(slot[1]) in used]
+            if id(root) not in self._prefixes:
+                collides = any(name in self._names and id(tensor) not in self._by_id for name, _, tensor in slots)
+                self._prefixes[id(root)] = f"model{len(self._prefixes) + 1}." if collides else ""
+            for name, layer, tensor in slots:
+                if id(tensor) in self._by_id:
+                    continue
+                if replaced := self._by_slot.get((id(layer), name)):
+                    self._by_id[id(tensor)] = self._by_id.pop(id(replaced.tensor))
+                    replaced.tensor = tensor
+                elif tracked := self._track(self._prefixes[id(root)] + name, tensor, layer, wrappers.get(id(tensor))):
+                    self._by_slot[id(layer), name] = tracked
+
+    def snapshot_weights(self, step: ScriptStep) -> None:
+        """Add the parameters that `step` does not have yet."""
+        for tracked in self._by_id.values():
+            tensor = tracked.tensor
+            if tracked.name in step.parameters or (weights := tracked.sketcher.summarize(tensor)) is None:
+                continue
+            state = self._tracker.state_of(tensor)
+            step.parameters[tracked.name] = ParameterSnapshot(
+                weights=weights,
+                written=state.writes != tracked.writes,
+                exchanged=tracked.exchanged or state.last_comm > tracked.last_comm,
+                affects_loss=tensor.requires_grad and _is_trained_leaf(tracked.layer, self._forward),
+                has_gradient=tensor.requires_grad and tensor.grad is not None,
+            )
+            tracked.writes, tracked.last_comm, tracked.exchanged = state.writes, state.last_comm, False
+
+    def snapshot_update(self, step: ScriptStep, param_groups: Iterable[Mapping[str, Any]], optimizer: str) -> None:
+        """Record the weights, gradients and settings with which an optimizer is about to step."""
+        groups = [(group["params"], {"optimizer": optimizer, **_numerical_settings(group)}) for group in param_groups]
+        for group_index, (tensors, _) in enumerate(groups):
+            for index, tensor in enumerate(tensors):
+                if id(tensor) not in self._by_id:
+                    self._track(f"param_groups[{group_index}][{index}]", tensor, None, None)
+        self.snapshot_weights(step)
+        for tensors, settings in groups:
+            for tracked in filter(None, (self._by_id.get(id(tensor)) for tensor in tensors)):
+                snapshot, gradient = step.parameters.get(tracked.name), tracked.tensor.grad
+                if snapshot is None or snapshot.settings is not None:
+                    continue
+                snapshot.settings, snapshot.gradient = settings, tracked.sketcher.summarize(gradient)
+                if gradient is not None:
+                    state = self._tracker.state_of(gradient)
+                    snapshot.stale_gradient = state.gradient_use == "stale"
+                    self._tracker.mark_trained(state.bits)
+                    state.gradient_use = "stale" if snapshot.stale_gradient else "consumed"
+
+    def finish_update(self, tensors: Iterable[Tensor], comm_count_before: int) -> None:
+        """Discount the communication that reached `tensors` through their gradients."""
+        for tracked in filter(None, (self._by_id.get(id(tensor)) for tensor in tensors)):
+            tracked.last_comm = self._tracker.state_of(tracked.tensor).last_comm
+            tracked.exchanged |= tracked.last_comm > comm_count_before
+
+    def describe_tensor(self, tensor: Tensor) -> str:
+        """Return the name of the parameter or gradient that shares the storage of `tensor`, or else its shape."""
+        state = self._tracker.state_of(tensor)
+        named = [(tracked.name, tracked.tensor) for tracked in self._by_id.values()]
+        for model in self._forward.trained_models.values():
+            named += [(name, parameter) for name, _, parameter in _parameter_slots(model)]
+        for name, parameter in named:
+            for suffix, candidate in (("", parameter), (".grad", parameter.grad)):
+                if candidate is not None and self._tracker.state_of(candidate) is state:
+                    return name + suffix
+        return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
+
+    def _track(
+        self, name: str, tensor: Tensor, layer: nn.Module | None, ddp: DistributedDataParallel | None
+    ) -> _TrackedParameter | None:
+        initial = local_array(tensor)
+        if initial is None:
+            return None
+        if name in self._names:
+            name = next(f"{name}#{number}" for number in count(2) if f"{name}#{number}" not in self._names)
+        self._names.add(name)
+        sketcher, state = TensorSketcher(initial), self._tracker.state_of(tensor)
+        state.bits, state.is_parameter = MODEL, True
+        record = ParameterRecord(
+            name=name,
+            shape=initial.shape,
+            layer_type="" if layer is None else type(layer).__name__,
+            checksum=sketcher.checksum,
+            constant=sketcher.constant,
+            replica_key=_declared_replica_key(tensor, ddp),
+            sharded=hasattr(tensor, "placements") or is_flattened_by_fsdp(tensor),
+            synced_by_ddp=ddp is not None and not has_comm_hook(ddp),
+            maybe_expert=id(layer) in self._forward.expert_layers,
+        )
+        self._writer.write(record)
+        self._by_id[id(tensor)] = _TrackedParameter(name, tensor, layer, sketcher, state.writes, state.last_comm)
+        return self._by_id[id(tensor)]
+
+
+def _is_trained_leaf(layer: nn.Module | None, forward: ForwardObserver) -> bool:
+    """Return whether the loss depends on a built-in layer. A custom module need not use all of its parameters."""
+    return id(layer) in forward.trained_layers and type(layer).__module__.startswith("torch.nn.modules.")
+
+
+def _parameter_slots(root: nn.Module) -> Iterator[tuple[str, nn.Module, Tensor]]:
+    """Yield each parameter's name without wrappers, its layer, and the parameter."""
+    for path, layer in root.named_modules():
+        parts = [part for part in path.split(".") if part and part not in _WRAPPER_ATTRIBUTES]
+        for name, tensor in nn.Module.named_parameters(layer, recurse=False):
+            yield ".".join([*parts, name]), layer, tensor
+
+
+def _ddp_wrappers(models: Iterable[nn.Module]) -> dict[int, DistributedDataParallel]:
+    """Map the id of each parameter to the DDP module that is responsible for it."""
+    return {
+        id(tensor): wrapper
+        for model in models
+        for wrapper in model.modules()
+        if isinstance(wrapper, DistributedDataParallel)
+        for name, tensor in wrapper.module.named_parameters()
+        if name not in wrapper.parameters_to_ignore
+    }
+
+
+def _declared_replica_key(tensor: Any, ddp: DistributedDataParallel | None) -> object:
+    if hasattr(tensor, "placements"):
+        mesh = tensor.device_mesh
+        axes = zip(tensor.placements, mesh.get_coordinate(), strict=True)
+        shard = tuple(None if placement.is_replicate() else index for placement, index in axes)
+        return tuple(mesh.mesh.flatten().tolist()), shard
+    return None if ddp is None else tuple(dist.get_process_group_ranks(ddp.process_group))
+
+
+def _numerical_settings(group: Mapping[str, Any]) -> dict[str, object]:
+    settings: dict[str, object] = {}
+    for key, value in group.items():
+        if isinstance(value, Tensor) and value.numel() == 1 and (array := local_array(value)) is not None:
+            value = float(array.item())
+        numbers = value if isinstance(value, tuple | list) else (value,)
+        # Integers other than 0 are bookkeeping, such as the index of a partition.
+        is_numerical = all(
+            isinstance(number, float | bool) or (type(number) is int and not number) for number in numbers
+        )
+        if key not in _NON_NUMERICAL_SETTINGS and is_numerical:
+            settings[key] = tuple(value) if isinstance(value, list) else value
+    return settings

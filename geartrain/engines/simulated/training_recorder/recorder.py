@@ -1,0 +1,216 @@
+"""Installs the observers in a rank's process and divides their records into training steps."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from geartrain.engines.simulated.training_recorder import comparable_runs
+from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
+from geartrain.engines.simulated.training_recorder.data_loaders import LoaderObserver
+from geartrain.engines.simulated.training_recorder.file_access import FileObserver
+from geartrain.engines.simulated.training_recorder.file_journal import FileJournal
+from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
+from geartrain.engines.simulated.training_recorder.operators import ProvenanceMode
+from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
+from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
+from geartrain.engines.simulated.training_recorder.records import (
+    PrintedText,
+    RankExit,
+    RecordWriter,
+    ScriptStep,
+    current_script_location,
+)
+from geartrain.engines.simulated.user_scripts.scheduler_client import SchedulerClient
+
+_MIN_STEPS_BEFORE_TIME_LIMIT = 3
+_NUM_KEPT_WRITES = 40
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordingOptions:
+    """The bounds of a recorded run, and its changes to the script.
+
+    Attributes:
+        max_steps: Stop after this many steps.
+        max_cpu_seconds: Stop once a rank has trained for this long.
+        shorten_epochs: End long passes over a data loader early.
+        batch_factor: Multiplies the batch size of data loaders.
+        split_invariant: Disable dropout and batch statistics.
+    """
+
+    max_steps: int
+    max_cpu_seconds: float = float("inf")
+    shorten_epochs: bool = False
+    batch_factor: int = 1
+    split_invariant: bool = False
+
+
+@contextmanager
+def record_training(
+    options: RecordingOptions, folder: Path, journal: FileJournal, client: SchedulerClient, stop: Callable[[], None]
+) -> Iterator[None]:
+    """Record the script that runs in this context into `folder`. Call `stop` to end the rank at a limit."""
+    os.environ["WANDB_MODE"] = "disabled"
+    torch.compiler.set_stance("force_eager")  # fused kernels would hide the data flow
+    if options.batch_factor > 1:
+        comparable_runs.scale_loader_batches(options.batch_factor)
+    if options.split_invariant:
+        comparable_runs.disable_dropout_and_batch_statistics()
+    recorder = TrainingRecorder(options, RecordWriter(folder, client.sim_thread.rank), client, stop)
+    try:
+        with recorder.install(journal):
+            yield
+    except BaseException:
+        recorder.finish("error")
+        raise
+    recorder.finish("finished")
+
+
+class TrainingRecorder:
+    """Writes a `ScriptStep` for each forward pass that leads to an update.
+
+    Optimizers that step without a forward pass in between share a record. A script without an optimizer is taken to
+    step when it writes a gradient into a parameter.
+    """
+
+    def __init__(
+        self, options: RecordingOptions, writer: RecordWriter, client: SchedulerClient, stop: Callable[[], None]
+    ) -> None:
+        self._options, self._writer, self._shared, self._stop = options, writer, client.shared, stop
+        self._tracker = tracker = ProvenanceTracker()
+        self._forward = ForwardObserver(tracker)
+        self._parameters = ParameterObserver(tracker, self._forward, writer)
+        self._comm = CommunicationObserver(client.sim_thread.rank, tracker, self._forward, self._parameters, writer)
+        self._loaders = LoaderObserver(tracker, writer, options.shorten_epochs)
+        self._output: deque[str] = deque(maxlen=_NUM_KEPT_WRITES)
+        self._updated_step: ScriptStep | None = None
+        self._step_updates: set[tuple[int, int]] = set()
+        self._has_optimizer = False
+        self._entered_optimizer: Optimizer | None = None
+        self._manually_updated: list[Tensor] = []
+        self._comm_count_at_update, self._deadline = 0, float("inf")
+
+    def install(self, journal: FileJournal) -> ProvenanceMode:
+        """Install all hooks, and return the dispatch mode under which the script must run."""
+        mode = ProvenanceMode(self._tracker, self._forward, self._comm, self._writer)
+        mode.on_gradient_applied, self._forward.on_forward = self._record_manual_update, self._start_forward
+        os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
+        self._forward.install()
+        self._loaders.install()
+        FileObserver(self._tracker, self._writer, journal).install()
+        self._shared.on_comm_launch = self._comm.record_launch
+        self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
+        self._shared.steps.after_update.append(lambda optimizer: self._finish_update(_params(optimizer.param_groups)))
+        register_optimizer_step_pre_hook(self._before_optimizer_step)
+        for stream in (sys.stdout, sys.stderr):
+            vars(stream)["write"] = self._capture_output
+        return mode
+
+    def finish(self, reason: Literal["finished", "step limit", "time limit", "error"]) -> None:
+        """Write the remaining records."""
+        self._finish_manual_update()
+        self._write_updated_step()
+        self._loaders.write_passes()
+        if reason != "error":
+            self._parameters.snapshot_weights(self._tracker.step)
+        self._writer.write(RankExit(reason, self._tracker.step, "".join(self._output), self._has_optimizer))
+
+    def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        """Record an outermost update, after its closure if it has one, since that computes the gradients."""
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+
+        def record_once() -> None:
+            if self._entered_optimizer is optimizer:
+                self._entered_optimizer = None
+                updates = {(id(optimizer), id(tensor)) for tensor in _params(optimizer.param_groups)}
+                if updates & self._step_updates:  # the forward pass went unseen, as in a CUDA graph
+                    self._start_forward()
+                self._step_updates |= updates
+                self._record_update(optimizer.param_groups, f"{type(optimizer).__module__}.{type(optimizer).__name__}")
+
+        def run_closure() -> Any:
+            loss = closure()
+            record_once()
+            return loss
+
+        if not callable(closure):
+            record_once()
+            return None
+        if len(args) > 1:
+            return (args[0], run_closure, *args[2:]), kwargs
+        return args, {**kwargs, "closure": run_closure}
+
+    def _record_update(self, param_groups: Sequence[Mapping[str, Any]], optimizer: str) -> None:
+        step = self._tracker.step
+        if self._updated_step is None:
+            self._updated_step, step.location = step, current_script_location()
+            self._parameters.discover_module_parameters()
+        self._comm_count_at_update = self._tracker.comm_count
+        self._parameters.snapshot_update(self._updated_step, param_groups, optimizer)
+
+    def _finish_update(self, tensors: list[Tensor]) -> None:
+        self._parameters.finish_update(tensors, self._comm_count_at_update)
+        if self._updated_step is self._tracker.step:
+            self._tracker.start_next_step()
+
+    def _record_manual_update(self, target: Tensor) -> None:
+        if self._shared.steps.optimizers or self._forward.depth:
+            return
+        if not self._manually_updated:
+            self._parameters.discover_module_parameters()
+        state = self._tracker.state_of(target)
+        tensors = [target] if target.requires_grad and target.is_leaf else self._parameters.tensors()
+        tensors = [tensor for tensor in tensors if self._tracker.state_of(tensor) is state]
+        if tensors:
+            self._manually_updated += tensors
+            self._record_update([{"params": tensors}], "manual")
+
+    def _finish_manual_update(self) -> None:
+        if self._manually_updated:
+            self._finish_update(self._manually_updated)
+            self._manually_updated = []
+
+    def _start_forward(self) -> None:
+        """Close the previous step. Stopping here, and not in the optimizer, lets the script first exchange weights."""
+        self._finish_manual_update()
+        self._has_optimizer = self._has_optimizer or bool(self._shared.steps.optimizers)
+        if self._updated_step is self._tracker.step:  # an optimizer such as L-BFGS is calling its closure again
+            return
+        self._write_updated_step()
+        completed, cpu_seconds = self._tracker.step.index, sum(os.times()[:2])
+        self._deadline = min(self._deadline, cpu_seconds + self._options.max_cpu_seconds)
+        at_step_limit = completed >= self._options.max_steps
+        # A script that never steps must end too.
+        has_progress = completed >= _MIN_STEPS_BEFORE_TIME_LIMIT or len(self._tracker.step.inputs) > 256
+        if (at_step_limit and torch.is_grad_enabled()) or (has_progress and cpu_seconds > self._deadline):
+            self.finish("step limit" if at_step_limit else "time limit")
+            self._stop()
+
+    def _write_updated_step(self) -> None:
+        if self._updated_step is not None:
+            self._writer.write(self._updated_step)
+            self._updated_step, self._step_updates = None, set()
+
+    def _capture_output(self, text: str) -> int:
+        if not isinstance(text, str):  # Click writes bytes to find out whether a stream is binary
+            raise TypeError(f"write() argument must be str, not {type(text).__name__}")
+        self._output.append(text)
+        step = self._tracker.step
+        if step.eval_scalars and "." in text:
+            step.printed.append(PrintedText(text, current_script_location()))
+        return len(text)
+
+
+def _params(param_groups: Sequence[Mapping[str, Any]]) -> list[Tensor]:
+    return [tensor for group in param_groups for tensor in group["params"]]

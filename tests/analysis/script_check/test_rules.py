@@ -1,0 +1,77 @@
+"""Each bug is reported under its rule, and the same scripts without a bug raise no alarm."""
+
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]
+SCRIPT = Path(__file__).with_name("training_scripts.py")
+
+BUGS = {
+    "buffer-in-flight": ["manual_all_reduce async_not_waited", "tied_pipeline send_buffer_reused"],
+    "out-of-step": ["local_decisions step_skipped_locally"],
+    "optimizer-settings": ["ddp scheduler_on_rank_0", "local_decisions plateau_per_rank"],
+    "replicas-differ": [
+        "ddp wrapper_bypassed",
+        "manual_all_reduce start_not_broadcast",
+        "ddp unfrozen_late",
+        "ddp layer_added_late",
+        "ddp resume_on_rank_0",
+        "ddp optimizer_state_on_rank_0",
+        "manual_all_reduce wrong_group",
+        "accumulation no_sync_never_left",
+        "local_decisions loss_scale_per_rank",
+        "manual_zero shard_not_broadcast",
+        "manual_tensor_parallel norm_not_synchronized",
+        "manual_tensor_parallel different_dropout",
+        "tied_pipeline tied_weights_not_reduced",
+        "mixture_of_experts router_not_reduced",
+        "rare_averaging never_averaged",
+    ],
+    "not-updated": [
+        "fsdp2 optimizer_before_shard",
+        "ddp layer_not_in_optimizer",
+        "ddp zeroed_before_step",
+        "ddp no_step",
+        "fine_tuning detached",
+    ],
+    "stale-gradient": ["ddp no_zero_grad", "fsdp2 no_zero_grad"],
+    "non-finite": ["ddp overflow"],
+    "duplicate-data": [
+        "sampler no_sampler",
+        "manual_shuffle seed_per_rank",
+        "sampler seed_per_rank",
+        "fsdp2 no_sampler",
+        "sampling_with_replacement same_seed",
+        "iterable_dataset not_sharded_by_rank",
+        "iterable_dataset not_sharded_by_worker",
+        "augmentation same_seed_in_workers",
+    ],
+    "missing-data": ["sampler sharded_twice"],
+    "inputs-differ": ["manual_tensor_parallel different_data", "dtensor_parallel different_data"],
+    "no-reshuffle": ["sampler no_set_epoch", "manual_shuffle same_seed_each_epoch", "long_epochs no_set_epoch"],
+    "file-race": ["ddp one_checkpoint_file", "ddp no_barrier"],
+    "gradient-mismatch": [
+        "manual_all_reduce sum_not_mean",
+        "fsdp2 clip_local_shards",
+        "fsdp1 clip_local_shards",
+        "manual_all_reduce clip_before_all_reduce",
+        "without_optimizer sum_not_mean",
+        "accumulation not_scaled",
+        "fixed_local_batch mean_of_means",
+        "contrastive gather_without_gradient",
+        "half_precision divided_twice",
+    ],
+    "update-mismatch": ["local_sgd sum_not_mean"],
+    "wrong-metric": ["ddp metric_not_reduced", "ddp sum_not_mean"],
+}
+MATCH_ONE_RANK = [
+    "ddp", "manual_all_reduce", "fsdp2", "manual_tensor_parallel", "fixed_local_batch", "local_decisions", "sampler",
+    "half_precision", "uneven_inputs", "without_optimizer", "accumulation", "contrastive", "long_epochs",
+    "manual_shuffle", "fsdp1", "zero", "manual_zero", "dtensor_parallel", "powersgd", "gan", "fine_tuning",
+    "summed_gradients", "synthetic_data",
+]  # fmt: skip
+DIFFER_ON_PURPOSE = [
+    "local_sgd", "pipeline", "mixture_of_experts", "sampling_with_replacement", "diloco", "gossip", "rare_averaging",
+    "tied_pipeline", "iterable_dataset", "augmentation",
+]  # fmt: skip
