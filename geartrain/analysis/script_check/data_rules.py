@@ -21,6 +21,7 @@ from geartrain.perf.trace.findings import Finding
 
 _MIN_SHARED_SAMPLES = 10
 """Two ranks that sample with replacement share this many before either repeats one with probability 2**-10."""
+_MIN_OVERLAPPING_STEPS = 6
 _MAX_COVERAGE = 0.55
 """Sharding twice leaves at most half of the data, plus padding. Dropping the last batch leaves more."""
 _MIN_SHUFFLED_INDICES = 8
@@ -43,13 +44,14 @@ def check_disjoint_data(run: RecordedRun) -> Iterator[RuleOutcome]:
         steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
         repeated, shared = [b for a, b in steps if _repeats_work(a, b)], _find_shared_samples(steps)
         finding = partial(_input_finding, ranks=(first.rank, second.rank))
+        always_shared = len({step.index for step in shared}) == len(steps) >= _MIN_OVERLAPPING_STEPS
         if 2 * len(repeated) > len(steps):
             yield finding(repeated[0])(
                 rule="duplicate-data",
                 message="Data-parallel ranks train on the same batches.",
                 fix="Use a DistributedSampler, shard an IterableDataset by rank, or seed random sampling by rank.",
             )
-        elif len(shared) >= _MIN_SHARED_SAMPLES + math.log2(len(pairs)):
+        elif always_shared or len(shared) >= _MIN_SHARED_SAMPLES + math.log2(len(pairs)):
             yield finding(shared[0])(
                 rule="duplicate-data",
                 message="The ranks' shards of the data overlap within one epoch.",
@@ -185,17 +187,26 @@ def check_data_against_reference(run: RecordedRun, reference: RecordedRun) -> It
     """Yield findings for samples that only a one-rank run uses, and for tensor-parallel ranks with different inputs."""
     yield from _check_tensor_parallel_inputs(run, reference)
     readers = [rank for rank in run.ranks if rank.steps and rank.steps[0].train_inputs]
-    used, expected = ({sample for i in range(r.num_steps) for sample in r.global_batch(i)} for r in (run, reference))
-    if not run.complete:
-        yield UncheckedRules(("missing-data",), "the run did not cover all of training")
-    elif not readers or not (used <= expected or expected <= used):
-        yield UncheckedRules(("missing-data",), "one rank draws other samples")
-    elif len(used) <= _MAX_COVERAGE * len(expected):
+    count_samples = _count_trained_samples if run.complete else _count_samples_per_epoch
+    used, expected = count_samples(run), count_samples(reference)
+    if not (readers and used and expected):
+        yield UncheckedRules(("missing-data",), "the length of an epoch is unknown")
+    elif used <= _MAX_COVERAGE * expected:
         yield _input_finding(readers[0].steps[0], tuple(rank.rank for rank in readers))(
             rule="missing-data",
-            message=f"Together, the ranks train on {len(used)} of the {len(expected)} samples that one rank uses.",
+            message=f"Together, the ranks train on only {used / expected:.0%} as many samples as one rank does.",
             fix="Shard the data exactly once, by the rank and size of the data-parallel group.",
         )
+
+
+def _count_trained_samples(run: RecordedRun) -> int:
+    return sum(len(batch.samples) for rank in run.ranks for step in rank.steps_and_tail for batch in step.train_inputs)
+
+
+def _count_samples_per_epoch(run: RecordedRun) -> int:
+    """Return the total length of the ranks' first training loaders, or 0 if one is unknown."""
+    counts = [sum((p.length or 0) * p.batch_size for p in _training_passes(rank)[:1]) for rank in run.ranks]
+    return sum(counts) if all(counts) else 0
 
 
 def _check_tensor_parallel_inputs(run: RecordedRun, reference: RecordedRun) -> Iterator[Finding]:

@@ -10,7 +10,12 @@ from dataclasses import dataclass
 from functools import reduce
 
 from geartrain.analysis.script_check.recorded_run import RecordedRun
-from geartrain.analysis.script_check.replica_groups import LocalParameter, ParameterLayout, ReplicaSet
+from geartrain.analysis.script_check.replica_groups import (
+    LocalParameter,
+    ParameterLayout,
+    ReplicaSet,
+    have_equal_gradients,
+)
 from geartrain.engines.simulated.training_recorder.records import ParameterSnapshot
 from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSummary
 from geartrain.perf.trace.findings import Finding
@@ -74,17 +79,20 @@ class OneRankComparison:
             if finding := self._compare_step(step, same_settings):
                 return self._excuse_difference(step) or ReferenceVerdict(step, finding)
             if not same_settings and self._update_error(step) > self._tolerance:
+                if finding := self._find_faster_schedule(step):
+                    return ReferenceVerdict(step, finding)
                 obstacle = "the gradients match, but one rank uses other optimizer settings"
                 return ReferenceVerdict(step, obstacle=obstacle)
         return ReferenceVerdict(num_steps)
 
     def _find_obstacle(self, step: int) -> str:
         batch = self._run.global_batch(step)
-        if not batch:
+        if not batch and not step:  # later steps may reuse a forward pass, as a GAN's generator step does
             return "no batch was seen entering a model"
         if batch != self._reference.global_batch(step) or self._has_padding(step):
             return "one rank gets another global batch"
-        if any(_replicas_differ(replicas, step + 1) for match in self._matches for replicas in match.shards):
+        next_step = min(step + 1, self._run.num_aligned_steps - 1)
+        if any(_replicas_differ(replicas, next_step) for match in self._matches for replicas in match.shards):
             return "the replicas take different steps"
         drift = _relative_error(self._weight_changes(0, step))
         if drift > _MAX_DRIFT * self._tolerance and _relative_error(self._summaries(step, _weights)) > 1e-6:
@@ -136,6 +144,8 @@ class OneRankComparison:
         steps, expected = self._run.steps_at(step), self._reference.steps_at(step)[0]
         if any(s.compressed for s in steps):
             return ReferenceVerdict(step, obstacle="the gradients are compressed")
+        if any(_averages_local_steps(replicas, step) for match in self._matches for replicas in match.shards):
+            return ReferenceVerdict(step, obstacle="the replicas take different steps")
         if any(s.batch_statistics for s in steps):
             obstacle = "the loss depends on statistics of each rank's batch"
         elif any(s.random_draws != expected.random_draws for s in steps):
@@ -176,6 +186,23 @@ class OneRankComparison:
             tensors=tuple(
                 pair[0] for pair in self._weight_changes(step, step + 1) if _relative_error([pair]) > error / 2
             ),
+            location=self._run.steps_at(step)[0].location,
+        )
+
+    def _find_faster_schedule(self, step: int) -> Finding | None:
+        """Report a learning rate that starts like one rank's and then falls below it, which no scaling rule does."""
+        initial, expected_initial, actual, expected = (
+            _largest_learning_rate(run, index) for index in (0, step) for run in (self._run, self._reference)
+        )
+        if self._reference.options.batch_factor > 1 or not 0 < initial == expected_initial or actual >= expected:
+            return None
+        return Finding(
+            rule="update-mismatch",
+            message=f"The learning rate is {actual:g}, but {expected:g} on one rank with the same global batches.",
+            fix="Step the scheduler once per optimizer step, and compute its length from the global batch size.",
+            ranks=tuple(range(len(self._run.ranks))),
+            step=step,
+            tensors=("lr",),
             location=self._run.steps_at(step)[0].location,
         )
 
@@ -231,8 +258,20 @@ def _relative_error(pairs: SummaryPairs, floor: float = 0.0) -> float:
 
 
 def _replicas_differ(replicas: ReplicaSet, step: int) -> bool:
-    weights = [p.snapshots[step].weights for p in replicas if step in p.snapshots and step < len(p.owner.steps)]
+    weights = [p.snapshots[step].weights for p in replicas if step in p.snapshots]
     return any(other.distance(weights[0]) > 1e-6 * other.magnitude for other in weights[1:])
+
+
+def _averages_local_steps(replicas: ReplicaSet, step: int) -> bool:
+    """Return whether all replicas step with their own gradients and then receive each other's weights."""
+    if len(replicas) < 2 or have_equal_gradients(replicas[0], replicas[-1], step):
+        return False
+    return all(step + 1 in p.snapshots and p.snapshots[step + 1].exchanged for p in replicas)
+
+
+def _largest_learning_rate(run: RecordedRun, step: int) -> float:
+    rates = [(state.settings or {}).get("lr") for s in run.steps_at(step) for state in s.parameters.values()]
+    return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
 
 def _summarize_match(

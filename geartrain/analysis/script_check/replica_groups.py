@@ -64,6 +64,8 @@ class ParameterLayout:
             name in self._full and group[0].record.shape != self._full[name].shape
             for (_, name), group in self.namesakes.items()
         )
+        self._holds_full_model = not self._has_shards and run.ranks[0].parameters.keys() == self._full.keys()
+        self._uses_ddp = any(record.synced_by_ddp for record in run.ranks[0].parameters.values())
         self.replica_sets = {key: self._partition(group) for key, group in self.namesakes.items()}
 
     def replica_pairs(self) -> Iterator[tuple[LocalParameter, LocalParameter]]:
@@ -105,8 +107,8 @@ class ParameterLayout:
         full = self._full.get(a.name)
         is_unsharded = full is not None and full.shape == a.shape and not a.sharded
         if not self._splits_layers:
-            return same_random_start or (is_unsharded and bool(a.layer_type))
-        if is_unsharded and self._has_shards:
+            return same_random_start or (is_unsharded and (bool(a.layer_type) or self._holds_full_model))
+        if is_unsharded and (self._has_shards or (self._uses_ddp and same_start and first.numel == 1)):
             return True
         # If all ranks use one seed, even distinct shards and experts start equal.
         routes_tokens = any(exchange.kind == "all_to_all" for exchange in self._run.exchanges)

@@ -26,6 +26,7 @@ BUGS = {
         "manual_tensor_parallel different_dropout",
         "tied_pipeline tied_weights_not_reduced",
         "mixture_of_experts router_not_reduced",
+        "learned_temperature outside_ddp",
         "rare_averaging never_averaged",
     ],
     "not-updated": [
@@ -47,7 +48,7 @@ BUGS = {
         "iterable_dataset not_sharded_by_worker",
         "augmentation same_seed_in_workers",
     ],
-    "missing-data": ["sampler sharded_twice"],
+    "missing-data": ["sampler sharded_twice", "long_epochs sharded_twice"],
     "inputs-differ": ["manual_tensor_parallel different_data", "dtensor_parallel different_data"],
     "no-reshuffle": ["sampler no_set_epoch", "manual_shuffle same_seed_each_epoch", "long_epochs no_set_epoch"],
     "file-race": ["ddp one_checkpoint_file", "ddp no_barrier"],
@@ -62,16 +63,58 @@ BUGS = {
         "contrastive gather_without_gradient",
         "half_precision divided_twice",
     ],
-    "update-mismatch": ["local_sgd sum_not_mean"],
+    "update-mismatch": ["local_sgd sum_not_mean", "ddp scheduler_stepped_per_rank"],
     "wrong-metric": ["ddp metric_not_reduced", "ddp sum_not_mean"],
 }
 MATCH_ONE_RANK = [
     "ddp", "manual_all_reduce", "fsdp2", "manual_tensor_parallel", "fixed_local_batch", "local_decisions", "sampler",
     "half_precision", "uneven_inputs", "without_optimizer", "accumulation", "contrastive", "long_epochs",
     "manual_shuffle", "fsdp1", "zero", "manual_zero", "dtensor_parallel", "powersgd", "gan", "fine_tuning",
-    "summed_gradients", "synthetic_data",
+    "summed_gradients", "synthetic_data", "learned_temperature", "transformer",
 ]  # fmt: skip
-DIFFER_ON_PURPOSE = [
+NOT_COMPARABLE = [
     "local_sgd", "pipeline", "mixture_of_experts", "sampling_with_replacement", "diloco", "gossip", "rare_averaging",
-    "tied_pipeline", "iterable_dataset", "augmentation",
+    "tied_pipeline", "iterable_dataset", "augmentation", "update_on_rank_0",
 ]  # fmt: skip
+IN_CI = {
+    *(cases[0] for cases in BUGS.values()),
+    *("manual_all_reduce start_not_broadcast", "fsdp2 clip_local_shards", "fsdp2 clip_local_shards --cuda"),
+    *(*MATCH_ONE_RANK[:9], *NOT_COMPARABLE[:3], "ddp --cuda"),
+}
+RULE_OF_BUG = {case: rule for rule, cases in BUGS.items() for case in cases}
+
+
+def on_both_devices(cases):
+    commands = [case + flag for case in cases for flag in ("", " --cuda")]
+    return [pytest.param(text, marks=pytest.mark.matrix if text in IN_CI else pytest.mark.slow) for text in commands]
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("command", on_both_devices(RULE_OF_BUG))
+def test_bug_is_reported_under_its_rule(command):
+    report = gt.check_script(SCRIPT, command.split())
+    findings = [finding for finding in report.findings if finding.rule == RULE_OF_BUG[command.removesuffix(" --cuda")]]
+    assert report.status == "findings" and findings, report
+    assert findings[0].ranks and findings[0].location[0] == str(SCRIPT)
+
+
+@pytest.mark.parametrize("command", on_both_devices([*MATCH_ONE_RANK, *NOT_COMPARABLE]))
+def test_correct_script_passes(command):
+    report = gt.check_script(SCRIPT, command.split())
+    assert report, report
+    if command.split()[0] in MATCH_ONE_RANK:
+        assert report.notes[0].startswith("Training matches one rank")
+    else:
+        assert any("gradient-mismatch" in item.rules for item in report.unchecked)
+
+
+@pytest.mark.slow
+def test_replica_groups_are_found_among_four_ranks():
+    hybrid_sharding = gt.check_script(SCRIPT, ["fsdp2"], workers=4)
+    assert hybrid_sharding and not any("replicas-differ" in item.rules for item in hybrid_sharding.unchecked)
+    (finding,) = gt.check_script(SCRIPT, ["manual_all_reduce", "wrong_group"], workers=4).findings
+    assert (finding.rule, finding.ranks, finding.step) == ("replicas-differ", (0, 2, 3), 0)

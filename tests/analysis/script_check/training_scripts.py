@@ -78,7 +78,7 @@ def ddp():
         optimizer.state[net[0].bias]["momentum_buffer"] = torch.ones(8, device=device)
     for _ in train_steps(net if bug == "wrapper_bypassed" else model, optimizer):
         if rank == 0 or bug != "scheduler_on_rank_0":
-            optimizer.param_groups[0]["lr"] *= 0.9
+            optimizer.param_groups[0]["lr"] *= 0.9 ** (world if bug == "scheduler_stepped_per_rank" else 1)
         if bug == "zeroed_before_step":
             optimizer.zero_grad()
     with torch.no_grad():
@@ -403,6 +403,33 @@ def fine_tuning():
             for average, parameter in zip(ema.parameters(), net.parameters(), strict=True):
                 average.data.lerp_(parameter.data, 0.1)
             print(f"validation {F.mse_loss(ema(X[0].to(device)), Y[0].to(device)):.4f}")
+
+
+def learned_temperature():
+    model, temperature = DDP(make_mlp()), nn.Parameter(torch.ones((), device=device))
+    for _ in train_steps(lambda x: model(x) * temperature, torch.optim.SGD([*model.parameters(), temperature], 0.1)):
+        average_tensors([] if bug else [temperature.grad])
+
+
+def update_on_rank_0():
+    model = DDP(make_mlp())
+    optimizer = make_sgd(model)
+    for x, y in batches:
+        optimizer.zero_grad()
+        F.mse_loss(model(x), y).backward()
+        if rank == 0:
+            optimizer.step()
+        for parameter in model.parameters():
+            dist.broadcast(parameter.data, 0)
+
+
+def transformer():
+    layer = nn.TransformerEncoderLayer(32, 4, 64, batch_first=True)
+    net = nn.Sequential(nn.Embedding(64, 32), nn.TransformerEncoder(layer, 2), nn.Linear(32, 64)).to(device)
+    net[2].weight = net[0].weight
+    data = [(tokens[rank::world, :-1], tokens[rank::world, 1:]) for tokens in torch.randint(64, (10, 8, 17))]
+    optimizer = torch.optim.AdamW(net.parameters(), 3e-3)
+    train_model(DDP(net), optimizer, data, lambda logits, y: F.cross_entropy(logits.flatten(0, 1), y.flatten()))
 
 
 def summed_gradients():

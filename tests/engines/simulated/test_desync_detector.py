@@ -26,8 +26,8 @@ if rank == 1:
     model(torch.ones(2, 4)).sum().backward()
 """)
     (finding,) = record.findings
-    assert "ranks were in different steps when they met in all_reduce" in finding
-    assert "rank 0  step = 3" in finding and "rank 1  step = 4" in finding and "skipped a backward" in finding
+    assert (finding.rule, finding.ranks, finding.step) == ("out-of-step", (0, 1), 3)
+    assert "rank 0 at step = 3; rank 1 at step = 4" in finding.message and "backward()" in finding.source_line
 
 
 def test_extra_optimizer_step_is_reported_with_later_failure(simulate):
@@ -44,7 +44,7 @@ if rank == 0:
 """)
 
 
-def test_constant_rank_differences_are_not_reported(simulate):
+def test_intended_rank_differences_are_not_reported(simulate):
     record = simulate(f"""{PREAMBLE}
 share = 10 * rank
 for step in range(4):
@@ -55,6 +55,24 @@ for step in range(4):
         dist.broadcast(torch.zeros(2), src=0)
     model(torch.ones(2, 4)).sum().backward()
     optimizer.step()
+hits = 0
+for step in range(5):  # a counter of data, which happens to agree at first
+    hits += 4 if step < 3 else 4 + rank
+    model(torch.ones(2, 4)).sum().backward()
+for step in range(3):  # a dummy backward pass for an empty batch
+    if step == 0 or (step, rank) == (2, 1):
+        (0 * model(torch.ones(2, 4))).sum().backward()
+    else:
+        model(torch.ones(2, 4)).sum().backward()
+for step in range(3):  # one rank updates the weights for all
+    model(torch.ones(2, 4)).sum().backward()
+    if rank == 0:
+        optimizer.step()
+    dist.broadcast(model.module.weight.data, src=0)
+for step in range(3):  # faster ranks take more local steps
+    for _ in range(1 + rank):
+        optimizer.step()
+    dist.all_reduce(model.module.weight.data)
 """)
     assert record.findings == []
 
@@ -74,7 +92,7 @@ def test_collectives_from_mismatched_lines_are_reported():
     meet(2, 10, 11)
     meet(3, 11, 10)
     (finding,) = alignment.findings()
-    assert "different calls of the program when they met in all_reduce #2" in finding and finding.endswith("2 times")
+    assert "all_reduce #2: rank 0 at train.py:10; rank 1 at train.py:11" in finding.message
 
 
 def test_group_indices_are_not_treated_as_counters():

@@ -74,8 +74,9 @@ class LoaderObserver:
         self._unwritten.append(self._current[iterator])
 
     def _record_indices(self, iterator: Any, indices: Any) -> None:
-        recorded = self._current[iterator].indices
-        for index in indices if isinstance(indices, list) else [indices]:
+        loader_pass, batch = self._current[iterator], indices if isinstance(indices, list) else [indices]
+        recorded, loader_pass.batch_size = loader_pass.indices, loader_pass.batch_size or len(batch)
+        for index in batch:
             if len(recorded) < _NUM_RECORDED and isinstance(index, int | np.integer):
                 recorded.append(int(index))
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload, in_backward
+from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload, current_graph_task_id
 from geartrain.common.torch_compat.introspection import (
     OperatorSignature,
     has_plain_storage,
@@ -106,7 +106,7 @@ class ProvenanceMode(DispatchMode):
         self, op: OperatorSignature, tensors: list[Tensor], states: list[StorageState], written: list[Tensor]
     ) -> tuple[int, int]:
         """Check the operator's accesses, and return the dependencies and latest communication of its inputs."""
-        tracker, backward = self._tracker, in_backward()
+        tracker, backward = self._tracker, _is_backward_running()
         if op.name.endswith("_like") or op.name.startswith("new_"):
             # These read only a shape. But `ones_like(loss)` starts a backward pass, which depends on the loss.
             return (states[0].bits if op.name == "ones_like" else 0), 0
@@ -176,9 +176,14 @@ class ProvenanceMode(DispatchMode):
             state.bits |= bits
             state.last_comm, state.writes = max(state.last_comm, last_comm), state.writes + 1
             if state.gradient_use == "consumed":
-                state.gradient_use = "stale" if op.name == "add_" and in_backward() else ""
+                state.gradient_use = "stale" if op.name == "add_" and _is_backward_running() else ""
             elif state.gradient_use and overwrites and not bits & GRADIENT:
                 state.gradient_use = ""
+
+
+def _is_backward_running() -> bool:
+    """Return whether backward is running, including its final callbacks, in which FSDP accumulates gradients."""
+    return current_graph_task_id() != -1
 
 
 def _flatten_tensors(values: Iterable[Any]) -> list[Tensor]:

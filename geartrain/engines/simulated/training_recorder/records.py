@@ -157,6 +157,7 @@ class LoaderPass:
     first_step: int
     last_step: int
     sampler_seed: int | None
+    batch_size: int = 0
     num_batches: int = 0
     indices: list[int] = field(default_factory=list)
     batch_hashes: list[int] = field(default_factory=list)

@@ -1,0 +1,93 @@
+"""Tests the exit codes, JSON, suppression and side effects of `geartrain check SCRIPT`."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from geartrain.cli import main
+
+pytestmark = pytest.mark.multi
+
+TRAINING = """
+import itertools, os, shutil, sys
+import torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank, world = dist.get_rank(), dist.get_world_size()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+def train(module, steps):
+    for _ in steps:
+        optimizer.zero_grad()
+        module(torch.randn(8, 4)[rank::world]).square().mean().backward()
+        optimizer.step()
+"""
+
+
+@pytest.fixture
+def check_text(tmp_path, monkeypatch, capfd):
+    """Check `text` as train.py, and return the exit code and the JSON report."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(text, *arguments):
+        Path("train.py").write_text(text)
+        return main(["check", "--json", *arguments]), json.loads(capfd.readouterr().out)
+
+    return run
+
+
+def test_endless_module_is_bounded_and_findings_are_suppressed_by_tensor_or_comment(check_text):
+    text = f"""{TRAINING}
+assert sys.argv[1:] == ["--ranks", "7"]
+open("shared.txt", "w").close()  # geartrain: ignore[file-race]
+train(model.module, itertools.count())
+"""
+    code, report = check_text(text, "--steps", "3", "--ignore", "replicas-differ:b*", "-m", "train", "--ranks", "7")
+    assert (code, report["status"], report["steps"]) == (1, "findings", 3)
+    (finding,) = report["findings"]
+    assert [finding[key] for key in ("ranks", "step", "tensors", "line")] == [[0, 1], 0, ["weight"], 12]
+    assert [finding["tensors"] for finding in report["suppressed"]] == [["bias"], ["shared.txt"]]
+
+
+def test_each_run_sees_the_original_files_and_leaves_them_unchanged(check_text, tmp_path):
+    original = {name: name for name in ("model.pt", "log.txt", "moved.txt", "old/nested/state")}
+    (tmp_path / "old/nested").mkdir(parents=True)
+    for name in original:
+        (tmp_path / name).write_text(name)
+    text = f"""{TRAINING}
+if rank == 0:
+    assert open("model.pt").read() == "model.pt"
+    os.makedirs("new/run")
+    os.rename("moved.txt", "new/run/moved.txt")
+    open("old/nested/state", "w").close()
+    shutil.rmtree("old")
+    torch.save(model.state_dict(), "model.pt")
+with open("log.txt", "a") as log:
+    log.write("started")
+train(model, range(2))
+"""
+    code, report = check_text(text, "train.py")
+    assert (code, report["status"], report["notes"]) == (0, "passed", ["Training matches one rank for 2 steps."])
+    assert {name: Path(name).read_text() for name in original} == original and not Path("new").exists()
+
+
+def test_failed_run_reports_its_error_and_output(check_text):
+    code, report = check_text("open('out', 'a').close()\nprint('loading data')\n1 / 0", "train.py")
+    assert (code, report["status"], report["findings"]) == (1, "failed", [])
+    assert "ZeroDivisionError" in report["error"] and "loading data" in report["error"] and not Path("out").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--ignore", "no-shuffle", __file__], "'no-reshuffle'?"),
+        (["--ranks", "1", __file__], "--ranks"),
+        (["--task", "digits", __file__], "does not apply to a script"),
+        (["--ignore", "file-race"], "needs a script"),
+        (["missing.py"], "there is no script"),
+    ],
+)
+def test_invalid_request_exits_with_2(arguments, message, capsys):
+    assert main(["check", *arguments]) == 2
+    assert message in " ".join(capsys.readouterr().err.split())
