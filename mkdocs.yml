@@ -66,6 +66,7 @@ nav:
       - Debug:
           - simulate.md
           - how-to/full-size.md
+          - how-to/check-a-script.md
           - how-to/check.md
           - how-to/find-why-a-script-is-slow.md
           - how-to/emulate.md

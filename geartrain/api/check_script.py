@@ -7,7 +7,7 @@ from pathlib import Path
 
 from geartrain.analysis.compare.fault_impact import cluster_without_faults
 from geartrain.analysis.script_check.checker import ScriptChecker
-from geartrain.analysis.script_check.recorded_run import RecordedRun, UncheckedRules, record_script
+from geartrain.analysis.script_check.recorded_run import ScriptRecording, UncheckedRules, record_script
 from geartrain.analysis.script_check.script_report import ScriptCheckReport
 from geartrain.analysis.script_check.suppression import parse_ignored_rules, split_suppressed
 from geartrain.api import user_args
@@ -70,7 +70,7 @@ def check_script(
     ignored, main = parse_ignored_rules(ignore), MainModule(str(script), tuple(map(str, args)), module)
     resolved_cluster = cluster_without_faults(user_args.resolve_cluster(cluster))
 
-    def record_run(num_ranks: int, options: RecordingOptions) -> RecordedRun:
+    def record_run(num_ranks: int, options: RecordingOptions) -> ScriptRecording:
         description = f"{script} on {num_ranks} rank{'s' * (num_ranks > 1)}"
         with make_progress(progress, 1) as reporter:
             reporter.start(description)
@@ -93,7 +93,7 @@ def check_script(
     )
 
 
-def _describe_failure(run: RecordedRun) -> str | None:
+def _describe_failure(run: ScriptRecording) -> str | None:
     """Return the run's error with the failed rank's last output, which may be the script's usage message."""
     for rank in run.ranks:
         if run.error and rank.exit and rank.exit.reason == "error" and rank.exit.output:

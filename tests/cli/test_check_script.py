@@ -25,6 +25,14 @@ def train(module, steps):
 """
 
 
+def exit_code(*arguments):
+    try:
+        main(["check", *arguments])
+    except SystemExit as system_exit:
+        return system_exit.code
+    return 0
+
+
 @pytest.fixture
 def check_text(tmp_path, monkeypatch, capfd):
     """Check `text` as train.py, and return the exit code and the JSON report."""
@@ -32,7 +40,7 @@ def check_text(tmp_path, monkeypatch, capfd):
 
     def run(text, *arguments):
         Path("train.py").write_text(text)
-        return main(["check", "--json", *arguments]), json.loads(capfd.readouterr().out)
+        return exit_code("--json", *arguments), json.loads(capfd.readouterr().out)
 
     return run
 
@@ -89,5 +97,5 @@ def test_failed_run_reports_its_error_and_output(check_text):
     ],
 )
 def test_invalid_request_exits_with_2(arguments, message, capsys):
-    assert main(["check", *arguments]) == 2
+    assert exit_code(*arguments) == 2
     assert message in " ".join(capsys.readouterr().err.split())

@@ -37,6 +37,7 @@ FLAGS = {
         "--steps",
         "--strategies",
         "--task",
+        "-m",
     ],
     "clusters": ["--json"],
     "compare": [

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from geartrain.analysis.script_check import data_rules, output_rules, parameter_rules
 from geartrain.analysis.script_check.one_rank_comparison import OneRankComparison, ReferenceVerdict
-from geartrain.analysis.script_check.recorded_run import RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import ParameterLayout
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.training_recorder.data_loaders import SHORT_EPOCH_BATCHES
@@ -27,7 +27,7 @@ class ScriptChecker:
 
     Args:
         record_run: Runs the script on a number of ranks.
-        steps: Run exactly this many steps of the unchanged script, instead of applying `DEFAULT_BOUNDS`.
+        steps: Run up to this many steps of the unchanged script, instead of applying `DEFAULT_BOUNDS`.
 
     Attributes:
         run: The distributed run.
@@ -35,7 +35,7 @@ class ScriptChecker:
     """
 
     def __init__(
-        self, record_run: Callable[[int, RecordingOptions], RecordedRun], num_ranks: int, steps: int | None
+        self, record_run: Callable[[int, RecordingOptions], ScriptRecording], num_ranks: int, steps: int | None
     ) -> None:
         self._record_run, self._num_ranks, self._may_extend = record_run, num_ranks, steps is None
         self.notes: list[str] = []
@@ -71,10 +71,12 @@ class ScriptChecker:
         yield from output_rules.check_printed_metrics(self.run, reference, equal_steps)
         if self.run.shortened:
             self.notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; --steps N keeps them whole.")
-        if self.run.limit:
+        if self.run.limit == "CUDA graph":
+            self.notes.append("The script was stopped at its first CUDA graph; turn graphs off to check more of it.")
+        elif self.run.limit:
             self.notes.append(f"The script was stopped at the {self.run.limit}; --steps N checks more of it.")
 
-    def _record_reference(self, options: RecordingOptions) -> RecordedRun | None:
+    def _record_reference(self, options: RecordingOptions) -> ScriptRecording | None:
         try:
             reference = self._record_run(1, options)
         except ConfigurationError as rejection:
@@ -87,7 +89,7 @@ class ScriptChecker:
         self._reference_error = f"the script does not train on one rank{cause}"
         return None
 
-    def _check_replicas(self, reference: RecordedRun | None) -> list[RuleOutcome]:
+    def _check_replicas(self, reference: ScriptRecording | None) -> list[RuleOutcome]:
         """Check the replicas, in a longer run if that is needed to tell local SGD from a missing all-reduce."""
         layout = ParameterLayout(self.run, reference)
         outcomes = list(parameter_rules.check_replicas(self.run, layout))
@@ -97,7 +99,7 @@ class ScriptChecker:
             outcomes = list(parameter_rules.check_replicas(long_run, ParameterLayout(long_run, reference)))
         return [*outcomes, *parameter_rules.check_optimizer_settings(self.run, layout)]
 
-    def _remove_obstacles(self, verdict: ReferenceVerdict, reference: RecordedRun) -> tuple[ReferenceVerdict, str]:
+    def _remove_obstacles(self, verdict: ReferenceVerdict, reference: ScriptRecording) -> tuple[ReferenceVerdict, str]:
         """Compare again with the same global batch and without dropout, if needed. Also describe these changes."""
         options, changes = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS)), ""
         factor = round(len(self.run.global_batch(0)) / max(len(reference.global_batch(0)), 1))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import combinations
 
-from geartrain.analysis.script_check.recorded_run import RecordedRank, RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import find_pipeline_stages
 from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.engines.simulated.training_recorder.records import (
@@ -27,7 +27,7 @@ _MAX_COVERAGE = 0.55
 _MIN_SHUFFLED_INDICES = 8
 
 
-def check_disjoint_data(run: RecordedRun) -> Iterator[RuleOutcome]:
+def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield findings for ranks or loader workers that repeat each other's samples."""
     yield from _check_sampler_seeds(run)
     for rank in run.ranks:
@@ -93,13 +93,13 @@ def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[Scr
     return shared[:num_within_epoch]
 
 
-def _training_passes(rank: RecordedRank) -> list[LoaderPass]:
+def _training_passes(rank: RankRecording) -> list[LoaderPass]:
     """Return the loader passes that fed training. A validation iterator that spans many steps yields few batches."""
     passes = sorted(rank.records_of(LoaderPass), key=lambda loader_pass: loader_pass.first_step)
     return [p for p in passes if 0 < p.last_step - p.first_step <= 2 * p.num_batches]
 
 
-def _check_sampler_seeds(run: RecordedRun) -> Iterator[Finding]:
+def _check_sampler_seeds(run: ScriptRecording) -> Iterator[Finding]:
     firsts = [(rank.rank, p) for rank in run.ranks for p in _training_passes(rank)[:1] if p.sampler_seed is not None]
     for rank, loader_pass in firsts[1:]:
         if loader_pass.sampler_seed != firsts[0][1].sampler_seed:
@@ -114,7 +114,7 @@ def _check_sampler_seeds(run: RecordedRun) -> Iterator[Finding]:
             )
 
 
-def _check_loader_workers(rank: RecordedRank) -> Iterator[Finding]:
+def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
     finding = partial(Finding, rule="duplicate-data", ranks=(rank.rank,))
     for loader_pass in _training_passes(rank):
         hashes, workers = loader_pass.batch_hashes, loader_pass.num_workers
@@ -138,7 +138,7 @@ def _check_loader_workers(rank: RecordedRank) -> Iterator[Finding]:
             )
 
 
-def check_reshuffling(run: RecordedRun) -> Iterator[RuleOutcome]:
+def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield a finding for each rank that shuffles its data into the same order in every epoch."""
     saw_two_shuffles = False
     for rank in run.ranks:
@@ -158,7 +158,7 @@ def check_reshuffling(run: RecordedRun) -> Iterator[RuleOutcome]:
         yield UncheckedRules(("no-reshuffle",), "the run had no second shuffled epoch")
 
 
-def _loader_shuffles(rank: RecordedRank) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+def _loader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """For each dataset that is shuffled twice, yield whether the order repeats, and the second epoch's start."""
     by_dataset = defaultdict(list)
     for loader_pass in _training_passes(rank):
@@ -171,7 +171,7 @@ def _loader_shuffles(rank: RecordedRank) -> Iterator[tuple[bool, int, SourceLoca
             yield repeated, later[0].first_step, later[0].location
 
 
-def _manual_shuffles(rank: RecordedRank) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+def _manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """Yield the same as `_loader_shuffles` for each line that calls `torch.randperm`."""
     by_line = defaultdict(list)
     for permutation in rank.records_of(DrawnPermutation):
@@ -183,7 +183,7 @@ def _manual_shuffles(rank: RecordedRank) -> Iterator[tuple[bool, int, SourceLoca
             yield len(orders) == 1, drawn[1].step, location
 
 
-def check_data_against_reference(run: RecordedRun, reference: RecordedRun) -> Iterator[RuleOutcome]:
+def check_data_against_reference(run: ScriptRecording, reference: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield findings for samples that only a one-rank run uses, and for tensor-parallel ranks with different inputs."""
     yield from _check_tensor_parallel_inputs(run, reference)
     readers = [rank for rank in run.ranks if rank.steps and rank.steps[0].train_inputs]
@@ -199,17 +199,17 @@ def check_data_against_reference(run: RecordedRun, reference: RecordedRun) -> It
         )
 
 
-def _count_trained_samples(run: RecordedRun) -> int:
+def _count_trained_samples(run: ScriptRecording) -> int:
     return sum(len(batch.samples) for rank in run.ranks for step in rank.steps_and_tail for batch in step.train_inputs)
 
 
-def _count_samples_per_epoch(run: RecordedRun) -> int:
+def _count_samples_per_epoch(run: ScriptRecording) -> int:
     """Return the total length of the ranks' first training loaders, or 0 if one is unknown."""
     counts = [sum((p.length or 0) * p.batch_size for p in _training_passes(rank)[:1]) for rank in run.ranks]
     return sum(counts) if all(counts) else 0
 
 
-def _check_tensor_parallel_inputs(run: RecordedRun, reference: RecordedRun) -> Iterator[Finding]:
+def _check_tensor_parallel_inputs(run: ScriptRecording, reference: ScriptRecording) -> Iterator[Finding]:
     """Report ranks that add up per-sample activations of different samples."""
     full = reference.ranks[0]
     for rank in run.ranks:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import reduce
 
-from geartrain.analysis.script_check.recorded_run import RecordedRun
+from geartrain.analysis.script_check.recorded_run import ScriptRecording
 from geartrain.analysis.script_check.replica_groups import (
     LocalParameter,
     ParameterLayout,
@@ -59,7 +59,7 @@ class _ParameterMatch:
 class OneRankComparison:
     """Compares two runs step by step, for as long as their weights and global batches are the same."""
 
-    def __init__(self, run: RecordedRun, reference: RecordedRun) -> None:
+    def __init__(self, run: ScriptRecording, reference: ScriptRecording) -> None:
         self._run, self._reference = run, reference
         self._matches = _match_parameters(ParameterLayout(run, reference), reference)
         steps = [step for rank in (*run.ranks, *reference.ranks) for step in rank.steps]
@@ -269,7 +269,7 @@ def _averages_local_steps(replicas: ReplicaSet, step: int) -> bool:
     return all(step + 1 in p.snapshots and p.snapshots[step + 1].exchanged for p in replicas)
 
 
-def _largest_learning_rate(run: RecordedRun, step: int) -> float:
+def _largest_learning_rate(run: ScriptRecording, step: int) -> float:
     rates = [(state.settings or {}).get("lr") for s in run.steps_at(step) for state in s.parameters.values()]
     return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
@@ -288,7 +288,7 @@ def _summarize_match(
     return reduce(operator.add, summaries[1:]), summaries[0]
 
 
-def _match_parameters(layout: ParameterLayout, reference: RecordedRun) -> list[_ParameterMatch]:
+def _match_parameters(layout: ParameterLayout, reference: ScriptRecording) -> list[_ParameterMatch]:
     """Pair up the trained parameters by their initial values. Return [] unless both runs train the same model."""
     candidates: dict[int, list[list[ReplicaSet]]] = defaultdict(list)
     for partition in layout.replica_sets.values():

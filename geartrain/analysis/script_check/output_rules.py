@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
 
-from geartrain.analysis.script_check.recorded_run import RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.engines.simulated.training_recorder.records import FileAccess, PrintedText, ScriptStep
 from geartrain.perf.trace.findings import Finding, format_file_and_line, shorten_path
 
@@ -18,7 +18,7 @@ _METRIC_TOLERANCE = 0.02
 _MAX_CANDIDATES_PER_LINE = 4
 
 
-def check_file_races(run: RecordedRun) -> Iterator[Finding]:
+def check_file_races(run: ScriptRecording) -> Iterator[Finding]:
     """Yield a finding for each file that several ranks write, or that one reads while another may be writing it."""
     by_path: dict[str, list[tuple[int, FileAccess]]] = defaultdict(list)
     for rank in run.ranks:
@@ -49,7 +49,9 @@ def check_file_races(run: RecordedRun) -> Iterator[Finding]:
                 )
 
 
-def check_printed_metrics(run: RecordedRun, reference: RecordedRun | None, equal_steps: int) -> Iterator[RuleOutcome]:
+def check_printed_metrics(
+    run: ScriptRecording, reference: ScriptRecording | None, equal_steps: int
+) -> Iterator[RuleOutcome]:
     """Yield findings for evaluation results that cover one shard only, or that differ from a one-rank run's.
 
     The weights are known to match `reference` for `equal_steps` steps.

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from functools import partial
 
-from geartrain.analysis.script_check.recorded_run import RecordedRank, RecordedRun, RuleOutcome, UncheckedRules
+from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import LocalParameter, ParameterLayout, have_equal_gradients
 from geartrain.perf.trace.findings import Finding
 
@@ -25,7 +25,7 @@ NOT_SYNCHRONIZED_YET = UncheckedRules(
 )
 
 
-def check_replicas(run: RecordedRun, layout: ParameterLayout) -> Iterator[RuleOutcome]:
+def check_replicas(run: ScriptRecording, layout: ParameterLayout) -> Iterator[RuleOutcome]:
     """Yield a finding for each pair of replicas that diverges, unless it does so on purpose, as in local SGD."""
     pairs = list(layout.replica_pairs())
     if not pairs:
@@ -111,7 +111,7 @@ def _check_model_average(parameter: LocalParameter, num_ranks: int) -> Iterator[
             return
 
 
-def check_optimizer_settings(run: RecordedRun, layout: ParameterLayout) -> Iterator[Finding]:
+def check_optimizer_settings(run: ScriptRecording, layout: ParameterLayout) -> Iterator[Finding]:
     """Yield a finding for each parameter whose replicas or shards are stepped with different hyperparameters."""
     pairs = [(first, other) for first, *others in layout.namesakes.values() for other in others]
     replicas = set(layout.replica_pairs())
@@ -135,7 +135,7 @@ def check_optimizer_settings(run: RecordedRun, layout: ParameterLayout) -> Itera
                 break
 
 
-def check_updates(run: RecordedRun) -> Iterator[Finding]:
+def check_updates(run: ScriptRecording) -> Iterator[Finding]:
     """Yield findings for parameters that are never updated, get stale gradients or become non-finite."""
     updated = {name for rank in run.ranks for name in rank.parameters if rank.is_updated(name)}
     for rank in run.ranks:
@@ -155,7 +155,7 @@ def check_updates(run: RecordedRun) -> Iterator[Finding]:
             )
 
 
-def _check_values(rank: RecordedRank, name: str) -> Iterator[Finding]:
+def _check_values(rank: RankRecording, name: str) -> Iterator[Finding]:
     snapshots, finding = rank.snapshots(name), partial(Finding, ranks=(rank.rank,), tensors=(name,))
     if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
         yield finding(
@@ -176,7 +176,7 @@ def _check_values(rank: RecordedRank, name: str) -> Iterator[Finding]:
         )
 
 
-def _check_unchanged_parameter(rank: RecordedRank, name: str, others_updated: bool) -> Iterator[Finding]:
+def _check_unchanged_parameter(rank: RankRecording, name: str, others_updated: bool) -> Iterator[Finding]:
     snapshots = rank.snapshots(name)
     states = list(snapshots.values())
     if len(states) < 2:

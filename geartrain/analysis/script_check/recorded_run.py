@@ -41,7 +41,7 @@ class UncheckedRules:
 RuleOutcome = Finding | UncheckedRules
 
 
-class RecordedRank:
+class RankRecording:
     """The records of one rank. `exit` is None if another rank's end cut it off."""
 
     def __init__(self, rank: int, records: list[object]) -> None:
@@ -66,10 +66,10 @@ class RecordedRank:
 
 
 @dataclass(frozen=True)
-class RecordedRun:
+class ScriptRecording:
     """The records of all ranks, the simulator's own findings, and the error message if the script failed."""
 
-    ranks: list[RecordedRank]
+    ranks: list[RankRecording]
     options: RecordingOptions
     findings: list[Finding]
     error: str | None
@@ -88,7 +88,7 @@ class RecordedRun:
     @property
     def limit(self) -> str | None:
         """The limit that stopped the script, if any."""
-        return next((rank.exit.reason for rank in self.ranks if rank.exit and "limit" in rank.exit.reason), None)
+        return next((rank.exit.reason for rank in self.ranks if rank.exit and rank.exit.stopped), None)
 
     @cached_property
     def shortened(self) -> bool:
@@ -116,7 +116,7 @@ class RecordedRun:
 
 def record_script(
     main: MainModule, cluster: Cluster, seed: int, num_ranks: int, options: RecordingOptions
-) -> RecordedRun:
+) -> ScriptRecording:
     """Simulate a script with recording, and undo its changes to files. Termination raises `KeyboardInterrupt`."""
     error: str | None = None
     with (
@@ -133,10 +133,10 @@ def record_script(
             record, error = failure.record, f"{type(failure).__name__}: {failure}"
         except SignalReceived:
             raise KeyboardInterrupt from None
-        ranks = [RecordedRank(rank, read_records(Path(folder), rank)) for rank in range(num_ranks)]
+        ranks = [RankRecording(rank, read_records(Path(folder), rank)) for rank in range(num_ranks)]
     if error is None and isinstance(record, RunRecord) and record.interrupted:
         raise KeyboardInterrupt
-    reasons = {rank.exit.reason for rank in ranks if rank.exit}
-    if reasons & {"step limit", "time limit"} and "error" not in reasons:
+    exits = [rank.exit for rank in ranks if rank.exit]
+    if any(end.stopped for end in exits) and all(end.reason != "error" for end in exits):
         error = None  # the other ranks were left waiting for the one that stopped
-    return RecordedRun(ranks, options, record.findings if isinstance(record, RunRecord) else [], error)
+    return ScriptRecording(ranks, options, record.findings if isinstance(record, RunRecord) else [], error)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 
-from geartrain.analysis.script_check.recorded_run import RecordedRank, RecordedRun
+from geartrain.analysis.script_check.recorded_run import RankRecording, ScriptRecording
 from geartrain.engines.simulated.training_recorder.records import ParameterRecord, ParameterSnapshot
 
 
@@ -16,7 +16,7 @@ from geartrain.engines.simulated.training_recorder.records import ParameterRecor
 class LocalParameter:
     """One rank's copy or shard of a parameter, and the rank's pipeline stage."""
 
-    owner: RecordedRank
+    owner: RankRecording
     record: ParameterRecord
     stage: int
 
@@ -50,7 +50,7 @@ class ParameterLayout:
         replica_sets: A partition of each entry of `namesakes`.
     """
 
-    def __init__(self, run: RecordedRun, reference: RecordedRun | None) -> None:
+    def __init__(self, run: ScriptRecording, reference: ScriptRecording | None) -> None:
         self._run = run
         self._full = reference.ranks[0].parameters if reference else {}
         self.namesakes: dict[tuple[int, str], list[LocalParameter]] = defaultdict(list)
@@ -127,7 +127,7 @@ def have_equal_gradients(first: LocalParameter, second: LocalParameter, step: in
     return False
 
 
-def find_pipeline_stages(run: RecordedRun) -> list[int]:
+def find_pipeline_stages(run: ScriptRecording) -> list[int]:
     """Return for each rank the number of sends that activations need to reach it."""
     edges = {exchange.ranks for exchange in run.exchanges if exchange.kind == "send" and len(exchange.ranks) == 2}
     frontier = {rank.rank for rank in run.ranks} - {destination for _, destination in edges}

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+import geartrain as gt
+
 pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]
 SCRIPT = Path(__file__).with_name("training_scripts.py")
 

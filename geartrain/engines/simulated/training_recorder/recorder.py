@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
+from geartrain.engines.simulated.fake_cuda.graphs.capture import graph_state
 from geartrain.engines.simulated.training_recorder import comparable_runs
 from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
 from geartrain.engines.simulated.training_recorder.data_loaders import LoaderObserver
@@ -27,6 +28,7 @@ from geartrain.engines.simulated.training_recorder.provenance import ProvenanceT
 from geartrain.engines.simulated.training_recorder.records import (
     PrintedText,
     RankExit,
+    RankExitReason,
     RecordWriter,
     ScriptStep,
     current_script_location,
@@ -117,7 +119,7 @@ class TrainingRecorder:
             vars(stream)["write"] = self._capture_output
         return mode
 
-    def finish(self, reason: Literal["finished", "step limit", "time limit", "error"]) -> None:
+    def finish(self, reason: RankExitReason) -> None:
         """Write the remaining records."""
         self._finish_manual_update()
         self._write_updated_step()
@@ -128,13 +130,14 @@ class TrainingRecorder:
 
     def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Record an outermost update, after its closure if it has one, since that computes the gradients."""
+        self._stop_at_graph_capture()
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
 
         def record_once() -> None:
             if self._entered_optimizer is optimizer:
                 self._entered_optimizer = None
                 updates = {(id(optimizer), id(tensor)) for tensor in _params(optimizer.param_groups)}
-                if updates & self._step_updates:  # the forward pass went unseen, as in a CUDA graph
+                if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
                     self._start_forward()
                 self._step_updates |= updates
                 self._record_update(optimizer.param_groups, f"{type(optimizer).__module__}.{type(optimizer).__name__}")
@@ -183,6 +186,7 @@ class TrainingRecorder:
 
     def _start_forward(self) -> None:
         """Close the previous step. Stopping here, and not in the optimizer, lets the script first exchange weights."""
+        self._stop_at_graph_capture()
         self._finish_manual_update()
         self._has_optimizer = self._has_optimizer or bool(self._shared.steps.optimizers)
         if self._updated_step is self._tracker.step:  # an optimizer such as L-BFGS is calling its closure again
@@ -195,6 +199,13 @@ class TrainingRecorder:
         has_progress = completed >= _MIN_STEPS_BEFORE_TIME_LIMIT or len(self._tracker.step.inputs) > 256
         if (at_step_limit and torch.is_grad_enabled()) or (has_progress and cpu_seconds > self._deadline):
             self.finish("step limit" if at_step_limit else "time limit")
+            self._stop()
+
+    def _stop_at_graph_capture(self) -> None:
+        """End the run if a CUDA graph is being captured: a capture computes nothing, and replays bypass all hooks."""
+        if graph_state.capture is not None:
+            graph_state.capture = None
+            self.finish("CUDA graph")
             self._stop()
 
     def _write_updated_step(self) -> None:

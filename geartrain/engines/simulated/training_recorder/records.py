@@ -13,6 +13,8 @@ from typing import Literal
 from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_file, user_stack
 from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSummary
 
+RankExitReason = Literal["finished", "error", "step limit", "time limit", "CUDA graph"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class ParameterRecord:
@@ -199,10 +201,15 @@ class FileAccess:
 class RankExit:
     """The end of a rank, with its activity after the last optimizer step and its last lines of output."""
 
-    reason: Literal["finished", "step limit", "time limit", "error"]
+    reason: RankExitReason
     tail: ScriptStep
     output: str
     has_optimizer: bool
+
+    @property
+    def stopped(self) -> bool:
+        """Whether the recorder ended the script."""
+        return self.reason not in ("finished", "error")
 
 
 def current_script_location() -> SourceLocation | None:
