@@ -26,6 +26,7 @@ MIN_GAP_SECONDS = 200e-6
 _SAMPLE_INTERVAL = 1e-3  # the operating system rounds it up to its tick of 1 to 10 ms
 _LONG_SAMPLE_SECONDS = 15e-3  # longer than any tick, so one native call such as NumPy's has delayed the sample
 _MIN_SCRIPT_FRACTION = 0.25
+_MAX_OVERSAMPLING = 3
 _RESUME_OPCODE = dis.opmap["RESUME"]
 
 
@@ -49,7 +50,8 @@ class _GapSamples:
         """Return the fraction of the time that was the script's, or 0 if its samples could be chance hits."""
         seconds = sum(self.seconds_by_line.values())
         conclusive = self.script_samples >= 2 or min(seconds, self.gap_seconds) >= _LONG_SAMPLE_SECONDS
-        if not conclusive or seconds <= _MIN_SCRIPT_FRACTION * self.gap_seconds:
+        # A sample can itself lengthen a tiny gap beyond the minimum. It then stands for far more time than the gap had.
+        if not conclusive or not _MIN_SCRIPT_FRACTION < seconds / self.gap_seconds < _MAX_OVERSAMPLING:
             return 0.0
         return seconds / self.sampled_seconds
 
@@ -95,18 +97,21 @@ class PythonTimeMeter:
 
     def _take_sample(self, signal_number: int, frame: FrameType | None) -> None:
         previous, self._last_sample_time = self._last_sample_time, _user_cpu_seconds()
-        if not self.running or frame is None:
-            return
-        seconds = self._last_sample_time - previous
+        if self.running and frame is not None:
+            start = thread_time()
+            self._record_sample(frame, self._last_sample_time - previous)
+            self._gap_start += thread_time() - start
+
+    def _record_sample(self, frame: FrameType, seconds: float) -> None:
         samples = self._samples = self._samples or _GapSamples()
         samples.sampled_seconds += seconds
         is_deferred = frame.f_code.co_code[frame.f_lasti] == _RESUME_OPCODE
         if is_deferred:
-            frame = frame.f_back  # Python handles signals on entering a function, so the time was its caller's
+            frame = frame.f_back or frame  # Python handles signals on entering a function; the time was its caller's
         if runs_script_code(frame) and not compute_accounting.is_op_timing_paused():
             samples.script_samples += 1
             line = current_script_line()
-            if is_deferred and frame is not None and line == (frame.f_code.co_filename, frame.f_lineno):
+            if is_deferred and line == (frame.f_code.co_filename, frame.f_lineno):
                 line = frame.f_code.co_filename, _preceding_operator_line(frame.f_code, frame.f_lasti) or frame.f_lineno
             samples.seconds_by_line[line] += seconds
 
