@@ -15,7 +15,6 @@ from typing import Any
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from geartrain.common.torch_compat.compiler import disable_compile
-from geartrain.engines.simulated.fake_cuda.graphs.capture import capturable
 
 
 @disable_compile
@@ -59,8 +58,15 @@ class TrainingStepTracker:
         """The live optimizers of this process, including wrapped ones."""
         return list(self._registered_params)
 
-    def install_hooks(self, read_clock: Callable[[], float]) -> None:
-        """Observe all optimizers of this process. `read_clock` returns the time at which the queued work ends."""
+    def install_hooks(
+        self, read_clock: Callable[[], float], wrap_hook: Callable[[Any], Any] = lambda hook: hook
+    ) -> None:
+        """Observe all optimizers of this process.
+
+        Args:
+            read_clock: Returns the time at which the queued work ends.
+            wrap_hook: Decorates the optimizer hooks, for example so that simulated CUDA graphs replay them.
+        """
         self._read_clock = read_clock
         add_param_group = Optimizer.add_param_group
 
@@ -70,8 +76,8 @@ class TrainingStepTracker:
             self._registered_params.setdefault(optimizer, set()).update(map(id, param_group["params"]))
 
         setattr(Optimizer, "add_param_group", add_and_register)  # noqa: B010  (mypy rejects assigning to a method)
-        register_optimizer_step_pre_hook(self._enter_update)
-        register_optimizer_step_post_hook(self._leave_update)
+        register_optimizer_step_pre_hook(wrap_hook(self._enter_update))
+        register_optimizer_step_post_hook(wrap_hook(self._leave_update))
 
     def end_open_step(self) -> None:
         """End the current step if it has had an update."""
@@ -82,7 +88,6 @@ class TrainingStepTracker:
         for listener in self.on_step_end:
             listener(self.completed, self._last_update_time)
 
-    @capturable
     def _enter_update(self, optimizer: Optimizer, *_: Any) -> None:
         params = {id(param) for group in optimizer.param_groups for param in group["params"]}
         if not self.in_update:
@@ -93,7 +98,6 @@ class TrainingStepTracker:
         self._nesting_depth += 1
         self._updated_params |= params
 
-    @capturable
     def _leave_update(self, optimizer: Optimizer, *_: Any) -> None:
         self._nesting_depth -= 1
         if self.in_update:

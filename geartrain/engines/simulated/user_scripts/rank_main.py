@@ -33,6 +33,7 @@ from geartrain.common.usercode.stack_frames import (
     register_user_package,
 )
 from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
+from geartrain.engines.simulated.fake_cuda.graphs.capture import capturable
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.host_time.checkpoint_writes import time_checkpoint_writes
 from geartrain.engines.simulated.host_time.data_loaders import DataLoaderTiming
@@ -241,7 +242,7 @@ def _time_host_work(host: SimulatedHost, shapes_only: bool) -> None:
 
 def _track_training_steps(client: SchedulerClient) -> None:
     steps, gpu, host = client.shared.steps, client.shared.gpu, client.shared.host
-    steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.peek_end_time())
+    steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.peek_end_time(), capturable)
     steps.after_update.append(lambda _: _add_overlap_delay(client))
     steps.after_update.append(
         lambda _: host.record_event(ActivityEvent("update", stream=gpu.streams.current if gpu else None))
