@@ -23,6 +23,7 @@ _CUSTOM_KERNEL_HINTS = (
         "use the modules of torch.nn and torch.optim",
     ),
     (r"No module named '(cupy|pycuda|numba\.cuda|bitsandbytes)", "use PyTorch's own operations"),
+    (r"Could not run '(?!aten::)\w+::.*'CPU' backend", "register a CPU kernel for it, or use PyTorch's own operations"),
     (r"CUDA_HOME|nvcc|\.cu\b", "use PyTorch's own operations instead of kernels in CUDA"),
 )
 """Pairs of (error pattern, workaround) for libraries whose kernels need a real GPU."""
@@ -30,6 +31,12 @@ _CUSTOM_KERNEL_HINTS = (
 
 class TooManyGpusError(ScriptError):
     """Raised when a script uses every GPU of its node, but fewer ranks are simulated there."""
+
+
+def expects_a_rank_per_gpu(error: Exception) -> bool:
+    """Return whether a script failed because it, FSDP's hybrid sharding or Lightning counted on all visible GPUs."""
+    pattern = r"'group_size' \(\d+\) must not exceed the world size|You set `devices=\d+` and `num_nodes"
+    return isinstance(error, TooManyGpusError) or bool(re.search(pattern, str(error)))
 
 
 def suggest_workaround(message: str) -> str:

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.platforms import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.diagnostics import FailureExplainer
-from geartrain.engines.simulated.fake_cuda.unsupported import TooManyGpusError
+from geartrain.engines.simulated.fake_cuda.unsupported import expects_a_rank_per_gpu
 from geartrain.engines.simulated.hide_host_gpus import call_in_forkable_process, write_output
 from geartrain.engines.simulated.shapes_only.run import DEFAULT_STEPS, run_shapes_only
 from geartrain.engines.simulated.simulation_state import Fabric
@@ -105,7 +105,9 @@ def simulate_script(
     simulate = partial(_simulate, cluster=cluster, algorithms=dict(algorithms or {}), compute=compute)
     try:
         return call_in_forkable_process(partial(simulate, program))
-    except TooManyGpusError:
+    except GeartrainError as error:
+        if not expects_a_rank_per_gpu(error) or nodes.count(0) >= cluster.node(0)[0].devices_per_node:
+            raise
         write_output("stderr", "The script uses all GPUs of a node. Restarting it with one visible GPU per rank.\n")
     return call_in_forkable_process(partial(simulate, _hide_unused_gpus(program)))
 

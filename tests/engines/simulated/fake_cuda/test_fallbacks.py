@@ -102,6 +102,11 @@ def test_flash_attn_package():
         expected = output_and_gradients(dense, [qkv], "cpu")
         for function in (batched, packed):
             assert_close(output_and_gradients(function, [qkv], "cuda"), expected, rtol=0.01, atol=0.01)
+        (q, k, v), caches = qkv.cuda().unbind(2), F.pad(qkv[:, :7, 1:], (0,) * 7 + (3,)).cuda().unbind(2)
+        last = flash_attn.flash_attn_with_kvcache(
+            q[:, 7:], *caches, k[:, 7:], v[:, 7:], cache_seqlens=7, window_size=(2, 0)
+        )
+        assert_close(last[1].cpu(), expected[0][1, 7:], rtol=0.01, atol=0.01)
         x, turn = torch.randn(1, 3, 2, 4), torch.polar(torch.ones(3, 2), torch.randn(3, 2))
         rotated = torch.complex(*x.chunk(2, -1)) * turn[:, None]
         assert_close(apply_rotary_emb(x, turn.real, turn.imag), torch.cat([rotated.real, rotated.imag], -1))

@@ -25,7 +25,6 @@ def simulate_in(folder, *arguments):
     env = {**os.environ, "PYTHONPATH": path, "HF_HOME": str(folder / "hf"), "HF_HUB_OFFLINE": "1"}
     command = [sys.executable, "-m", "geartrain", "simulate", "--cluster", "dgx-h100", "--ranks", "2", *arguments]
     done = subprocess.run(command, cwd=folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    (folder / "output.txt").write_text(done.stdout)
     assert done.returncode == 0, done.stdout[-3000:]
     return done.stdout
 
@@ -79,7 +78,7 @@ def test_litgpt_pretraining_matches_a_plain_loop(tmp_path):
     torch.manual_seed(0)
     model = litgpt.GPT(litgpt.Config(**sizes))
     torch.save(model.state_dict(), tmp_path / "lit_model.pth")
-    options = f"--data litgpt_data.OneBatch --devices 2 --train.global_batch_size 8 --train.max_tokens {128 * steps}"
+    options = f"--data litgpt_data.OneBatch --train.global_batch_size 8 --train.max_tokens {128 * steps}"
     model_options = "--model_config", json.dumps(sizes), "--initial_checkpoint_dir", tmp_path
     output = simulate_in(tmp_path, "-m", "litgpt", "pretrain", "tiny", *options.split(), *model_options)
 

@@ -38,6 +38,17 @@ print([process.exitcode for process in processes])
     assert sorted(capsys.readouterr().out.splitlines()) == ["[0] 3", "[0] 3 3 True", "[0] [0, 0]", "[1] 3"]
 
 
+def test_workers_run_without_tensor_data(simulate):
+    text = """
+def train(rank):
+    torch.cuda.set_device(rank), dist.init_process_group("nccl", rank=rank, world_size=4)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4096, 4096).cuda())
+    model(torch.ones(4096).cuda()).sum().backward(), torch.optim.SGD(model.parameters()).step()
+mp.spawn(train, nprocs=4)
+"""
+    assert len(simulate(PREAMBLE + text, ranks=4, cluster=CLUSTER, shapes_only=True).logs[0].step_ends) == 1
+
+
 def test_each_node_starts_its_own_workers(simulate, capsys):
     text = "def main(index): worker(int(os.environ['GROUP_RANK']) + index, 2)\nmp.spawn(main)\nprint('end')"
     simulate(PREAMBLE + text)

@@ -1,4 +1,4 @@
-"""The training API of the flash-attn package, built on PyTorch's operators.
+"""The API of the flash-attn package, built on PyTorch's operators.
 
 Inputs have shape (batch, length, heads, head size), or (tokens, heads, head size) in the `varlen` functions.
 """
@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
-from geartrain.engines.simulated.fake_cuda.unsupported import reject_options, unsupported_class
+from geartrain.engines.simulated.fake_cuda.unsupported import reject_options
 
 FLASH_ATTN_VERSION = "2.8.3"
 """The release whose signatures these functions have. Transformers inspects them."""
@@ -62,6 +62,29 @@ def _fa3_func(q: Tensor, k: Tensor, v: Tensor, *args: Any, **kwargs: Any) -> Any
     return flash_attn_func(q, k, v, 0.0, *args, **kwargs)  # FlashAttention-3 has no dropout argument
 
 
+def _attend_with_kvcache(
+    q: Tensor,
+    k_cache: Tensor,
+    v_cache: Tensor,
+    k: Any = None,
+    v: Any = None,
+    *,
+    cache_seqlens: Any = None,
+    **kwargs: Any,
+) -> Tensor:
+    """Append `k` and `v` to the caches in place, and attend to the filled part of each sequence."""
+    report_fallback("flash-attn decoding (timed unfused)")
+    lengths = torch.as_tensor(k_cache.shape[1] if cache_seqlens is None else cache_seqlens).expand(len(q)).tolist()
+    outputs = []
+    for row, start in enumerate(lengths):
+        end = start
+        if k is not None:
+            end += k.shape[1]
+            k_cache[row, start:end], v_cache[row, start:end] = k[row], v[row]
+        outputs.append(flash_attn_func(q[row, None], k_cache[row, None, :end], v_cache[row, None, :end], **kwargs))
+    return torch.cat(outputs)
+
+
 def _unpad_input(hidden_states: Tensor, attention_mask: Tensor) -> tuple[Any, ...]:
     lengths, indices = attention_mask.sum(1, dtype=torch.int32), attention_mask.flatten().nonzero()[:, 0]
     boundaries = F.pad(lengths.cumsum(0, dtype=torch.int32), (1, 0))
@@ -107,6 +130,22 @@ def replace_flash_implementations(attention: Any) -> None:
         attention.register_flash_attention_impl(f"FA{version}", register_fn=activate)
 
 
+def replace_hub_kernels(kernels: Any) -> None:
+    """Make Hugging Face's `kernels` package return this fallback instead of downloading a FlashAttention build."""
+    if not hasattr(kernels, "has_kernel"):
+        return  # a module of the script with the same name
+    get_kernel, has_kernel = kernels.get_kernel, kernels.has_kernel
+
+    def get_or_replace(repo_id: str, *args: Any, **kwargs: Any) -> Any:
+        if "flash-att" not in repo_id:
+            return get_kernel(repo_id, *args, **kwargs)
+        functions = FLASH_ATTN_MODULES["flash_attn_interface" if repo_id.endswith("3") else "flash_attn"]
+        return SimpleNamespace(**functions, flash_attn_interface=SimpleNamespace(**functions))
+
+    kernels.get_kernel = get_or_replace
+    kernels.has_kernel = lambda repo_id, *args, **kwargs: "flash-att" in repo_id or has_kernel(repo_id, *args, **kwargs)
+
+
 _INTERFACE: dict[str, Any] = {
     "flash_attn_func": flash_attn_func,
     "flash_attn_qkvpacked_func": lambda qkv, *args, **kwargs: flash_attn_func(*qkv.unbind(2), *args, **kwargs),
@@ -114,9 +153,7 @@ _INTERFACE: dict[str, Any] = {
     "flash_attn_varlen_func": flash_attn_varlen_func,
     "flash_attn_varlen_qkvpacked_func": _varlen_qkvpacked,
     "flash_attn_varlen_kvpacked_func": lambda q, kv, *args, **kw: flash_attn_varlen_func(q, *kv.unbind(1), *args, **kw),
-    "flash_attn_with_kvcache": unsupported_class(
-        "flash_attn_with_kvcache", "decodes with flash-attn's key-value cache", "use scaled_dot_product_attention"
-    ),
+    "flash_attn_with_kvcache": _attend_with_kvcache,
 }
 
 FLASH_ATTN_MODULES: dict[str, dict[str, Any]] = {

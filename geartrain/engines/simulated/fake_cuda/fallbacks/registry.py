@@ -18,6 +18,7 @@ from geartrain.engines.simulated.fake_cuda.fallbacks.flash_attn import (
     FLASH_ATTN_MODULES,
     FLASH_ATTN_VERSION,
     replace_flash_implementations,
+    replace_hub_kernels,
 )
 from geartrain.engines.simulated.fake_cuda.fallbacks.triton_kernels import (
     hide_triton_from_transformers,
@@ -35,6 +36,7 @@ def install_library_fallbacks() -> None:
     patch_on_import(
         {
             "deepspeed.ops.op_builder.builder": patch_deepspeed_builder,
+            "kernels": replace_hub_kernels,
             "torch.nn.attention": replace_flash_implementations,
             "transformers.utils.import_utils": hide_triton_from_transformers,
             "triton": reject_triton_launches,
@@ -48,7 +50,7 @@ class _StandInImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if name not in _MODULE_NAMES or not torch.cuda.is_available():
             return None
-        is_own_module = any(Path(sys.path[0]).glob(f"{name}.py"))
+        is_own_module = Path(sys.path[0], f"{name}.py").exists()
         return None if is_own_module else ModuleSpec(name, self, is_package=True)
 
     def exec_module(self, module: ModuleType) -> None:
@@ -57,9 +59,9 @@ class _StandInImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
             if name.rpartition(".")[0] == module.__name__:
                 importlib.import_module(name)
 
-    def find_distributions(self, context: Any) -> list[importlib.metadata.Distribution]:
+    def find_distributions(self, context: Any = None) -> list[importlib.metadata.Distribution]:
         """List flash-attn as installed, since Transformers looks for its metadata."""
-        is_wanted = context.name in (None, "flash_attn", "flash-attn") and torch.cuda.is_available()
+        is_wanted = getattr(context, "name", None) in (None, "flash_attn", "flash-attn") and torch.cuda.is_available()
         return [_FlashAttnDistribution()] if is_wanted else []
 
 
