@@ -37,6 +37,7 @@ class RankSetup:
     rank: int
     seed: int
     speed_sampler: ComputeSpeedSampler
+    running_ranks: Sequence[int]  # all ranks, unless equivalent ones share a process
 
 
 class _RemoteObject:

@@ -121,7 +121,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
-            _run_as_main(program, rank, notes)
+            _run_as_main(program, rank, WorkerLauncher(program.environment[rank], setup.running_ranks, notes))
         client.shared.steps.end_open_step()
         if program.steps is not None:
             notes.append(f"The script ended after {client.shared.steps.completed} of {program.steps} optimizer steps.")
@@ -155,10 +155,10 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     os._exit(0)
 
 
-def _run_as_main(program: SimulatedScript, rank: int, notes: list[str]) -> None:
+def _run_as_main(program: SimulatedScript, rank: int, launcher: WorkerLauncher) -> None:
     """Run the script; `sys.exit` with a status other than 0 fails the rank."""
     try:
-        WorkerLauncher(program.environment[rank], notes).run_script(program.main.run)
+        launcher.run_script(program.main.run)
     except SystemExit as system_exit:
         if system_exit.code not in (None, 0):
             raise RankFailed(

@@ -235,7 +235,7 @@ def _run_child(
             shared.gpu = SimulatedGpu(
                 client, get_client, devices, costs, op_times, speed_sampler, mode, shared.overlap, host
             )
-        run_rank(program, RankSetup(placement, rank, program.seed, speed_sampler), client, mode)
+        run_rank(program, RankSetup(placement, rank, program.seed, speed_sampler, fabric.running_ranks), client, mode)
     finally:
         os._exit(1)
 

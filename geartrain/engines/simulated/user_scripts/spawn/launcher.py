@@ -45,11 +45,12 @@ class WorkerLauncher:
 
     Args:
         environment: The variables that torchrun would set for this rank.
+        running_ranks: The ranks that have a process. The workers of the others do not run.
         notes: Receives remarks for the summary of the run.
     """
 
-    def __init__(self, environment: Mapping[str, str], notes: list[str]) -> None:
-        self._environment, self._notes = environment, notes
+    def __init__(self, environment: Mapping[str, str], running_ranks: Sequence[int], notes: list[str]) -> None:
+        self._environment, self._running_ranks, self._notes = environment, running_ranks, notes
         self._rank, self._world_size, self._local_rank, self._local_size = (
             int(environment[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
         )
@@ -119,18 +120,19 @@ class WorkerLauncher:
 
     def _launch(self, workers: Sequence[_SpawnedWorker]) -> None:
         ranks = self._select_ranks(len(workers))
-        if self._rank != ranks.start:
+        running = {rank: workers[ranks.index(rank)] for rank in self._running_ranks if rank in ranks}
+        if self._rank != min(running):
             while self._run_next_worker():
                 pass
             raise SystemExit(0)
-        if not self._ranks and len(ranks) > 1:
+        if not self._ranks and len(running) > 1:
             self._notes.append("The script starts its own workers. Its code before that point ran once per rank.")
             atexit.register(self._release_ranks)
         self._ranks = ranks
-        for rank, worker in zip(ranks, workers, strict=True):
+        for rank, worker in running.items():
             self._store.set(f"worker {rank}/{self._num_launches}", pickle.dumps(pickle_worker(worker, worker.is_fork)))
         self._run_next_worker()
-        self._store.wait([f"end of worker {rank}/{self._num_launches}" for rank in ranks])
+        self._store.wait([f"end of worker {rank}/{self._num_launches}" for rank in running])
 
     def _release_ranks(self) -> None:
         for rank in self._ranks:
