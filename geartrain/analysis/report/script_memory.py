@@ -19,6 +19,7 @@ _EFFECT_SENTENCES: Mapping[PlaceholderEffect, str] = {
     "routing": "Routing is assumed to be balanced at {}.",
     "branch": "A placeholder decided a condition at {}.",
     "shape": "A placeholder decided a tensor's size at {}.",
+    "mask": "The attention mask is unknown, and timed as causal, at {}.",
     "read": "Python read a placeholder, and may branch on it, at {}.",
     "checkpoint": "Nothing was saved at {}.",
 }

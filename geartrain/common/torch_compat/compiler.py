@@ -102,7 +102,7 @@ def compiled_call_patches(run_region: Callable[[Callable[[], Any]], Any]) -> dic
 
         def decorate_and_observe(context: Any, target: Any) -> Any:
             compiled = decorate(context, target)
-            if not isinstance(compiled, FunctionType) or context.compiler_config is None:
+            if not isinstance(compiled, FunctionType) or not _uses_inductor(context.callback):
                 return compiled
 
             def call(*args: Any, **kwargs: Any) -> Any:
@@ -115,6 +115,12 @@ def compiled_call_patches(run_region: Callable[[Callable[[], Any]], Any]) -> dic
         module.OptimizeContext.__call__ = decorate_and_observe
 
     return {"torch._dynamo.eval_frame": patch}
+
+
+def _uses_inductor(callback: Any) -> bool:
+    while hasattr(callback, "_torchdynamo_orig_backend"):
+        callback = callback._torchdynamo_orig_backend
+    return getattr(callback, "compiler_name", None) == "inductor"
 
 
 def _patch_compile_context(context: Callable[[], AbstractContextManager[None]]) -> ModulePatch:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-PlaceholderEffect = Literal["routing", "branch", "shape", "read", "checkpoint"]
+PlaceholderEffect = Literal["routing", "branch", "shape", "mask", "read", "checkpoint"]
 
 
 @dataclass(frozen=True)
@@ -15,8 +15,8 @@ class PlaceholderUse:
     """A source line at which a made-up value of a shapes-only run affected the script.
 
     Attributes:
-        effect: It was ranked, as by a router; decided a condition; decided a tensor's size; was read into Python; or
-            was not saved.
+        effect: It was ranked, as by a router; decided a condition; decided a tensor's size; was an attention mask;
+            was read into Python; or was not saved.
     """
 
     effect: PlaceholderEffect

@@ -16,6 +16,7 @@ from geartrain.engines.simulated.shapes_only import storage
 from geartrain.engines.simulated.shapes_only.placeholder_values import (
     RANKING_OPS,
     fill_value,
+    note_index_use,
     note_placeholder_use,
     write_balanced_indices,
 )
@@ -80,6 +81,9 @@ class ShapesOnlyOperator:
             placeholders = [tensor for tensor in inputs if is_placeholder(tensor)]
             if inputs and not placeholders and not self._on_gpu:
                 return self._kernel(*args, **kwargs)
+            for tensor in placeholders:
+                if not is_floating(tensor):
+                    note_index_use(self._name, tensor)
             if self._name == "index":
                 args = args[0], _masks_to_indices(args[1])
             elif self._returns_number or self._has_dynamic_shape:
@@ -200,7 +204,10 @@ class ShapesOnlyOperator:
         """Run the meta kernel, correcting the cases in which it differs from the real one."""
         if self._name == "_grouped_mm":  # it accepts only bfloat16
             return self._op(args[0].bfloat16(), args[1].bfloat16(), *args[2:4]).to(args[0].dtype)
-        result = self._op(*args, **kwargs)
+        try:
+            result = self._op(*args, **kwargs)
+        except NotImplementedError:  # our versions of CUDA-only kernels consist of operators that have one
+            result = self._kernel(*args, **kwargs)
         if self._name in _LOSSES_REDUCED_IN_PLACE:
             storage_of(result).resize_(args[0].numel() * result.element_size())
         return result

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.usercode.stack_frames import innermost_model_location, is_called_from_file
+from geartrain.engines.simulated.shapes_only.storage import storage_of
 from geartrain.perf.trace.script_reports import PlaceholderEffect, PlaceholderUse
 
 RANKING_OPS = frozenset({"topk", "sort", "argmax", "argmin", "max", "min", "multinomial"})
@@ -24,10 +25,21 @@ placeholder_uses: dict[PlaceholderUse, None] = {}
 
 def note_placeholder_use(effect: PlaceholderEffect) -> None:
     """Record that a placeholder has `effect` at the calling line of the script or its framework."""
-    frame = sys._getframe(1)
-    if not is_called_from_file(frame, "torch", "nn", "init.py"):  # rejection sampling does not affect a step
-        filename, line, _ = innermost_model_location(frame)
-        placeholder_uses[PlaceholderUse(effect, os.path.abspath(filename), line)] = None
+    if not is_called_from_file(sys._getframe(), "torch", "nn", "init.py"):  # rejection sampling affects no step
+        placeholder_uses[_use_at_current_line(effect)] = None
+
+
+def note_index_use(op_name: str, indices: Tensor) -> None:
+    """Record that an operator reads integer placeholders, if they route tokens or set the cost of attention."""
+    if (routing := getattr(storage_of(indices), "routing", None)) is not None:
+        placeholder_uses[routing] = None
+    if op_name in ("flex_attention", "_flash_attention_forward"):
+        note_placeholder_use("mask")
+
+
+def _use_at_current_line(effect: PlaceholderEffect) -> PlaceholderUse:
+    filename, line, _ = innermost_model_location(sys._getframe())
+    return PlaceholderUse(effect, os.path.abspath(filename), line)
 
 
 def fill_value(op_name: str, arguments: Mapping[str, Any]) -> Any:
@@ -54,7 +66,7 @@ def write_balanced_indices(op_name: str, arguments: Mapping[str, Any], indices: 
     dim = arguments.get("dim", -1 if keeps_dim else None)
     if dim is None or not scores.dim() or not indices.numel():
         return
-    note_placeholder_use("routing")
+    storage_of(indices).routing = _use_at_current_line("routing")  # noted on use, since `max` often discards them
     rows = indices.movedim(dim, -1) if keeps_dim else indices
     choices = torch.arange(rows.numel(), device="cpu").view(rows.shape)
     if op_name == "sort":  # each row starts one candidate later, which balances every prefix

@@ -18,7 +18,8 @@ def swiglu():
     return F.silu(a * 2) * b
 
 one_pass = seconds(a.clone) / 2
-for function in (swiglu, torch.compile(swiglu, backend="eager"), torch.compile(swiglu)):
+for options in ({"disable": True}, {"backend": "eager"}, {}, {"fullgraph": True}):
+    function = torch.compile(swiglu, **options)
     outputs = []
     forward = seconds(lambda: outputs.append(function()))
     held = torch.cuda.memory_allocated() / a.nbytes - 2
@@ -32,4 +33,4 @@ for function in (swiglu, torch.compile(swiglu, backend="eager"), torch.compile(s
 def test_fused_kernel_touches_each_tensor_once_and_saves_only_its_inputs(simulate, capsys):
     simulate(SCRIPT, ranks=1, cluster=load_cluster("dgx-h100"), compute=parse_compute("roofline"), shapes_only=True)
     # Passes over memory in forward and backward, and tensors held in between. `a` doubles as the output gradient.
-    assert capsys.readouterr().out.splitlines() == ["7 11 3", "7 11 3", "3 4 1"]
+    assert capsys.readouterr().out.splitlines() == ["7 11 3", "7 11 3", "3 4 1", "3 4 1"]
