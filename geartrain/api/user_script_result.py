@@ -8,9 +8,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from geartrain.analysis.diagnosis import script_memory
 from geartrain.analysis.diagnosis.results import StepDiagnosis
 from geartrain.analysis.predict.memory import RankMemory
-from geartrain.analysis.report import script_memory
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page, wrap_text
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, ScriptError

@@ -131,7 +131,7 @@ def backward_pass_id() -> int:
 
 def next_autograd_node_number() -> int:
     """Return the sequence number that this thread's next autograd node will get."""
-    return int(torch.autograd._get_sequence_nr())
+    return int(torch._C._autograd._get_sequence_nr())
 
 
 def running_autograd_node_number() -> int:

@@ -243,7 +243,7 @@ def _map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
     return function(value) if isinstance(value, Tensor) else value
 
 
-def _call_signature(value: Any) -> Hashable:
+def _call_signature(value: Any) -> tuple[Any, ...]:
     if isinstance(value, (list, tuple)):
         return tuple(map(_call_signature, value))
     return (value.shape, value.stride(), value.dtype) if isinstance(value, Tensor) else (type(value), value)

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.platforms import MAP_NORESERVE
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
-from geartrain.engines.simulated.user_scripts.shared_memory import MAP_NORESERVE
 
 MAX_FLOAT_BYTES = 1 << 16
 """Largest floating-point GPU tensor that holds values: enough for losses and norms, and cheap to compute with."""

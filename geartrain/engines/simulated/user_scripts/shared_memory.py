@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import mmap
-import sys
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,8 +17,8 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import RunError
+from geartrain.common.platforms import MAP_NORESERVE
 
-MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 _MAX_MAPPING_BYTES = 1 << 45
 """Most bytes of address space to request, out of the 2^47 that a process has."""
 _MAX_REGION_BYTES = 1 << 37
