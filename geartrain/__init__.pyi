@@ -6,6 +6,7 @@ from .api.analyze_operators import OperatorAnalysis as OperatorAnalysis
 from .api.analyze_operators import analyze_operators as analyze_operators
 from .api.check import check as check
 from .api.check_script import check_script as check_script
+from .api.combined_report import combine_reports as combine_reports
 from .api.compare import compare as compare
 from .api.distributed_init import init as init
 from .api.integrations.experiment_trackers import export as export

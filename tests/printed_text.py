@@ -40,3 +40,8 @@ def assert_same_lines(found: Sequence[str], expected: Sequence[str], *, rtol: fl
 def without_speed(lines: Sequence[str]) -> list[str]:
     """Return `lines` without the throughput lines."""
     return [line for line in lines if "steps/s" not in line]
+
+
+def unwrapped(text: str) -> str:
+    """Return `text` on one line with single spaces, to find a phrase wherever the output was wrapped."""
+    return " ".join(text.replace("\\\n", "").split())

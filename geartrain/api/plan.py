@@ -60,7 +60,6 @@ def plan(
     min_efficiency: float = 0.0,
     statistics: str | Path | None = None,
     compute: str | ComputeModel | None = None,
-    explain: bool = False,
     progress: ProgressOption = None,
 ) -> PlanResult:
     """Find the fastest way to train a model, what it costs, and the cheapest of several GPU types and counts.
@@ -83,7 +82,6 @@ def plan(
             are used if needed.
         statistics: Output folder of a `geartrain.compare` with a target. Strategies that change convergence are then
             considered too, using their measured steps to the target.
-        explain: Whether printing the result includes the details of the search.
         progress: See `geartrain.compare`.
 
     Raises:
@@ -127,7 +125,6 @@ def plan(
             with_megatron=_plan_with_megatron(job, report_status) if len(jobs) == 1 else None,
             config_files=EMIT_TARGETS[emit].render(job, names) if emit else {},
             names=names,
-            explain=explain,
         )
 
 

@@ -12,8 +12,9 @@ from geartrain.analysis.planner.plan_page import render_plan_page
 from geartrain.analysis.planner.plan_types import Plan
 from geartrain.analysis.predict.assumptions import assumptions_as_json, likely_range
 from geartrain.analysis.predict.number_format import format_number
-from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, wrap_text
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result
 from geartrain.api.run import Run
+from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.perf.trace.run_files import pretty_json
 
 PLAN_FILES = ("plan.html", "plan.json", "plan.toml", "plan.py", "plan.sh")
@@ -31,7 +32,6 @@ class PlanResult(Result):
         with_megatron: The best plan on the same devices with Megatron-LM's kernels, if no framework was requested.
         config_files: The text of the files for the `emit` target, by file name.
         names: The model and cluster names as the user gave them.
-        explain: Whether printing includes the details of the search.
     """
 
     job: JobEstimate
@@ -40,7 +40,6 @@ class PlanResult(Result):
     infeasible: Mapping[str, str] = field(default_factory=dict)
     with_megatron: JobEstimate | None = None
     config_files: Mapping[str, str] = field(default_factory=dict)
-    explain: bool = False
 
     @property
     def plan(self) -> Plan:
@@ -63,20 +62,20 @@ class PlanResult(Result):
             framework=request.framework,
         )
 
-    def display_items(self) -> Iterator[DisplayItem]:
-        """Yield the summary, the alternatives and, with `explain`, the details of the search."""
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the summary, the alternatives and, with `details`, the reasons for the choice."""
         is_comparison = len(self.compared) > 1
         prefix = f"{self.names.model_name} on"
         if is_comparison:
             prefix = "Fastest is" if self.job.cost is None else "Cheapest is"
-        yield Paragraph(wrap_text(f"{prefix} {summary.describe_job(self.job)}") + "\n", "bold")
+        yield Paragraph(f"{prefix} {summary.describe_job(self.job)}\n", "bold")
         if is_comparison:
             yield from (summary.time_and_cost_table(self.compared, self.job), Paragraph(""))
         yield from self._summary_fields()
-        if self.plan.runners_up and (self.explain or not is_comparison):
-            shown = self.plan.runners_up[: None if self.explain else _NUM_ALTERNATIVES_IN_SUMMARY]
-            yield from (Paragraph(""), summary.alternatives_table(self.job, shown))
-        if self.explain:
+        if self.plan.runners_up and (details or not is_comparison):
+            shown = self.plan.runners_up[: None if details else _NUM_ALTERNATIVES_IN_SUMMARY]
+            yield from (Paragraph(""), summary.alternatives_table(self.job, shown, abbreviate=not details))
+        if details:
             yield from self._explanation()
 
     def _summary_fields(self) -> Iterator[Paragraph]:
@@ -96,7 +95,7 @@ class PlanResult(Result):
             yield Paragraph(f"\n{heading}", "bold")
             yield from (Paragraph(wrap_text(line, "- ")) for line in lines)
         yield Paragraph("\nCommand", "bold")
-        yield Paragraph(export.as_command(self.plan, self.names), "code")
+        yield Paragraph(wrap_command(export.as_command(self.plan, self.names)), "code")
 
     def records(self) -> list[dict[str, Any]]:
         """Return a dict for each GPU type and count. If there is only one, return the plan and its runners-up."""

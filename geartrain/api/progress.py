@@ -17,8 +17,12 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 from rich.progress import Progress as RichProgress
+from rich.table import Column
 
+from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
+
+_DESCRIPTION_WIDTH = 32  # leaves room for the bar, the count and the times in 80 columns
 
 
 @dataclass(frozen=True)
@@ -79,19 +83,21 @@ class LineProgress:
     def done(self, what: str) -> None:
         self._done += 1
         if what:
-            self._console.print(f"{self._done}/{self._total} {what}", style="dim", markup=False, soft_wrap=True)
+            self._console.print(
+                wrap_text(what, f"{self._done}/{self._total} "), style="dim", markup=False, soft_wrap=True
+            )
 
 
 def progress_bar(console: Console) -> RichProgress:
     """Return a bar with a count, the elapsed and remaining time, and a description."""
     columns = (
         SpinnerColumn(),
-        BarColumn(bar_width=24),
+        BarColumn(bar_width=12),
         MofNCompleteColumn(),
         TimeElapsedColumn(),
         TextColumn("left:"),
         TimeRemainingColumn(),
-        TextColumn("{task.description}", markup=False),
+        TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, max_width=_DESCRIPTION_WIDTH)),
     )
     return RichProgress(*columns, console=console, transient=True)
 

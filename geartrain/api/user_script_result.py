@@ -11,7 +11,7 @@ from typing import Any
 from geartrain.analysis.diagnosis import script_memory
 from geartrain.analysis.diagnosis.results import StepDiagnosis
 from geartrain.analysis.predict.memory import RankMemory
-from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page, wrap_text
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, ScriptError
 from geartrain.common.output_files import check_output_files
@@ -72,7 +72,7 @@ class ScriptRun(Result):
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
         diagnosis, record = self.diagnosis, self.record
-        yield Paragraph(wrap_text(diagnosis.format_headline(self.time)), "bold")
+        yield Paragraph(diagnosis.format_headline(self.time), "bold")
         yield Paragraph(self._describe_run(), label="Run")
         yield from diagnosis.straggler_paragraphs()
         yield from script_memory.describe_memory(record)
@@ -81,13 +81,13 @@ class ScriptRun(Result):
         if details:
             yield summary_table(self.summary)
         for rank, cause in record.lost.items():
-            yield Paragraph(wrap_text(f"Rank {rank} {cause}; the others continued."))
-        yield from (Paragraph(wrap_text(f"Restart: {restart}")) for restart in record.restarts)
+            yield Paragraph(f"Rank {rank} {cause}; the others continued.")
+        yield from (Paragraph(f"Restart: {restart}") for restart in record.restarts)
         yield from (Paragraph(f"Noticed: {finding}") for finding in record.findings)
         if record.virtual:
-            yield Paragraph(wrap_text(self._describe_measured_times()), "dim")
+            yield Paragraph(self._describe_measured_times(), "dim")
         for note in (*diagnosis.caveats, *record.notes, *self.notes):
-            yield Paragraph(note if "\n" in note else wrap_text(note), "dim")
+            yield Paragraph(note, "dim")
 
     def _describe_run(self) -> str:
         diagnosis, num_ranks = self.diagnosis, self.record.world_size

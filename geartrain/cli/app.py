@@ -13,38 +13,21 @@ import typer
 
 from geartrain.cli.commands import calibrate, check, plan, predict, sweep, train
 from geartrain.cli.error_reporting import CommandGroup
-from geartrain.cli.output import OverwriteFlag
+from geartrain.cli.help_layout import GroupedHelpCommand
+from geartrain.cli.output import DetailsFlag, JsonFlag, OverwriteFlag
 from geartrain.common.usercode.trust_policy import trust_data_files
 
 app = typer.Typer(
     cls=CommandGroup,
-    no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
-    help=(
-        "One distributed-training strategy, written once, on any cluster: real, emulated or simulated.\n\n"
-        "train     train a model with one strategy, and save it.\n\n"
-        "compare   which strategy is fastest for this model on this cluster?\n\n"
-        "predict   how long is a step, does it fit, what bounds it? In a second, without running anything.\n\n"
-        "sweep     which strategy wins at which bandwidth, batch size or number of workers?\n\n"
-        "plan      which GPUs and layout should I use, how long will it take, and at what cost?\n\n"
-        "check     does my script, or this strategy, train correctly?\n\n"
-        "simulate  how long would my script take on that cluster, and why?\n\n"
-        "run       run a script on this machine, and see where its time goes.\n\n"
-        "emulate   run a script as real processes on this machine, with the cluster's bandwidth and latency.\n\n"
-        "calibrate measure your cluster, and write a cluster file.\n\n"
-        "doctor    can these machines train together, and if not, what is wrong?\n\n"
-        "report    make an HTML page of finished runs.\n\n"
-        "export    send finished runs to TensorBoard, Weights & Biases or MLflow, or write CSV or Parquet.\n\n"
-        "validate  how far off are the predictions?"
-    ),
+    help="Train, compare, plan and check distributed PyTorch jobs, on real or simulated clusters.",
+    epilog="`geartrain COMMAND --help` shows the options of a command, with examples.",
 )
 
 # Everything after the script name is passed to the script, even if it looks like one of our flags.
 _SCRIPT_CONTEXT_SETTINGS = {"allow_extra_args": True, "allow_interspersed_args": False, "ignore_unknown_options": True}
 
-DetailsFlag = Annotated[bool, typer.Option("--details", help="Show the full tables.")]
-JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 TrustFlag = Annotated[
     bool,
     typer.Option("--trust", help="Allow DIR's files to run the Python code that they name. Only for files you trust."),
@@ -82,7 +65,8 @@ ScriptArguments = Annotated[
 
 
 @app.callback(invoke_without_command=True)
-def _handle_version_flag(
+def _print_version_or_help(
+    context: typer.Context,
     version: Annotated[bool, typer.Option("--version", help="Print the version.", is_eager=True)] = False,
 ) -> None:
     if version:
@@ -90,6 +74,9 @@ def _handle_version_flag(
 
         typer.echo(f"geartrain {__version__}")
         raise typer.Exit
+    if context.invoked_subcommand is None:
+        typer.echo(context.get_help())
+        raise typer.Exit(2)
 
 
 @app.command(
@@ -220,6 +207,7 @@ def compare(
     trust: TrustFlag = False,
     timeout: TimeoutFlag = None,
     max_restarts: MaxRestartsFlag = 0,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Compare training strategies on one or more clusters, with different numbers of workers.
@@ -261,7 +249,7 @@ def compare(
         batch_split=batch_split,
     )
     with trust_data_files(trust):
-        raise typer.Exit(run_comparison(options, as_json, _explicit_parameters(context)))
+        raise typer.Exit(run_comparison(options, as_json, details, _explicit_parameters(context)))
 
 
 @app.command(
@@ -506,6 +494,7 @@ def validate(
     ] = None,
     overwrite: OverwriteFlag = False,
     trust: TrustFlag = False,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Measure how accurate predictions are: against emulated runs, real runs and published results.
@@ -519,7 +508,7 @@ def validate(
         quick=quick, only=only, files=files, runs=runs, out=out, resume=resume, overwrite=overwrite
     )
     with trust_data_files(trust):
-        raise typer.Exit(run_validation(options, as_json))
+        raise typer.Exit(run_validation(options, as_json, details))
 
 
 @app.command(epilog="Examples:\n\ngeartrain report runs/a\n\ngeartrain report runs/real runs/simulated --out both.html")
@@ -592,15 +581,16 @@ def strategies(
             show_default=False,
         ),
     ] = None,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """List all strategies, or show what one does, what it costs and when to use it."""
     if name is None:
-        _print_list("strategies", as_json)
+        _print_list("strategies", as_json, details)
         return
     from geartrain.cli.commands.show_strategy import show_strategy
 
-    show_strategy(name, as_json)
+    show_strategy(name, as_json, details)
 
 
 @app.command(epilog="Examples:\n\ngeartrain clusters\n\ngeartrain clusters ethernet-10g\n\ngeartrain clusters t4")
@@ -613,15 +603,16 @@ def clusters(
             show_default=False,
         ),
     ] = None,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """List the built-in clusters and devices, or show the constants of one and their sources."""
     if name is None:
-        _print_list("clusters", as_json)
+        _print_list("clusters", as_json, details)
         return
     from geartrain.cli.commands.show_cluster import show_cluster
 
-    show_cluster(name, as_json)
+    show_cluster(name, as_json, details)
 
 
 @app.command(
@@ -642,15 +633,19 @@ def doctor(as_json: JsonFlag = False) -> None:
 
 
 @app.command()
-def tasks(as_json: JsonFlag = False) -> None:
+def tasks(details: DetailsFlag = False, as_json: JsonFlag = False) -> None:
     """List the tasks: models that train on real data."""
-    _print_list("tasks", as_json)
+    _print_list("tasks", as_json, details)
 
 
 @app.command()
-def workloads(as_json: JsonFlag = False) -> None:
+def workloads(details: DetailsFlag = False, as_json: JsonFlag = False) -> None:
     """List the workloads: models that are simulated for timing only, without training."""
-    _print_list("workloads", as_json)
+    _print_list("workloads", as_json, details)
+
+
+for _command in app.registered_commands:
+    _command.cls = GroupedHelpCommand
 
 
 def _explicit_parameters(context: typer.Context) -> frozenset[str]:
@@ -659,7 +654,7 @@ def _explicit_parameters(context: typer.Context) -> frozenset[str]:
     return frozenset(name for name, source in sources.items() if source and source.name == "COMMANDLINE")
 
 
-def _print_list(kind: str, as_json: bool) -> None:
+def _print_list(kind: str, as_json: bool, details: bool) -> None:
     from geartrain.cli.commands.list_builtins import show_list
 
-    show_list(kind, as_json)
+    show_list(kind, as_json, details)

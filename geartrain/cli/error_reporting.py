@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
+from geartrain.cli.help_layout import COMMAND_GROUPS, format_command_help
 from geartrain.cli.output import print_error
 from geartrain.cli.resume import fill_default_resume_folder
 from geartrain.common.cli_flags_in_errors import keep_flag_names_in_errors
@@ -26,6 +27,9 @@ class CommandGroup(TyperGroup):
 
     Commands exit through `typer.Exit`, so any `SystemExit` comes from user code.
     """
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        formatter.write(format_command_help(self, ctx, COMMAND_GROUPS))
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
         """Parse the command line, exiting with code 130 on Ctrl-C."""

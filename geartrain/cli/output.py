@@ -17,8 +17,11 @@ from rich.text import Text
 
 from geartrain.api.progress import console_progress
 from geartrain.common.errors import OutputError, TaskError
+from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.trace.progress import ProgressReporter
 
+DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 OverwriteFlag = Annotated[bool, typer.Option("--overwrite", help="Replace earlier results.")]
 
 _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
@@ -37,23 +40,28 @@ class _EscapingConsole(Console):
 
 def stdout_console() -> Console:
     """Return a console for human-readable results on stdout."""
-    return _EscapingConsole(highlight=False)
+    return _EscapingConsole(highlight=False, emoji=False)
 
 
 def stderr_console() -> Console:
     """Return a console for progress and errors on stderr."""
-    return _EscapingConsole(stderr=True, highlight=False)
+    return _EscapingConsole(stderr=True, highlight=False, emoji=False)
+
+
+def print_text(text: str, style: str | None = None) -> None:
+    """Print part of a result on stdout, wrapped to 80 columns."""
+    stdout_console().print(wrap_text(text), style=style, markup=False, soft_wrap=True)
 
 
 def print_error(error: Exception) -> None:
     """Print an error's class and message in red on stderr, without interpreting markup."""
-    stderr_console().print(f"{type(error).__name__}: {error}", style="red", markup=False, soft_wrap=True)
+    stderr_console().print(wrap_text(f"{type(error).__name__}: {error}"), style="red", markup=False, soft_wrap=True)
 
 
 def print_notes(*lines: str) -> None:
     """Print informational lines on stderr."""
     for line in lines:
-        stderr_console().print(line, style="dim", markup=False, soft_wrap=True)
+        stderr_console().print(wrap_text(line), style="dim", markup=False, soft_wrap=True)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from geartrain.common.errors import GeartrainError
 
 _CLI_FLAG_PATTERN = re.compile(r"(?<![\w-])--([a-z]+(?:-[a-z]+)*)")
-_ARGUMENT_BY_FLAG = {"ranks": "workers", "overwrite": "overwrite=True", "resume": "resume=True"}
+_ARGUMENT_BY_FLAG = {"ranks": "workers", "overwrite": "overwrite=True", "resume": "resume=True", "details": "details()"}
 
 _in_cli: ContextVar[bool] = ContextVar("flags_known", default=False)
 

@@ -97,7 +97,7 @@ class Quantity:
             direction = "small" if value < self.min_value else "large"
             raise UnitError(f"{raw_value!r} is too {direction}: a {self.name} is zero, or from {small} to {large}.")
 
-    def format(self, value: float, units: tuple[str, ...] = (), digits: int = 4) -> str:
+    def format(self, value: float, units: tuple[str, ...] = (), digits: int = 3) -> str:
         """Format `value` with `digits` significant digits in the largest unit that fits."""
         units = units or self.display_units
         self._check_finite_non_negative(value)

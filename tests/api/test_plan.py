@@ -11,7 +11,7 @@ from tests.analysis.planner import builders
 
 @pytest.fixture(scope="module")
 def found():
-    return gt.plan(workload="alexnet", cluster="ethernet-10g", workers=4, batch=128, explain=True)
+    return gt.plan(workload="alexnet", cluster="ethernet-10g", workers=4, batch=128)
 
 
 def test_plan_converts_to_run(found):

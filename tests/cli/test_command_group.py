@@ -9,6 +9,7 @@ import time
 import pytest
 
 from geartrain.cli import main
+from tests.printed_text import unwrapped
 
 COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "synchronous", "--ranks", "2")
 FILE = """
@@ -37,7 +38,7 @@ def compare(workdir, capsys, **lines):
     (workdir / "own.py").write_text(text)
     with pytest.raises(SystemExit) as ended:
         main([*COMMAND, "--cluster", "ethernet-1g", "--steps", "2"])
-    return ended.value.code, *capsys.readouterr()
+    return ended.value.code, *map(unwrapped, capsys.readouterr())
 
 
 @pytest.mark.parametrize("leave", ["sys.exit()", "os._exit(0)"])

@@ -1,4 +1,5 @@
 import json
+import re
 from importlib import resources
 
 import pytest
@@ -11,6 +12,7 @@ from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.perf.trace.rank_log import BlockedInterval
 from tests.analysis.compare.fakes import FakeEngine, grid
 from tests.perf.trace.logs import rank, record, straggler_run
+from tests.printed_text import unwrapped
 
 BASE = ["compare", "--task", "digits"]
 
@@ -33,12 +35,10 @@ def test_lists_give_a_line_and_a_source_each(name, capsys):
     assert code == 0 and rows == sorted(rows, key=lambda row: (row["summary"].startswith("device: "), row["name"]))
     keys = ["name", "summary", "source", *(["effect", "lost worker"] if name == "strategies" else [])]
     assert all(list(row) == keys and all(row.values()) for row in rows)
-    lines = run_cli(capsys, name)[1].splitlines()
-    if name == "strategies":  # their papers are too long for a list
-        assert sorted(line.split()[0] for line in lines if line.startswith("  ")) == [row["name"] for row in rows]
-    else:
-        assert len(lines) == 2 * len(rows)
-        assert all(line.strip().startswith("source: ") for line in lines[1::2])
+    listed = re.findall(r"^  (\S+)", run_cli(capsys, name)[1], re.MULTILINE)
+    assert sorted(listed) == sorted(row["name"] for row in rows)
+    details = unwrapped(run_cli(capsys, name, "--details")[1])
+    assert all(unwrapped(f"source: {row['source']}") in details for row in rows)
 
 
 def test_strategy_list_shows_lost_worker_behavior(capsys):
@@ -47,14 +47,12 @@ def test_strategy_list_shows_lost_worker_behavior(capsys):
 
 
 def test_cluster_list_includes_devices(capsys):
-    lines = run_cli(capsys, "clusters")[1].splitlines()
-    assert [line.split(maxsplit=1)[1] for line in lines if line.startswith("t4 ")] == [
-        "device: 16 GiB at 320 GB/s, fp32 8.1 TFLOP/s, fp16 65 TFLOP/s, 70 W"
-    ]
+    devices = unwrapped(run_cli(capsys, "clusters")[1]).partition("devices, for --gpu")[2]
+    assert " t4 16 GiB at 320 GB/s, fp32 8.1 TFLOP/s, fp16 65 TFLOP/s, 70 W" in devices
 
 
 def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
-    lines = run_cli(capsys, "clusters", "t4")[1].splitlines()
+    lines = run_cli(capsys, "clusters", "t4", "--details")[1].splitlines()
     assert lines[0] == 't4  a device; a cluster file names it: device = "t4"'
     assert lines[1].startswith("source: NVIDIA T4 data sheet")
     assert ["memory_bandwidth", "320", "GB/s"] in [line.split() for line in lines]
@@ -63,7 +61,7 @@ def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
 
 
 def test_workload_list_shows_parameter_count(capsys):
-    assert "25,557,032 parameters" in run_cli(capsys, "workloads")[1]
+    assert "25.6M parameters" in run_cli(capsys, "workloads")[1]
 
 
 @pytest.mark.matrix
@@ -136,8 +134,8 @@ def faked(monkeypatch):
 def test_compare_prints_a_table_and_a_verdict(faked, capsys):
     code, out, _ = run_cli(capsys, *BASE)
     assert code == 0
-    assert out.startswith("nothing on ethernet-1g, simulated")
-    assert out.rstrip().endswith("(its busiest rank sends 1 kB a step instead of 4 kB).")
+    assert out.startswith("fake:time=1,nbytes=1000 wins") and "nothing on ethernet-1g, simulated" in out
+    assert "its busiest rank sends 1 kB per step instead of 4 kB." in unwrapped(out)
 
 
 def test_compare_json_is_a_list_of_cells(faked, capsys):

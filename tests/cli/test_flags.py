@@ -12,6 +12,7 @@ from geartrain.cli.app import app
 FLAGS = {
     "": ["--install-completion", "--show-completion", "--version"],
     "calibrate": [
+        "--details",
         "--batch",
         "--cluster",
         "--device",
@@ -39,8 +40,9 @@ FLAGS = {
         "--task",
         "-m",
     ],
-    "clusters": ["--json"],
+    "clusters": ["--details", "--json"],
     "compare": [
+        "--details",
         "--batch",
         "--batch-split",
         "--charge-evaluation",
@@ -86,7 +88,7 @@ FLAGS = {
     "export": ["--overwrite", "--to"],
     "plan": [
         "--emit",
-        "--explain",
+        "--details",
         "--framework",
         "--gpu",
         "--max-time",
@@ -105,6 +107,7 @@ FLAGS = {
         "--workload",
     ],
     "predict": [
+        "--details",
         "--gpu",
         "--measured-step-time",
         "--runs",
@@ -152,8 +155,9 @@ FLAGS = {
         "--trace",
         "-m",
     ],
-    "strategies": ["--json"],
+    "strategies": ["--details", "--json"],
     "sweep": [
+        "--details",
         "--framework",
         "--batch",
         "--batch-per-worker",
@@ -170,7 +174,7 @@ FLAGS = {
         "--vary",
         "--workload",
     ],
-    "tasks": ["--json"],
+    "tasks": ["--details", "--json"],
     "train": [
         "--batch",
         "--checkpoint-every",
@@ -191,8 +195,19 @@ FLAGS = {
         "--task",
         "--timeout",
     ],
-    "validate": ["--runs", "--files", "--json", "--only", "--out", "--overwrite", "--quick", "--resume", "--trust"],
-    "workloads": ["--json"],
+    "validate": [
+        "--details",
+        "--runs",
+        "--files",
+        "--json",
+        "--only",
+        "--out",
+        "--overwrite",
+        "--quick",
+        "--resume",
+        "--trust",
+    ],
+    "workloads": ["--details", "--json"],
 }
 
 

@@ -10,6 +10,7 @@ import tomllib
 import pytest
 
 from geartrain.cli import main
+from tests.printed_text import unwrapped
 
 
 def run(words, capsys):
@@ -53,16 +54,19 @@ def test_generated_python_script_trains(tmp_path, capsys):
     assert run([*given, "--compute", "measured", "--out", str(tmp_path)], capsys)[0] == 0
     done = subprocess.run([sys.executable, str(tmp_path / "plan.py")], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "digits on local, real (measured): 50 steps of 1024 samples" in done.stdout
-    assert re.search(r" \d\.\d{4} +0\.[5-9]\d{3} ", done.stdout)  # loss and accuracy
+    assert re.search(r"digits on local, real, \d workers?: 50 steps of 1024 samples", done.stdout)
+    assert re.search(r" \d\.\d+ +0\.[5-9]\d\d\n", done.stdout)  # loss and accuracy
 
 
 def test_explanation_ends_with_the_command(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
-    code, told = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--explain"], capsys)
+    code, told = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--details"], capsys)
     assert code == 0
-    assert "digits on ethernet-1g with 1 worker(s): " in told.out
-    assert "geartrain compare --task digits --cluster ethernet-1g --ranks 1 --batch 64 --strategies single" in told.out
+    assert "digits on ethernet-1g with 1 worker: " in told.out
+    assert (
+        "geartrain compare --task digits --cluster ethernet-1g --ranks 1 --batch 64 --strategies single"
+        in unwrapped(told.out)
+    )
 
 
 @pytest.mark.parametrize(
@@ -86,4 +90,4 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
 def test_invalid_request_exits_with_code_2(words, message, capsys):
     code, told = run(["plan", *words], capsys)
     assert code == 2
-    assert message in told.err
+    assert message in unwrapped(told.err)

@@ -12,6 +12,7 @@ from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 from geartrain.perf.workload.transforms import with_embedding_skew
 from geartrain.strategies import parse
+from tests.printed_text import unwrapped
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")
 SMALL = """
@@ -57,10 +58,12 @@ def test_predict_json(run):
 
 
 def test_predict_text(run):
-    code, out, _ = run("predict", *DIGITS, "--ranks", "2", "--strategies", "synchronous,dear", "--batch", "10")
+    code, out, _ = run(
+        "predict", *DIGITS, "--ranks", "2", "--strategies", "synchronous,dear", "--batch", "10", "--details"
+    )
     assert code == 0
     assert "digits on ethernet-10g, analytical model, compute model: fitted" in out
-    assert "synchronous on ethernet-10g with 2 worker(s): " in out
+    assert "synchronous on ethernet-10g with 2 workers: " in out
 
 
 def test_unmodeled_lookup_skew_is_noted_once():
@@ -126,7 +129,7 @@ def test_out_of_memory_prediction_exits_with_code_1(run, tmp_path):
 )
 def test_predict_rejects_invalid_options(run, words, message):
     code, _, err = run("predict", *words)
-    assert (code, message in err) == (2, True), err
+    assert (code, message in unwrapped(err)) == (2, True), err
 
 
 def test_sweep_writes_files_and_prints_winner(run, tmp_path):
@@ -165,4 +168,4 @@ def test_sweep_fails_only_if_a_point_has_no_feasible_strategy(run):
 )
 def test_sweep_rejects_invalid_options(run, words, message):
     code, _, err = run("sweep", *DIGITS, *words)
-    assert (code, message in err) == (2, True), err
+    assert (code, message in unwrapped(err)) == (2, True), err

@@ -9,6 +9,7 @@ from geartrain.cli import main
 from geartrain.cli.commands.show_strategy import REQUIREMENT_DESCRIPTIONS, describe_strategy
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import Requirements
+from tests.printed_text import unwrapped
 
 
 def run(words, code=0):
@@ -31,16 +32,16 @@ def test_every_requirement_has_a_description():
 
 
 def test_given_options_are_shown(capsys):
-    run(["strategies", "parameter_server:servers=4"])
+    run(["strategies", "parameter_server:servers=4", "--details"])
     shown = capsys.readouterr().out
     assert "servers = 4" in shown and "overlap = false" in shown
     assert "w_s <- w_s - lr" in shown and "parameter_server and synchronous" in shown
 
 
-def test_paper_is_printed_on_one_line(capsys):
-    run(["strategies", "local_sgd"])
-    line = capsys.readouterr().out.splitlines()[1]
-    assert line.startswith("paper: Sebastian U. Stich") and line.endswith("the default period is our choice)")
+def test_details_end_with_the_paper(capsys):
+    run(["strategies", "local_sgd", "--details"])
+    source = unwrapped(capsys.readouterr().out.partition("\nSource\n")[2])
+    assert source.startswith("Sebastian U. Stich") and "the default period is our choice)" in source
 
 
 def test_as_json(capsys):

@@ -130,8 +130,8 @@ def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
 def test_missed_threshold_exits_with_code_1(capsys, files):
     strict = GRID.replace("factor = 0.001", "factor = 1e9")
     (files / "emulated-grid.toml").write_text(strict)
-    assert validate("--quick", "--only", "emulated", "--files", files) == 1
+    assert validate("--quick", "--only", "emulated", "--files", files, "--details") == 1
     captured = capsys.readouterr()
     assert "tiny: share of trustworthy cells, at least 0.5: 0   MISSED" in captured.out
     assert "host-bound: bytes take" in captured.out
-    assert captured.err.rstrip().endswith("missed: 4")
+    assert captured.out.startswith("4 accuracy targets missed")

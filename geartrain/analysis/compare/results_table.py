@@ -1,180 +1,194 @@
-"""Render comparison results as a fixed-width table that does not depend on the terminal."""
+"""Render comparison results as a verdict, a table and notes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from rich import box
-from rich.console import Console
 from rich.table import Table
 
-from geartrain.analysis.compare.comparison_grid import ComparisonGrid
+from geartrain.analysis.compare.comparison_grid import ComparisonCell, ComparisonGrid
 from geartrain.analysis.compare.grid_results import GridResults
 from geartrain.analysis.compare.single_run import ComparisonRunResult
-from geartrain.analysis.report.result_base import DisplayItem, Paragraph, print_display_items
+from geartrain.analysis.compare.winner_summary import describe_winner
+from geartrain.analysis.predict.memory import rank_memory
+from geartrain.analysis.predict.number_format import format_metric, format_number
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph
 from geartrain.common.units import format_size
-from geartrain.perf.trace.table_format import format_table_time
+from geartrain.perf.trace.table_format import build_table, choose_time_unit, format_table_time
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
 
-STRATEGY_COLUMN_WIDTH = 32
-"""Maximum width of the strategy column; longer text wraps."""
-
-LEGEND = """\
-Times: the slowest worker of each step, averaged over all steps but the first. Sent: payload per worker and step (mean).
-Efficiency: compute time of the whole batch on one worker / (workers x step time).
-Analytic step: time by formula, from the cluster's data sheet or, if compute was measured, from that measurement."""
-"""Column legend printed below the table."""
-
-COMPRESSION_LEGEND = """\
-Codec: time to encode and decode messages, part of compute. Comm.: time with messages in flight. Hidden: the part of it
-that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."""
-"""Explains the compression columns of the results table; printed if any strategy compresses messages."""
-
-TIME_TO_TARGET_LEGEND = """\
-Time to target: from the start of training until {targets}; "-": not reached. A run stops
-at its target. Evaluation time is {charged}."""
-
-RESTART_LEGEND = """\
-Lost work: training time since the last checkpoint that had to be repeated. Restarts: how often training resumed from a
-checkpoint or with other workers."""
-"""Explains the lost-work and restart columns of the results table; printed if workers failed or joined."""
-
+LEGEND = (
+    "Times: the slowest worker of each step, averaged over all steps but the first. Comm.: communication that compute "
+    "does not hide. Sent: mean payload per worker and step. Efficiency: compute time of the whole batch on one worker "
+    "/ (workers x step time). Predicted: step time by the analytical model."
+)
+COMPRESSION_LEGEND = (
+    "Codec: time to encode and decode messages, part of compute. In flight: time with messages in flight. Hidden: the "
+    "part of it that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."
+)
+TIME_TO_TARGET_LEGEND = (
+    "Time to target: from the start of training until {targets}. A run stops at its target. "
+    "Evaluation time is {charged}."
+)
+RESTART_LEGEND = (
+    "Lost work: training time since the last checkpoint that had to be repeated. Restarts: how often training resumed "
+    "from a checkpoint or with other workers."
+)
 INJECTED_FAULT_LEGEND = "Without events: the same run on the same cluster without its planned events."
-"""Explains the results table's column of fault-free times; printed if a cluster has injected faults."""
 
-_TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
+_STEP_PHASES = {"compute": "compute", "comm.": "exposed_communication", "wait": "wait"}
+_COMPRESSION_TIMES = {"codec": "codec", "in flight": "wire", "hidden": "hidden_communication"}
+
+_Columns = dict[str, list[str]]
 
 
-def comparison_table(comparison: GridResults) -> Table:
+def comparison_table(comparison: GridResults, details: bool) -> Table:
     """Build the results table with one row per run. Failed runs are marked "failed"."""
     results = comparison.results
-    factor, unit = _table_time_unit(results)
-    table = _empty_table(comparison)
-    multi_cluster = len({result.cell.cluster.name for result in results}) > 1
-    if multi_cluster:
-        table.add_column("cluster", no_wrap=True)
-    metric = next((name for result in results for name in result.metrics), "metric")
-    times_to_target = [result.time_to_target for result in results if result.time_to_target is not None]
-    target_unit = _time_unit(times_to_target)
-    uses_codec = _any_run_uses_compression(results)
-    target = [f"time to\ntarget {target_unit[1]}"] if _describe_targets(comparison.grid.targets) else []
-    has_events = any(result.cell.cluster.events for result in results)
-    faults = has_events or any(result.faults for result in results)
-    if faults and not target:
-        target_unit = _time_unit([r.faults.training_time for r in results if r.faults and r.faults.training_time])
-    for header in (
-        "workers",
-        f"step\n{unit}",
-        f"compute\n{unit}",
-        f"exposed\ncomm. {unit}",
-        f"wait\n{unit}",
-        *([f"codec\n{unit}", f"comm.\n{unit}", f"hidden\n{unit}", "residual"] if uses_codec else []),
-        "samples\nper s",
-        "effi-\nciency",
-        "sent per\nworker",
-        "messages",
-        "final\nloss",
-        metric,
-        *target,
-        *(_fault_column_headers(target_unit[1], bool(target), has_events) if faults else []),
-        f"analytic\nstep {unit}",
-        "differ-\nence",
-    ):
-        table.add_column(header, justify="right", no_wrap=True)
-    for i, result in enumerate(results):
-        ends_section = i + 1 < len(results) and _cluster_and_world_size(results[i + 1]) != _cluster_and_world_size(
-            result
-        )
-        cluster_column = [result.cell.cluster.name] if multi_cluster else []
-        values = _format_result_row(comparison, result, factor)
-        if uses_codec:
-            values[5:5] = _format_compression_columns(result, factor)
-        if target:
-            time = result.time_to_target
-            values.insert(-2, "-" if time is None else _format_number(time / target_unit[0]))
-        if faults:
-            values[-2:-2] = _format_fault_columns(result, target_unit[0], bool(target), has_events)
-        table.add_row(str(result.cell.strategy), *cluster_column, *values, end_section=ends_section)
-    return table
+    labels = _label_columns([result.cell for result in results])
+    if any(result.lost_workers for result in results):
+        labels["workers"] = [f"{r.cell.ranks}, {len(r.lost_workers)} lost".removesuffix(", 0 lost") for r in results]
+    values = _step_time_columns(results, details)
+    has_target = bool(_describe_targets(comparison.grid.targets))
+    if details or not has_target:
+        values["loss"] = _format_cells((result.final_loss for result in results), format_metric)
+    values[_metric_name(results)] = _format_cells((result.metric for result in results), format_metric)
+    if has_target:
+        times = _format_cells((result.time_to_target for result in results), format_table_time, "not reached")
+        values = {"time to\ntarget": times, "steps": [str(result.steps) for result in results], **values}
+    values |= _fault_columns(results, has_target)
+    if details:
+        values |= _throughput_columns(comparison)
+    return build_table(labels, values, _title(comparison), [(r.cell.cluster.name, r.cell.ranks) for r in results])
+
+
+def _label_columns(cells: Sequence[ComparisonCell]) -> _Columns:
+    """Return the strategy of each run, and those of its other settings that differ between runs."""
+    settings = {
+        "cluster": [cell.cluster.name for cell in cells],
+        "workers": [str(cell.ranks) for cell in cells],
+        "seed": [str(cell.seed) for cell in cells],
+    }
+    return {
+        "strategy": [str(cell.strategy) for cell in cells],
+        **{header: column for header, column in settings.items() if len(set(column)) > 1},
+        "lr\nscale": _format_cells((cell.lr_scale for cell in cells), "{:g}".format),
+    }
+
+
+def _step_time_columns(results: Sequence[ComparisonRunResult], details: bool) -> _Columns:
+    """Return the step time and its phases: as percentages of the step or, with `details`, as times."""
+    means = [result.mean for result in results]
+    factor, unit = choose_time_unit(mean.step_time for mean in means if mean)
+
+    def format_times(name: str, missing: str = "-") -> list[str]:
+        return _format_cells((getattr(m, name) / factor if m else None for m in means), format_number, missing)
+
+    columns = {f"step\n{unit}": format_times("step_time", "failed")}
+    if not details:
+        for header, name in _STEP_PHASES.items():
+            shares = (getattr(mean, name) / mean.step_time if mean and mean.step_time else None for mean in means)
+            columns[header] = _format_cells(shares, "{:.0%}".format)
+        return columns
+    phases = _STEP_PHASES | (_COMPRESSION_TIMES if _any_run_uses_compression(results) else {})
+    columns |= {f"{header}\n{unit}": format_times(name) for header, name in phases.items()}
+    predicted = (result.analytical_step_time for result in results)
+    return columns | {f"predicted\nstep {unit}": _format_cells(predicted, lambda time: format_number(time / factor))}
+
+
+def _throughput_columns(comparison: GridResults) -> _Columns:
+    results, samples = comparison.results, comparison.grid.samples_per_step
+    throughputs = (samples(r.cell) / r.mean.step_time if r.mean and r.mean.step_time else None for r in results)
+    residuals = [result.residual_memory for result in results] if _any_run_uses_compression(results) else []
+    return {
+        "samples/s": _format_cells(throughputs, format_number),
+        "efficiency": _format_cells(map(comparison.efficiency, results), "{:.0%}".format),
+        "sent": _format_cells((r.mean.bytes_sent if r.mean else None for r in results), format_size),
+        "messages": _format_cells((r.mean.messages if r.mean else None for r in results), format_number),
+        "residual": _format_cells(residuals, format_size),
+    }
+
+
+def _fault_columns(results: Sequence[ComparisonRunResult], has_target: bool) -> _Columns:
+    """Return the columns that show what faults cost each run, such as repeated work and restarts."""
+
+    def format_faults(name: str, format_value: Callable[[float], str] = format_table_time) -> list[str]:
+        return _format_cells((getattr(r.faults, name) if r.faults else None for r in results), format_value)
+
+    baseline = "time_to_target_without_events" if has_target else "training_time_without_events"
+    return {
+        "training\ntime": [] if has_target else format_faults("training_time"),
+        "without\nevents": format_faults(baseline),
+        "lost\nwork": format_faults("lost_work"),
+        "restarts": format_faults("restarts", str),
+    }
 
 
 def _seed_statistics_table(comparison: GridResults) -> Table:
     """Build a table of means and standard deviations over seeds, at each strategy's best learning rate."""
-    grid, trials = comparison.grid, comparison.trials
-    metric = next((name for result in comparison.results for name in result.metrics), "metric")
+    trials = comparison.trials
 
-    def column(quantity: str, format_value: Callable[[float], str]) -> list[str]:
+    def format_statistics(quantity: str, format_value: Callable[[float], str], missing: str = "-") -> list[str]:
         values = [trial.statistics(quantity) for trial in trials]
-        return [value.format(format_value).replace(" +/-", "\n+/-") if value else "-" for value in values]
+        return [value.format(format_value) if value else missing for value in values]
 
+    has_target = bool(_describe_targets(comparison.grid.targets))
     columns = {
-        "cluster": [trial.cell.cluster.name for trial in trials if len(grid.clusters) > 1],
-        "workers": [str(trial.cell.ranks) for trial in trials],
-        "lr\nscale": [f"{trial.cell.lr_scale:g}" for trial in trials if grid.lr_scales],
-        "step": column("step_time", format_table_time),
-        "final\nloss": column("final_loss", _format_metric),
-        f"eval\n{metric}": column("metric", _format_metric),
-        "time to\ntarget": column("time_to_target", format_table_time) if _describe_targets(grid.targets) else [],
+        "time to target": format_statistics("time_to_target", format_table_time, "not reached") if has_target else [],
+        "step": format_statistics("step_time", format_table_time, "failed"),
+        "loss": [] if has_target else format_statistics("final_loss", format_metric),
+        _metric_name(comparison.results): format_statistics("metric", format_metric),
     }
-    table = _empty_table(comparison)
-    for header in filter(columns.get, columns):
-        table.add_column(header, justify="right", no_wrap=True)
-    for trial, *values in zip(trials, *filter(None, columns.values()), strict=True):
-        table.add_row(str(trial.cell.strategy), *values)
-    return table
+    return build_table(_label_columns([trial.cell for trial in trials]), columns, _title(comparison))
 
 
-def _empty_table(comparison: GridResults) -> Table:
-    table = Table(
-        title=_title(comparison), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
-    )
-    table.add_column("strategy", max_width=STRATEGY_COLUMN_WIDTH, overflow="fold")
-    return table
+def _format_cells(
+    values: Iterable[float | None], format_value: Callable[[float], str], missing: str = "-"
+) -> list[str]:
+    return [missing if value is None else format_value(value) for value in values]
+
+
+def _metric_name(results: Sequence[ComparisonRunResult]) -> str:
+    name = next((name for result in results for name in result.metrics), "metric")
+    return "eval loss" if name == "loss" else name
 
 
 def _seed_statistics_legend(grid: ComparisonGrid) -> list[str]:
-    seeds = f'Mean +/- standard deviation of {len(grid.seeds)} seed(s); "-": a seed has no value.'
+    seeds = f"Mean +/- standard deviation of {len(grid.seeds)} seed(s), shown only if every seed has a value."
     scales = ", ".join(f"{scale:g}" for scale in grid.lr_scales)
     search = f"Each strategy is shown at the best of the learning-rate scales {scales}."
     return [*([seeds] if grid.seeds else []), *([search] if grid.lr_scales else [])]
 
 
-def _fault_column_headers(unit: str, has_target: bool, has_events: bool) -> list[str]:
-    with_events = [] if has_target else [f"training\ntime {unit}"]
-    without_events = [f"without\nevents {unit}"] if has_events else []
-    return [*with_events, *without_events, f"lost\nwork {unit}", "re-\nstarts"]
-
-
-def _format_fault_columns(result: ComparisonRunResult, factor: float, has_target: bool, has_events: bool) -> list[str]:
-    """Format the table cells that show what faults cost a run, such as repeated work and restarts."""
-    faults = result.faults
-    if faults is None:
-        return ["-"] * len(_fault_column_headers("", has_target, has_events))
-    baseline = faults.time_to_target_without_events if has_target else faults.training_time_without_events
-    times = [*([] if has_target else [faults.training_time]), *([baseline] if has_events else []), faults.lost_work]
-    shown = ["-" if time is None else _format_number(time / factor) for time in times]
-    return [*shown, str(faults.restarts)]
-
-
-def print_comparison(console: Console, comparison: GridResults) -> None:
-    """Print the table, failures and column legend, at least as wide as the table needs."""
-    print_display_items(console, comparison_display_items(comparison))
-
-
-def comparison_display_items(comparison: GridResults) -> Iterator[DisplayItem]:
-    """Yield the parts of a printed strategy comparison: its table, failed runs and column legend."""
-    yield _seed_statistics_table(comparison) if comparison.grid.varies_seed_or_lr else comparison_table(comparison)
+def comparison_display_items(comparison: GridResults, details: bool = False) -> Iterator[DisplayItem]:
+    """Yield the winner of a comparison, its table and its failed runs. `details` adds columns and their definitions."""
+    grid = comparison.grid
+    answer, _, reasons = describe_winner([run for trial in comparison.trials for run in trial.runs]).partition("\n")
+    yield from (Paragraph(line, "yellow") for line in out_of_memory_messages(comparison))
+    yield Paragraph(answer, "bold")
+    yield Paragraph(reasons and reasons + "\n")
+    if grid.varies_seed_or_lr:
+        yield from (_seed_statistics_table(comparison), Paragraph(""))
+    if details or not grid.varies_seed_or_lr:
+        yield from (comparison_table(comparison, details), Paragraph(""))
     yield from (Paragraph(line, "red") for line in failure_messages(comparison))
-    yield from (Paragraph(line, "yellow") for line in lost_worker_messages(comparison))
-    yield from (Paragraph(line, "yellow") for line in comparison.grid.task_warnings)
+    yield from (Paragraph(line, "yellow") for line in (*lost_worker_messages(comparison), *grid.task_warnings))
+    yield from (Paragraph(note, "dim") for note in _seed_statistics_legend(grid))
+    if details:
+        yield from (Paragraph(note, "dim") for note in _column_definitions(comparison))
+
+
+def _column_definitions(comparison: GridResults) -> Iterator[str]:
+    yield LEGEND
     if comparison.grid.workload is None:
-        yield Paragraph("No prediction: the task cannot be traced. `geartrain predict` shows why.", "dim")
-    legend = [LEGEND, *([COMPRESSION_LEGEND] if _any_run_uses_compression(comparison.results) else [])]
-    notes = [*(_seed_statistics_legend(comparison.grid) or legend), *stopping_target_notes(comparison.grid)]
-    faults = [result for result in comparison.results if result.faults]
-    notes += [INJECTED_FAULT_LEGEND] if any(result.cell.cluster.events for result in faults) else []
-    notes += [RESTART_LEGEND] if faults else []
-    yield from (Paragraph(note, "dim") for note in notes)
+        yield "No prediction: the task cannot be traced. `geartrain predict` shows why."
+    if _any_run_uses_compression(comparison.results):
+        yield COMPRESSION_LEGEND
+    yield from stopping_target_notes(comparison.grid)
+    if any(result.faults and result.cell.cluster.events for result in comparison.results):
+        yield INJECTED_FAULT_LEGEND
+    if any(result.faults for result in comparison.results):
+        yield RESTART_LEGEND
 
 
 def stopping_target_notes(grid: ComparisonGrid) -> list[str]:
@@ -216,8 +230,24 @@ def failure_messages(comparison: GridResults) -> list[str]:
     lines = [f"{'; '.join(names)}: {error}" for error, names in cells.items()]
     missing = len(comparison.grid.cells) - len(comparison.results)
     if missing:
-        lines.append(f"{missing} of {len(comparison.grid.cells)} cells did not run")
+        lines.append(f"{missing} of {len(comparison.grid.cells)} runs did not start")
     return lines
+
+
+def out_of_memory_messages(comparison: GridResults) -> list[str]:
+    """Return a warning with advice if runs would not fit in the devices' memory, which simulations do not enforce."""
+    shortages = []
+    for trial in comparison.trials if comparison.grid.engine_name == "simulated" else ():
+        cost = trial.runs[0].analytical_cost
+        ranks = rank_memory(cost, trial.cell.placement()) if cost else ()
+        if shortage := next((rank.shortage for rank in ranks if rank.shortage), None):
+            needed, capacity, location = shortage
+            shortages.append(
+                f"  {trial.cell}: a rank needs {format_size(needed)}, {location} has {format_size(capacity)}"
+            )
+    headline = f"{len(shortages)} of {len(comparison.trials)} run(s) would not fit in memory; the times ignore this."
+    advice = "Try a smaller --batch or the strategy fsdp. `geartrain plan` finds what fits.\n"
+    return [headline, *shortages, advice] if shortages else []
 
 
 def lost_worker_messages(comparison: GridResults) -> list[str]:
@@ -255,10 +285,10 @@ def _strategy_notes(comparison: GridResults) -> Iterator[str]:
 def _title(comparison: GridResults) -> str:
     grid = comparison.grid
     clusters = ", ".join(dict.fromkeys(cluster.name for cluster in grid.clusters))
-    clock = "virtual time" if grid.engine_name == "simulated" else "measured"
+    workers = f", {grid.ranks[0]} worker(s)" if len(grid.ranks) == 1 else ""
     qualifier = "at most " if _describe_targets(grid.targets) else ""
     steps = f"{qualifier}{grid.steps} steps of {_describe_batch(grid)}"
-    return f"{grid.subject} on {clusters}, {grid.engine_name} ({clock}): {steps}"
+    return f"{grid.subject} on {clusters}, {grid.engine_name}{workers}: {steps}"
 
 
 def _describe_batch(grid: ComparisonGrid) -> str:
@@ -279,77 +309,3 @@ def _describe_batch(grid: ComparisonGrid) -> str:
 def _any_run_uses_compression(results: Sequence[ComparisonRunResult]) -> bool:
     """Return whether any run spent time compressing or decompressing its messages."""
     return any(result.mean is not None and result.mean.codec > 0 for result in results)
-
-
-def _cluster_and_world_size(result: ComparisonRunResult) -> tuple[str, int]:
-    return result.cell.cluster.name, result.cell.ranks
-
-
-def _table_time_unit(results: Sequence[ComparisonRunResult]) -> tuple[float, str]:
-    """Return (seconds per unit, unit name) for the table's times, chosen to suit the median step time."""
-    times = sorted(result.mean.step_time for result in results if result.mean)
-    return _time_unit(times or sorted(result.analytical_step_time for result in results if result.analytical_step_time))
-
-
-def _time_unit(times: Sequence[float]) -> tuple[float, str]:
-    times = sorted(times)
-    median = times[len(times) // 2] if times else 1.0
-    return next((pair for pair in _TIME_UNITS if median >= pair[0]), _TIME_UNITS[-1])
-
-
-def _format_result_row(comparison: GridResults, result: ComparisonRunResult, factor: float) -> list[str]:
-    mean, analytical_time, cell = result.mean, result.analytical_step_time, result.cell
-    analytical_text = "-" if analytical_time is None else _format_number(analytical_time / factor)
-    workers = f"{cell.ranks}, {len(result.lost_workers)} lost" if result.lost_workers else str(cell.ranks)
-    if mean is None:
-        return [workers, "failed", *["-"] * 10, analytical_text, "-"]
-    efficiency = comparison.efficiency(result)
-    return [
-        workers,
-        _format_number(mean.step_time / factor),
-        _format_number(mean.compute / factor),
-        _format_number(mean.exposed_communication / factor),
-        _format_number(mean.wait / factor),
-        _format_number(comparison.grid.samples_per_step(cell) / mean.step_time) if mean.step_time else "-",
-        "-" if efficiency is None else f"{efficiency:.0%}",
-        format_size(mean.bytes_sent),
-        _format_number(mean.messages),
-        _format_metric(result.final_loss),
-        _format_metric(result.metric),
-        analytical_text,
-        _format_percent(mean.step_time / analytical_time - 1) if analytical_time else "-",
-    ]
-
-
-def _format_compression_columns(result: ComparisonRunResult, factor: float) -> list[str]:
-    """Format a run's table cells for compression time, total and overlapped communication, and residual memory."""
-    mean, residual = result.mean, result.residual_memory
-    times = (mean.codec, mean.wire, mean.hidden_communication) if mean else (None,) * 3
-    return [
-        *("-" if time is None else _format_number(time / factor) for time in times),
-        "-" if residual is None else format_size(residual),
-    ]
-
-
-def _format_number(value: float) -> str:
-    """Format integers exactly and floats with four digits; tiny nonzero values become "<0.001"."""
-    if isinstance(value, int) or value == 0:
-        return f"{value:.0f}"
-    if value >= 1000:
-        return f"{value:.0f}"
-    if value < 0.001:
-        return "<0.001"
-    decimals = 3 if value < 10 else 2 if value < 100 else 1
-    return f"{value:.{decimals}f}"
-
-
-def _format_metric(value: float | None) -> str:
-    """Format a loss or metric."""
-    if value is None:
-        return "-"
-    return f"{value:.4f}" if abs(value) < 1e4 else f"{value:.3g}"
-
-
-def _format_percent(fraction: float) -> str:
-    text = f"{fraction:+.1%}"
-    return "0.0%" if float(text[:-1]) == 0 else text

@@ -56,12 +56,16 @@ class Comparison(GridResults, Result):
         """
         return learning_curves(self.trials, x, y, self.grid.subject)
 
-    def display_items(self) -> Iterator[DisplayItem]:
-        """Yield the comparison's results table, failed runs, column legend and a summary of which strategy won."""
-        yield from comparison_display_items(self)
-        if len(self.grid.cells) > 1:
-            yield Paragraph(self.verdict)
-        yield from (Paragraph(note, "dim") for note in (*collect_warnings(self), *self.notes))
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the winner, the results table, failed runs and warnings."""
+        yield from comparison_display_items(self, details)
+        yield from (Paragraph(note, "yellow") for note in self.footnotes(details))
+
+    def footnotes(self, details: bool) -> list[str]:
+        """Return warnings and notes. Notes on a simulation with the default compute model count as details."""
+        grid = self.grid
+        is_routine = grid.engine_name == "simulated" and all(map(grid.uses_default_compute, grid.clusters))
+        return [*collect_warnings(self), *(self.notes if details or not is_routine else ())]
 
     def records(self) -> list[dict[str, Any]]:
         """Return one dict of results per run, for a CSV file or data frame.
@@ -89,11 +93,11 @@ class Comparison(GridResults, Result):
         return {"comparison.json": pretty_json(records), "comparison.csv": as_csv(records)}
 
     def to_html(self) -> str:
-        """Return the HTML report, or only the table if the runs wrote no files."""
-        folders = [Path(result.out) for result in self.results if result.out]
+        """Return the HTML report of the runs at their best learning rates, or only the table if they wrote no files."""
+        folders = [Path(result.out) for trial in self.trials for result in trial.runs if result.out]
         if folders:
             return report_html(read_runs(folders))
-        return render_result_page(f"Comparison: {self.grid.subject}", self.display_items())
+        return render_result_page(f"Comparison: {self.grid.subject}", self.display_items(details=True))
 
 
 def run_grid(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
@@ -164,14 +168,14 @@ def describe_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTar
     if isinstance(outcome, str):
         return f"{run}: failed: {outcome.splitlines()[0]}"
     if not isinstance(outcome, ComparisonRunResult):
-        return f"{run}: {format_time(outcome)} of computing a step"
+        return f"{run}: {format_time(outcome)} of compute per step"
     if outcome.interrupted:
         return f"{run}: stopped after {outcome.steps} steps"
     if outcome.error:
         return f"{run}: failed: {outcome.error.splitlines()[0]}"
-    parts = [] if outcome.mean is None else [f"{format_time(outcome.mean.step_time)} a step"]
+    parts = [] if outcome.mean is None else [f"{format_time(outcome.mean.step_time)} per step"]
     parts += [f"worker {worker} lost" for worker in outcome.lost_workers]
-    parts += [] if outcome.final_loss is None else [f"loss {outcome.final_loss:.4g} after {outcome.steps} steps"]
+    parts += [] if outcome.final_loss is None else [f"loss {outcome.final_loss:.3g} after {outcome.steps} steps"]
     if outcome.time_to_target is not None:
         parts.append(f"target reached in {format_time(outcome.time_to_target)}")
     elif targets and (targets.loss, targets.metric) != (None, None):

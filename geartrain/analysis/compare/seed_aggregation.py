@@ -28,8 +28,17 @@ class SeedStatistics:
     std: float | None
 
     def format(self, format_value: Callable[[float], str]) -> str:
-        """Return "mean +/- std", or only the mean for a single seed."""
-        return " +/- ".join(format_value(value) for value in (self.mean, self.std) if value is not None)
+        """Return "mean +/- std" with equal decimals, like "1.20 +/- 0.03 s". A negligible std is omitted."""
+        text = format_value(self.mean)
+        number, space, unit = text.partition(" ")
+        if not self.std:
+            return text
+        scaled_mean = float(number.replace(",", ""))
+        if not scaled_mean or "e" in number:
+            return f"{text} +/- {format_value(self.std)}"
+        decimals = max(0, 2 - math.floor(math.log10(abs(scaled_mean))))
+        scaled_std = round(self.std * scaled_mean / self.mean, decimals)
+        return f"{scaled_mean:.{decimals}f} +/- {scaled_std:.{decimals}f}{space}{unit}" if scaled_std else text
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from statistics import fmean
 
 from geartrain.analysis.compare.seed_aggregation import SeedStatistics, Trial, group_trials
 from geartrain.analysis.compare.single_run import ComparisonRunResult
+from geartrain.analysis.predict.number_format import format_number
 from geartrain.common.units import format_size, format_time
 from geartrain.perf.trace.mean_step_times import MeanStepStatistics
 from geartrain.perf.trace.table_format import format_table_time
@@ -17,7 +18,7 @@ _MAX_RATIO_FOR_TIE = 1.05
 """Two strategies are reported as tied if the larger of their results is below this multiple of the smaller."""
 
 _NO_WINNER_MESSAGE = (
-    " No winner is declared, because these strategies learn differently: train a task to a --target-loss or "
+    "No winner is declared, because these strategies learn differently: train a task to a --target-loss or "
     "--target-metric that they reach."
 )
 
@@ -27,25 +28,31 @@ def describe_winner(results: Sequence[ComparisonRunResult]) -> str:
 
     If all strategies produce the same weights, they are ranked by step time. If any changes convergence, only the time
     to reach a target loss or metric counts. Runs that differ only in their seed are averaged.
+    The first line is the answer, and the others give reasons.
     """
     trials = [trial for trial in group_trials(results) if trial.statistics("step_time")]
     if not trials:
         return "No run finished, so there is nothing to compare."
-    parts = []
-    for cluster in dict.fromkeys(trial.cell.cluster.name for trial in trials):
-        max_ranks = max(trial.cell.ranks for trial in trials if trial.cell.cluster.name == cluster)
-        rivals = [trial for trial in trials if (trial.cell.cluster.name, trial.cell.ranks) == (cluster, max_ranks)]
-        parts.append(f"on {cluster} with {max_ranks} workers {_describe_best_strategy(rivals)}")
-    text = "; ".join(parts)
-    return text[0].upper() + text[1:] + "." + _describe_first_to_target(trials)
+    clusters = dict.fromkeys(trial.cell.cluster.name for trial in trials)
+    lines = []
+    for cluster in clusters:
+        world_sizes = {trial.cell.ranks for trial in trials if trial.cell.cluster.name == cluster}
+        rivals = [
+            trial for trial in trials if (trial.cell.cluster.name, trial.cell.ranks) == (cluster, max(world_sizes))
+        ]
+        setup = [cluster] * (len(clusters) > 1) + [f"{max(world_sizes)} workers"] * (len(world_sizes) > 1)
+        answer, *reasons = _describe_best_strategy(rivals)
+        lines += [f"{answer} ({', '.join(setup)})." if setup else f"{answer}.", *reasons]
+    return "\n".join(filter(None, [*lines, _describe_first_to_target(trials)]))
 
 
-def _describe_best_strategy(trials: Sequence[Trial]) -> str:
+def _describe_best_strategy(trials: Sequence[Trial]) -> list[str]:
+    """Return a short answer without a period, followed by sentences that support it."""
     if _strategies_converge_differently(trials) and _rank_by_time_to_target(trials):
         return _describe_time_to_target(trials)
     ranked = sorted((run for run in map(_average_over_seeds, trials) if run.ran_full_sync_period), key=_step_time)
     if not ranked:
-        return "no strategy was timed over a whole period"
+        return ["No strategy was timed over a whole period"]
     return _describe_ranking(ranked, "is fastest" if _strategies_converge_differently(trials) else "wins")
 
 
@@ -68,17 +75,17 @@ def _rank_by_time_to_target(trials: Sequence[Trial]) -> list[tuple[Trial, SeedSt
     return sorted(reached, key=lambda pair: pair[1].mean)
 
 
-def _describe_time_to_target(trials: Sequence[Trial]) -> str:
+def _describe_time_to_target(trials: Sequence[Trial]) -> list[str]:
     (best, time), *others = _rank_by_time_to_target(trials)
     name, reached = best.cell.strategy, f"reaches the target in {time.format(format_time)}"
     if not others:
-        return f"{name} wins: it {reached}, and no other strategy reaches it in every run"
+        return [f"{name} wins: it {reached}", "No other strategy reaches it in every run."]
     second, second_time = others[0]
     runner_up = f"{second.cell.strategy} in {second_time.format(format_time)}"
     margin = max((_MAX_RATIO_FOR_TIE - 1) * time.mean, math.hypot(time.std or 0.0, second_time.std or 0.0))
     if second_time.mean - time.mean <= margin:
-        return f"the result is too close to call: {name} {reached}, {runner_up}"
-    return f"{name} wins: it {reached}, {runner_up}"
+        return [f"{name} and {second.cell.strategy} are too close to call", f"{name} {reached}, {runner_up}."]
+    return [f"{name} wins: it {reached}", f"Next is {runner_up}."]
 
 
 def _describe_first_to_target(trials: Sequence[Trial]) -> str:
@@ -91,28 +98,27 @@ def _describe_first_to_target(trials: Sequence[Trial]) -> str:
     ):
         return ""  # the ranking has said it
     trial, time = reached[0]
-    return f" First to reach the target: {trial.cell}, in {time.format(format_time)}."
+    return f"First to reach the target: {trial.cell}, in {time.format(format_time)}."
 
 
-def _describe_ranking(ranked: Sequence[ComparisonRunResult], verb: str) -> str:
+def _describe_ranking(ranked: Sequence[ComparisonRunResult], verb: str) -> list[str]:
     first = ranked[0]
     name, time = first.cell.strategy, format_time(_step_time(first))
     if len(ranked) == 1:
-        return f"{name} takes {time} a step"
+        return [f"{name} takes {time} per step"]
     if _step_time(ranked[-1]) < _MAX_RATIO_FOR_TIE * _step_time(first):
-        return f"all strategies take about {time} a step"
+        return [f"All strategies take about {time} per step"]
     ties = [r for r in ranked[1:] if _step_time(r) < _MAX_RATIO_FOR_TIE * _step_time(first)]
-    text = f"{name} {verb} with {time} a step"
+    slower = [ranked[-1]] if ties or len(ranked) == 2 else [ranked[1], ranked[-1]]
+    reasons = [_describe_speedup(first, other) for other in slower]
     if ties:
-        text += " (about as fast: " + ", ".join(str(r.cell.strategy) for r in ties) + ")"
-        ranked = [first, ranked[-1]]
-    others = ranked[1:2] if len(ranked) == 2 else [ranked[1], ranked[-1]]
-    return f"{text}, " + " and ".join(_describe_speedup(first, other) for other in others)
+        reasons.append(f"About as fast: {', '.join(str(run.cell.strategy) for run in ties)}.")
+    return [f"{name} {verb} with {time} per step", *reasons]
 
 
 def _describe_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) -> str:
-    ratio = _step_time(loser) / _step_time(winner)
-    return f"{ratio:.3g} times as fast as {loser.cell.strategy} ({_explain_speedup(winner, loser)})"
+    ratio = format_number(_step_time(loser) / _step_time(winner), 2)
+    return f"It is {ratio} times as fast as {loser.cell.strategy}: {_explain_speedup(winner, loser)}."
 
 
 def _explain_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) -> str:
@@ -122,21 +128,21 @@ def _explain_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) ->
     parts = ("compute", "exposed_communication", "wait")
     largest = max(parts, key=lambda part: float(getattr(slow, part) - getattr(fast, part)))
     if largest == "compute":
-        return f"it computes {format_time(fast.compute)} a step instead of {format_time(slow.compute)}"
+        return f"it computes {format_time(fast.compute)} per step instead of {format_time(slow.compute)}"
     if largest == "wait":
-        return f"it waits {format_table_time(fast.wait)} a step instead of {format_table_time(slow.wait)}"
+        return f"it waits {format_table_time(fast.wait)} per step instead of {format_table_time(slow.wait)}"
     exposed = slow.exposed_communication - fast.exposed_communication
     if loser.max_bytes_sent > _MAX_RATIO_FOR_TIE * winner.max_bytes_sent:
         return (
             f"its busiest rank sends {format_size(winner.max_bytes_sent)} "
-            f"a step instead of {format_size(loser.max_bytes_sent)}"
+            f"per step instead of {format_size(loser.max_bytes_sent)}"
         )
     if fast.hidden_communication - slow.hidden_communication > exposed / 2:
         return f"it hides {format_time(fast.hidden_communication)} of communication behind compute"
     if slow.messages > _MAX_RATIO_FOR_TIE * fast.messages:
-        return f"a worker sends {fast.messages:.4g} message(s) a step instead of {slow.messages:.4g}"
+        return f"a worker sends {fast.messages:.4g} message(s) per step instead of {slow.messages:.4g}"
     return (
-        f"it waits {format_time(fast.exposed_communication)} a step for communication instead of "
+        f"it waits {format_time(fast.exposed_communication)} per step for communication instead of "
         f"{format_time(slow.exposed_communication)}"
     )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import textwrap
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
@@ -63,23 +62,23 @@ class CheckReport(Result):
     def __bool__(self) -> bool:
         return self.status == "passed"
 
-    def display_items(self) -> Iterator[DisplayItem]:
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         counts = Counter(outcome.status for outcome in self.outcomes)
         summary = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
-        yield _wrapped_paragraph(f"{summary}: {self.subject}", "bold")
+        yield Paragraph(f"{summary}: {self.subject}", "bold")
         yield from self._messages(_FAILURE_STATUSES, "red")
-        table = Table("strategy", "check", "result", box=None, pad_edge=False)
+        table = Table("strategy", "check", "result")
         rows = Counter((outcome.strategy, outcome.check, outcome.status) for outcome in self.outcomes)
         for (strategy, check, status), count in rows.items():
             table.add_row(strategy, check, status if count == 1 else f"{status} ({count})")
-        yield table
-        yield from (_wrapped_paragraph(note, "yellow") for note in self.notes)
+        yield from (Paragraph(""), table)
+        yield from (Paragraph(note, "yellow") for note in self.notes)
         yield from self._messages(("skipped",), "dim")
 
     def _messages(self, statuses: tuple[CheckStatus, ...], style: str) -> Iterator[Paragraph]:
         for outcome in self.outcomes:
             if outcome.status in statuses:
-                yield _wrapped_paragraph(f"{outcome.strategy}, {outcome.check}: {outcome.message}", style)
+                yield Paragraph(f"{outcome.strategy}, {outcome.check}: {outcome.message}", style)
 
     def records(self) -> list[dict[str, Any]]:
         return [asdict(outcome) for outcome in self.outcomes]
@@ -93,8 +92,3 @@ class CheckReport(Result):
 
     def to_html(self) -> str:
         return render_result_page(f"Checks of {self.subject}", self.display_items())
-
-
-def _wrapped_paragraph(text: str, style: str) -> Paragraph:
-    wrapper = textwrap.TextWrapper(80, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
-    return Paragraph("\n".join(map(wrapper.fill, text.splitlines())), style)

@@ -6,7 +6,8 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from geartrain.analysis.report.result_base import Paragraph, wrap_text
+from geartrain.analysis.report.result_base import Paragraph
+from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 
 _WIDTH = 80

@@ -1,4 +1,4 @@
-"""The printed form of a plan: a one-screen summary, and the details that `--explain` adds."""
+"""The printed form of a plan: a one-screen summary, and the details that `--details` adds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from geartrain.analysis.predict.prediction import describe_memory, describe_memo
 from geartrain.analysis.report.result_base import Paragraph
 
 _MAX_REJECTIONS_SHOWN = 16
-_MAX_LABEL_WIDTH = 44
+_MAX_LABEL_WIDTH = 42
 
 
 def describe_job(job: JobEstimate) -> str:
@@ -78,11 +78,11 @@ def _describe_batch(job: JobEstimate) -> str:
     return f"{best.batch:,} {size}: {microbatches} per rank"
 
 
-def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate]) -> Table:
+def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], abbreviate: bool = False) -> Table:
     """Return the throughput and memory of other configurations, and their time relative to the plan's."""
     rows = [
         (
-            candidate.label,
+            _abbreviate_label(candidate.label) if abbreviate else candidate.label,
             format_number(candidate.batch * (job.seq_len or 1) / candidate.step_time),
             f"{candidate.score / job.plan.best.score - 1:+.0%}",
             _format_required_memory(candidate),
@@ -90,6 +90,12 @@ def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate]) ->
         for candidate in candidates
     ]
     return _compact_table(("Alternatives", f"{job.unit}/s", "time", "memory"), rows)
+
+
+def _abbreviate_label(label: str) -> str:
+    """Leave out a strategy's options if they do not fit on one line of the table."""
+    name, _, options = label.partition(":")
+    return f"{name} (tuned)" if options and len(label) > _MAX_LABEL_WIDTH else label
 
 
 def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Table:
@@ -114,10 +120,9 @@ def _format_required_memory(candidate: PlanCandidate) -> str:
 
 
 def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    table = Table(box=None, pad_edge=False)
-    table.add_column(headers[0], max_width=_MAX_LABEL_WIDTH, overflow="fold")
+    table = Table(headers[0])
     for header in headers[1:]:
-        table.add_column(header, justify="right", no_wrap=True)
+        table.add_column(header, justify="right")
     for row in rows:
         table.add_row(*row)
     return table

@@ -18,6 +18,10 @@ from geartrain.perf.workload.spec import Workload
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
 _FULL_GPU_SLOWDOWN = 0.06
 
+_NO_NODE_POWER_NOTE = "energy counts the devices only: the cluster file gives no `power` for the rest of a node"
+_NO_IDLE_POWER_NOTE = "a waiting device is counted at full power: the cluster file gives no `idle_power`"
+ENERGY_NOTES = (_NO_NODE_POWER_NOTE, _NO_IDLE_POWER_NOTE)
+
 
 def step_overhead(spec: RunSpec, placement: Placement, hidden: float, *, simulated: bool) -> float:
     """Return the seconds per step lost to the training loop and to communication that slows down compute.
@@ -98,10 +102,10 @@ def energy_per_step(
         if device.power is None:
             return None, ()
         if group.power is None:
-            notes["energy counts the devices only: the cluster file gives no `power` for the rest of a node"] = None
+            notes[_NO_NODE_POWER_NOTE] = None
         idle = device.power if device.idle_power is None else device.idle_power
         if device.idle_power is None and exposed:
-            notes["a waiting device is counted at full power: the cluster file gives no `idle_power`"] = None
+            notes[_NO_IDLE_POWER_NOTE] = None
         watts = group.power or 0.0
         for index in range(group.devices_per_node):
             if (node, index) in workers:

@@ -21,6 +21,11 @@ def format_number(value: float, digits: int = 3) -> str:
     return f"{round(round_to_digits(value, digits), 3):,.15g}"
 
 
+def format_metric(value: float) -> str:
+    """Format a loss or an evaluation metric with three significant digits, keeping trailing zeros."""
+    return format_number(value) if 100 <= abs(value) < 1e6 else f"{value:#.3g}".removesuffix(".")
+
+
 def format_count(value: float) -> str:
     """Format a number of tokens or samples, such as 4194304 as "4.19M"."""
     size, suffix = next((unit for unit in _COUNT_SUFFIXES if round_to_digits(value) >= unit[0]), (1, ""))

@@ -7,16 +7,19 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any, Literal
 
-from rich import box
 from rich.table import Table
 
 from geartrain.analysis.predict import assumptions
 from geartrain.analysis.predict.bottleneck_types import Explanation, MemoryRemedy
+from geartrain.analysis.predict.derived_metrics import ENERGY_NOTES
 from geartrain.analysis.predict.memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.analysis.predict.number_format import format_dollars, format_duration, format_number, format_rounded_size
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.common.terminal_text import wrap_command
+from geartrain.common.units import format_size
 from geartrain.perf.trace.run_files import pretty_json
+from geartrain.perf.trace.table_format import build_table, choose_time_unit
 
 Estimator = Literal["analytical model", "simulated"]
 
@@ -41,13 +44,15 @@ _EXPORTED_PREDICTION_FIELDS = (
 """Attributes of `Prediction` that become columns of its CSV file and data frame without conversion."""
 
 
-TABLE_LEGEND = """\
-Step: time of the slowest worker; the time columns after it add up to it. Sent: payload per worker and step (mean).
-Efficiency: throughput per worker / throughput of one worker alone. MFU: the model's FLOP/s / the devices' peak.
-Memory: the highest peak of any rank, including the CUDA context and allocator, and the capacity of its device."""
-"""Column legend printed below the table."""
+TABLE_LEGEND = (
+    "Step: time of the slowest worker; the other times add up to it. Sent: mean payload per worker and step. "
+    "Efficiency: throughput per worker / throughput of one worker alone. MFU: the model's FLOP/s / the devices' peak. "
+    "Memory: the highest peak of any rank, including the CUDA context and allocator."
+)
 
-_TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
+GENERAL_MEMORY_ADVICE = "try a smaller batch or more devices; `geartrain plan` searches all layouts"
+
+_MAX_NOTES_IN_SUMMARY = 2
 _NUM_STEPS_IN_DISPLAYED_PRICE = 1000
 """Number of steps that the price is shown for, since one step costs a fraction of a cent."""
 
@@ -118,9 +123,9 @@ class Prediction(Result):
         """The 80 % prediction interval of the step time in seconds, or None if the prediction error is unknown."""
         return assumptions.likely_range(self.spec, self.step_time)
 
-    def display_items(self) -> Iterator[DisplayItem]:
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the predicted step time, whether the run fits in memory, its bottleneck and the assumptions."""
-        return prediction_display_items([self])
+        return prediction_display_items([self], details=details)
 
     def records(self) -> list[dict[str, Any]]:
         """Return the prediction as one table row. `memory` and `memory_limit` are of the rank closest to its limit."""
@@ -145,7 +150,7 @@ class Prediction(Result):
         return {"prediction.json": pretty_json(self.as_json()), "prediction.csv": as_csv(self.records())}
 
     def to_html(self) -> str:
-        return render_result_page(f"Prediction: {self.spec}", self.display_items())
+        return render_result_page(f"Prediction: {self.spec}", self.display_items(details=True))
 
     def as_json(self) -> dict[str, Any]:
         """Return the entry that `geartrain predict --json` prints, without the explanation."""
@@ -201,43 +206,76 @@ def _group_identical_ranks(memory: Iterable[RankMemory]) -> Iterable[dict[str, A
         yield last
 
 
-def prediction_display_items(predictions: Sequence[Prediction], failed: Sequence[str] = ()) -> Iterator[DisplayItem]:
+def prediction_display_items(
+    predictions: Sequence[Prediction], failed: Sequence[str] = (), *, details: bool = False
+) -> Iterator[DisplayItem]:
     """Yield a summary of one prediction or a table of several, then the assumptions, failures and notes."""
     if len(predictions) == 1:
-        yield from _summarize_prediction(predictions[0])
+        yield from _summarize_prediction(predictions[0], details)
     elif predictions:
-        yield predictions_table(predictions)
-        for prediction in predictions:
-            if prediction.explanation:
-                yield Paragraph(f"{prediction.spec}: {prediction.explanation.sentence}")
-            yield from _describe_remedy(prediction)
-        yield Paragraph("")
-    specs = [prediction.spec for prediction in predictions]
-    yield from assumptions.assumption_paragraphs(specs)
-    yield from (Paragraph(problem, "red") for problem in failed)
-    caveats = {caveat for spec in specs for caveat in assumptions.list_caveats(spec)}
-    notes = dict.fromkeys(note for prediction in predictions for note in prediction.notes if note not in caveats)
-    for note in notes:
+        yield from _compare_predictions(predictions, details)
+    else:
+        yield Paragraph("No run could be predicted.", "bold")
+    yield from assumptions.assumption_paragraphs([prediction.spec for prediction in predictions])
+    yield from (Paragraph(problem, "red", label="Failed") for problem in failed)
+    yield from _note_paragraphs(predictions, details)
+    if details and len(predictions) > 1:
+        yield Paragraph(TABLE_LEGEND, "dim", label="Columns")
+
+
+def _note_paragraphs(predictions: Sequence[Prediction], details: bool) -> Iterator[Paragraph]:
+    omitted = {caveat for prediction in predictions for caveat in assumptions.list_caveats(prediction.spec)}
+    omitted.update(() if details else ENERGY_NOTES)
+    notes = dict.fromkeys(note for prediction in predictions for note in prediction.notes if note not in omitted)
+    shown = list(notes)[: None if details else _MAX_NOTES_IN_SUMMARY]
+    for note in shown:
         sources = [prediction.spec for prediction in predictions if note in prediction.notes]
         prefix = f"{sources[0]}: " if len(sources) == 1 < len(predictions) else ""
         yield Paragraph(prefix + note, "dim", label="Note")
-    if len(predictions) > 1:
-        yield Paragraph(TABLE_LEGEND, "dim")
+    if len(shown) < len(notes):
+        yield Paragraph(f"--details shows {len(notes) - len(shown)} more note(s)", "dim", label="Note")
 
 
-def _summarize_prediction(prediction: Prediction) -> Iterator[Paragraph]:
+def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> Iterator[DisplayItem]:
+    """Yield the fastest run and the table, then its bottleneck and advice for the run that is closest to fitting."""
+    fastest = max((run for run in predictions if run.fits), key=lambda run: run.throughput, default=None)
+    short_of_memory = [run for run in predictions if run.verdict != "fits"]
+    closest = min(short_of_memory, key=lambda run: (run.fits, run.peak_memory.required, -run.spec.ranks), default=None)
+    if fastest:
+        yield Paragraph(f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s\n", "bold")
+    elif closest:
+        yield Paragraph(f"No run fits in memory: the smallest {_describe_shortage(closest)}\n", "bold")
+    yield from (predictions_table(predictions, details), Paragraph(""))
+    for run in predictions:
+        if run.explanation and (details or run is fastest or run is closest):
+            yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
+            yield from _describe_remedy(run)
+
+
+def _describe_shortage(prediction: Prediction) -> str:
+    memory = prediction.peak_memory
+    needed, capacity, location = memory.shortage or (memory.required, memory.limit or 0, "its device")
+    return f"needs {format_size(needed)}, but {location} has {format_size(capacity)}"
+
+
+def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
     spec, seq_len = prediction.spec, prediction.spec.workload.recipe.seq_len
     step_time = assumptions.describe_likely_range(spec, prediction.step_time, format_duration)
-    yield Paragraph(f"A step takes {step_time}; memory: {prediction.verdict}\n", "bold")
+    if prediction.fits:
+        yield Paragraph(f"A step takes {step_time}; memory: {prediction.verdict}\n", "bold")
+    else:
+        yield Paragraph(f"Does not fit in memory: a rank {_describe_shortage(prediction)}\n", "bold")
+    yield from _describe_remedy(prediction)
     yield Paragraph(_table_title([prediction]), label="Model")
     yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
     yield Paragraph(describe_time_breakdown(prediction), label="Step")
     speed = f"{format_number(prediction.throughput * (seq_len or 1))} {'tokens' if seq_len else 'samples'}/s"
     mfu = "" if prediction.mfu is None else f", {prediction.mfu:.0%} MFU"
     yield Paragraph(f"{speed}{mfu}, {prediction.efficiency:.0%} scaling efficiency", label="Speed")
-    yield Paragraph(f"{describe_memory(prediction)} ({describe_memory_breakdown(prediction)})", label="Memory")
-    yield from _describe_remedy(prediction)
-    yield Paragraph(", ".join(_describe_resource_use(prediction)), label="Uses")
+    breakdown = f" ({describe_memory_breakdown(prediction)})" if details else ""
+    yield Paragraph(describe_memory(prediction) + breakdown, label="Memory")
+    if details:
+        yield Paragraph(", ".join(_describe_resource_use(prediction)), label="Uses")
     if prediction.explanation:
         yield Paragraph(prediction.explanation.sentence, label="Limit")
 
@@ -261,9 +299,10 @@ def _describe_remedy(prediction: Prediction) -> Iterator[Paragraph]:
         if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
             flags.append(f"--framework {remedy.framework}")
         result = f"needs {format_rounded_size(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
-        yield Paragraph(f"{' '.join(flags)} {result}", "yellow", label="To fit")
-    elif prediction.verdict != "fits" and prediction.explanation:
-        yield Paragraph("no simple change leaves room; `geartrain plan` tries all layouts", "yellow", label="To fit")
+        yield Paragraph(f"with these options, it {result}:", "yellow", label="To fit")
+        yield Paragraph(wrap_command(" " * 10 + " ".join(flags)), "code")
+    elif prediction.verdict != "fits":
+        yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
 
 
 def describe_time_breakdown(prediction: Prediction) -> str:
@@ -293,84 +332,52 @@ def describe_memory_breakdown(prediction: Prediction) -> str:
     return ", ".join(f"{name} {format_rounded_size(size)}" for name, size in sizes.items())
 
 
-def predictions_table(predictions: Sequence[Prediction]) -> Table:
+def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table:
     """Build a table with one row per prediction, omitting columns that are all zero or unknown."""
-    factor, unit = _time_unit([prediction.step_time for prediction in predictions])
-    table = Table(
-        title=_table_title(predictions),
-        title_justify="left",
-        title_style="bold",
-        box=box.SIMPLE_HEAD,
-        padding=(0, 1, 0, 0),
-    )
-    columns: dict[str, list[str]] = {
-        "workers": [str(prediction.spec.ranks) for prediction in predictions],
-        "batch": [str(prediction.spec.batch) for prediction in predictions],
-        f"step\n{unit}": [format_number(prediction.step_time / factor) for prediction in predictions],
-        f"compute\n{unit}": [format_number(prediction.compute / factor) for prediction in predictions],
-        f"exposed\ncomm. {unit}": [
-            format_number(prediction.exposed_communication / factor) for prediction in predictions
+    specs = [run.spec for run in predictions]
+    clusters = [spec.cluster.name for spec in specs]
+    labels = {
+        "strategy": [str(spec.strategy) for spec in specs],
+        "cluster": clusters if len(set(clusters)) > 1 else [],
+        "workers": [str(spec.ranks) for spec in specs],
+    }
+    verdicts = [{"fits": "yes", "does not fit": "no"}.get(run.verdict, run.verdict) for run in predictions]
+    factor, unit = choose_time_unit(run.step_time for run in predictions)
+    values = {
+        "batch": [str(spec.batch) for spec in specs],
+        f"step\n{unit}": [format_number(run.step_time / factor) for run in predictions],
+        "samples\nper s": [format_number(run.throughput) for run in predictions],
+        "memory": [format_size(run.peak_memory.required) for run in predictions],
+        "fits": verdicts,
+    }
+    if details:
+        for name in ("compute", "exposed_communication", "wait", "bubble", "codec"):
+            if any(times := [getattr(run, name) / factor for run in predictions]):
+                values[f"{name.replace('exposed_communication', 'comm.')}\n{unit}"] = list(map(format_number, times))
+        values |= _resource_columns(predictions)
+    return build_table(labels, values, _table_title(predictions), [(spec.cluster.name, spec.ranks) for spec in specs])
+
+
+def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]:
+    steps = _NUM_STEPS_IN_DISPLAYED_PRICE
+    return {
+        "efficiency": [f"{run.efficiency:.0%}" for run in predictions],
+        "MFU": ["-" if run.mfu is None else f"{run.mfu:.0%}" for run in predictions],
+        "sent": [format_size(run.bytes_per_rank) for run in predictions],
+        "energy\nJ": ["-" if run.energy is None else format_number(run.energy) for run in predictions],
+        f"USD per\n{steps} steps": [
+            "-" if run.price is None else format_number(run.price * steps) for run in predictions
         ],
     }
-    for name in ("wait", "bubble", "codec"):
-        values = [float(getattr(prediction, name)) for prediction in predictions]
-        if any(values):
-            columns[f"{name}\n{unit}"] = [format_number(value / factor) for value in values]
-    columns["samples\nper s"] = [format_number(prediction.throughput) for prediction in predictions]
-    columns["effi-\nciency"] = [f"{prediction.efficiency:.0%}" for prediction in predictions]
-    columns["MFU"] = ["-" if prediction.mfu is None else f"{prediction.mfu:.0%}" for prediction in predictions]
-    columns["sent per\nworker"] = [format_rounded_size(prediction.bytes_per_rank) for prediction in predictions]
-    columns["memory"] = [_format_memory(prediction.peak_memory) for prediction in predictions]
-    columns["verdict"] = [prediction.verdict for prediction in predictions]
-    if any(prediction.energy is not None for prediction in predictions):
-        columns["energy\nJ"] = [
-            "-" if prediction.energy is None else format_number(prediction.energy) for prediction in predictions
-        ]
-    if any(prediction.price is not None for prediction in predictions):
-        costs = [
-            "-" if prediction.price is None else format_number(prediction.price * _NUM_STEPS_IN_DISPLAYED_PRICE)
-            for prediction in predictions
-        ]
-        columns[f"USD per\n{_NUM_STEPS_IN_DISPLAYED_PRICE} steps"] = costs
-    _fill_table(table, predictions, columns)
-    return table
-
-
-def _fill_table(table: Table, predictions: Sequence[Prediction], columns: dict[str, list[str]]) -> None:
-    multi_cluster = len({prediction.spec.cluster.name for prediction in predictions}) > 1
-    table.add_column("strategy", max_width=32, overflow="fold")
-    if multi_cluster:
-        table.add_column("cluster", no_wrap=True)
-    for header in columns:
-        table.add_column(header, justify="right", no_wrap=True)
-    rows = zip(predictions, zip(*columns.values(), strict=True), strict=True)
-    grouped = len(set(map(_cluster_and_world_size, predictions))) < len(predictions)
-    for index, (prediction, row) in enumerate(rows):
-        cluster_column = [prediction.spec.cluster.name] if multi_cluster else []
-        ends_section = (
-            grouped
-            and index + 1 < len(predictions)
-            and _cluster_and_world_size(predictions[index + 1]) != _cluster_and_world_size(prediction)
-        )
-        table.add_row(str(prediction.spec.strategy), *cluster_column, *row, end_section=ends_section)
-
-
-def _cluster_and_world_size(prediction: Prediction) -> tuple[str, int]:
-    return prediction.spec.cluster.name, prediction.spec.ranks
 
 
 def _table_title(predictions: Sequence[Prediction]) -> str:
     spec = predictions[0].spec
     clusters = ", ".join(dict.fromkeys(prediction.spec.cluster.name for prediction in predictions))
-    return f"{spec.workload.name} on {clusters}, {predictions[0].estimator}, compute model: {spec.compute_model}"
+    estimators = " and ".join(dict.fromkeys(prediction.estimator for prediction in predictions))
+    return f"{spec.workload.name} on {clusters}, {estimators}, compute model: {spec.compute_model}"
 
 
 def _format_memory(memory: RankMemory) -> str:
     """Format the memory that a rank needs and its capacity, such as "2.1 GB of 16 GB"."""
     return format_rounded_size(memory.required) + (f" of {format_rounded_size(memory.limit)}" if memory.limit else "")
-
-
-def _time_unit(times: Sequence[float]) -> tuple[float, str]:
-    """Return (seconds per unit, unit name) for the table's times, chosen to suit the median step time."""
-    median = sorted(times)[len(times) // 2]
-    return next((pair for pair in _TIME_UNITS if median >= pair[0]), _TIME_UNITS[-1])

@@ -63,8 +63,8 @@ class Predictions(Result):
     def __getitem__(self, index: int) -> Prediction:
         return self.predictions[index]
 
-    def display_items(self) -> Iterator[DisplayItem]:
-        return prediction_display_items(self.predictions, [str(entry) for entry in self.failed])
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        return prediction_display_items(self.predictions, [str(entry) for entry in self.failed], details=details)
 
     def records(self) -> list[dict[str, Any]]:
         """Return one dict of predicted times, traffic and memory per run, for a CSV file or data frame."""
@@ -74,7 +74,7 @@ class Predictions(Result):
         return {"predictions.json": pretty_json(self.as_json()), "predictions.csv": as_csv(self.records())}
 
     def to_html(self) -> str:
-        return render_result_page("Predictions", self.display_items())
+        return render_result_page("Predictions", self.display_items(details=True))
 
     def as_json(self) -> dict[str, Any]:
         """Return the object that `geartrain predict --json` prints."""
@@ -99,7 +99,7 @@ class Predictions(Result):
 def predict_one(spec: RunSpec, *, simulated: bool = False) -> Prediction:
     """Predict one run's step cost, without a bottleneck analysis. Raises `GeartrainError` if that is impossible."""
     prediction = simulate(spec) if simulated else predict(spec)
-    unexplained = (f"what bounds a step is worked out for up to {MAX_EXPLAINED_WORKERS:,} workers",)
+    unexplained = (f"the bottleneck is analyzed only for up to {MAX_EXPLAINED_WORKERS:,} workers",)
     notes = (
         *prediction.notes,
         *_embedding_skew_warnings(spec),

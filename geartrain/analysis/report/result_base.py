@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import csv
 import io
-import re
-import textwrap
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -24,7 +22,8 @@ from geartrain.common.output_files import (
     write_files_atomically,
     write_files_into_folder,
 )
-from geartrain.perf.trace.table_format import print_full_width
+from geartrain.common.terminal_text import wrap_text
+from geartrain.perf.trace.table_format import print_table
 
 if TYPE_CHECKING:
     import pandas
@@ -46,15 +45,10 @@ class Paragraph:
     label: str = ""
 
     def terminal_text(self) -> str:
-        """Return the text as printed. A labeled paragraph is wrapped to 80 columns, with a hanging indent."""
-        return wrap_text(self.text, f"{self.label:<9} ") if self.label else self.text
-
-
-def wrap_text(text: str, prefix: str = "") -> str:
-    """Wrap `text` to 80 columns after `prefix`, with a hanging indent. Numbers stay with their units."""
-    unbreakable = re.sub(r"(?<=\d) (?=([kMGT]?B|[mu]?s)\b)", "\N{NO-BREAK SPACE}", text)
-    wrapper = textwrap.TextWrapper(80, prefix, " " * len(prefix), break_long_words=False, break_on_hyphens=False)
-    return wrapper.fill(unbreakable).replace("\N{NO-BREAK SPACE}", " ")
+        """Return the text as printed, wrapped to 80 columns."""
+        if self.style == "code":
+            return self.text
+        return wrap_text(self.text, f"{self.label:<9} " if self.label else "")
 
 
 DisplayItem = Table | Paragraph
@@ -67,8 +61,8 @@ class Result(ABC):
     """
 
     @abstractmethod
-    def display_items(self) -> Iterator[DisplayItem]:
-        """Yield the tables and paragraphs of this result in display order."""
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the tables and paragraphs of this result in display order, starting with the answer."""
 
     @abstractmethod
     def records(self) -> list[dict[str, Any]]:
@@ -81,6 +75,10 @@ class Result(ABC):
     @abstractmethod
     def to_html(self) -> str:
         """Return this result as a self-contained HTML document."""
+
+    def details(self) -> str:
+        """Return the text that the command prints with `--details`: all columns, notes and definitions."""
+        return as_text(self.display_items(details=True))
 
     def __repr__(self) -> str:
         return as_text(self.display_items())
@@ -127,10 +125,10 @@ class Result(ABC):
 
 
 def print_display_items(console: Console, parts: Iterable[DisplayItem]) -> None:
-    """Print tables and paragraphs without truncating them to the terminal width."""
+    """Print tables and paragraphs within 80 columns."""
     for part in parts:
         if isinstance(part, Table):
-            print_full_width(console, part)
+            print_table(console, part)
         else:
             console.print(
                 part.terminal_text(),
@@ -145,7 +143,8 @@ def as_text(parts: Iterable[DisplayItem]) -> str:
     """Render tables and paragraphs as plain text."""
     file = io.StringIO()
     print_display_items(
-        Console(file=file, width=120, color_system=None, highlight=False), map(_cli_flags_to_argument_names, parts)
+        Console(file=file, force_jupyter=False, color_system=None, emoji=False, highlight=False),
+        map(_cli_flags_to_argument_names, parts),
     )
     return file.getvalue().rstrip("\n")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from geartrain.analysis.predict.prediction import Prediction
+from geartrain.analysis.predict.prediction import GENERAL_MEMORY_ADVICE, Prediction
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result
 from geartrain.analysis.sweep.export import export_files
 from geartrain.analysis.sweep.grid import SweepGrid
@@ -15,7 +15,7 @@ from geartrain.analysis.sweep.summary import summarize_sweep
 from geartrain.analysis.sweep.table import TABLE_FOOTNOTE, sweep_table
 
 MAX_PRINTED_ROWS = 60
-"""Maximum number of points for which the table is printed. The saved files always have all points."""
+"""Maximum number of points for which the table is printed without `details`."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -34,13 +34,20 @@ class Sweep(Result):
     setup: str
     estimator: str
 
-    def display_items(self) -> Iterator[DisplayItem]:
-        """Yield the throughput table, the summary, the warnings and the errors."""
-        if len(self.grid.points) <= MAX_PRINTED_ROWS:
-            yield sweep_table(self.grid, f"{self.title}, {self.estimator}")
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the fastest strategies, the throughput table and the errors. `details` adds notable findings."""
+        answer, *others = (line[:1].upper() + line[1:] for line in summarize_sweep(self.grid))
+        yield Paragraph(answer, "bold")
+        yield from map(Paragraph, others)
+        if details or len(self.grid.points) <= MAX_PRINTED_ROWS:
+            yield from (Paragraph(""), sweep_table(self.grid, f"{self.title}, {self.estimator}"), Paragraph(""))
             yield Paragraph(TABLE_FOOTNOTE, "dim")
-        yield from (Paragraph(line[:1].upper() + line[1:]) for line in summarize_sweep(self.grid))
-        yield from (Paragraph(f"note: {line}", "yellow") for line in self.grid.warnings)
+        if any(not record["fits"] for record in self.records()):
+            yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
+        if details:
+            yield from (Paragraph(line, "yellow", label="Note") for line in self.grid.warnings)
+        elif self.grid.warnings:
+            yield Paragraph(f"--details explains {len(self.grid.warnings)} flat or unexpected trend(s).", "dim")
         yield from (Paragraph(line, "red") for line in dict.fromkeys(self._error_messages()))
 
     def _error_messages(self) -> list[str]:

@@ -51,7 +51,8 @@ def _describe_fastest_strategies(
 ) -> str:
     winners = [winner for winner, _ in groupby(points, key=lambda point: point.fastest_strategy_index)]
     if winners == [None]:
-        return "nothing could be predicted."
+        predicted = any(not isinstance(run, str) for point in points for run in point.predictions)
+        return "nothing fits in memory." if predicted else "nothing could be predicted."
     names = ["nothing that can be predicted" if index is None else grid.strategies[index] for index in winners]
     if len(winners) == 1:
         return f"fastest at every value of {axis.key}: {names[0]}."

@@ -2,31 +2,30 @@
 
 from __future__ import annotations
 
-from rich import box
 from rich.table import Table
 
 from geartrain.analysis.predict.number_format import format_number
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, SweepGrid
 
-TABLE_FOOTNOTE = 'Samples per second. "*": fastest that fits into memory; "!": does not fit; "-": cannot be predicted.'
+TABLE_FOOTNOTE = "Samples per second. *: fastest; !: does not fit in memory; -: no prediction."
 """Explanation of the units and symbols, printed below the table."""
 
 
 def sweep_table(grid: SweepGrid, title: str) -> Table:
     """Return a table of samples per second with one row per point and one column per strategy."""
-    table = Table(title=title, title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    table = Table(title=title)
     for axis in grid.axes:
-        table.add_column(axis.key, justify="right", no_wrap=True)
+        table.add_column(axis.key)
     for name in grid.strategies:
-        table.add_column(name, justify="right", max_width=24, overflow="fold")
+        table.add_column(name, justify="right")
     has_baseline = any(point.single_node_baseline for point in grid.points)
     if has_baseline:
-        table.add_column(SINGLE_NODE_LABEL, justify="right", no_wrap=True)
+        table.add_column(SINGLE_NODE_LABEL, justify="right")
     for point in grid.points:
         cells = [axis.format_value(point.coords[axis.key]) for axis in grid.axes]
         for index, prediction in enumerate(point.predictions):
-            cells.append(format_throughput(prediction) + (" *" if index == point.fastest_strategy_index else ""))
+            cells.append(("* " if index == point.fastest_strategy_index else "") + format_throughput(prediction))
         table.add_row(*cells, *([format_throughput(point.single_node_baseline)] if has_baseline else ()))
     return table
 

@@ -105,6 +105,7 @@ def check_network(quick: bool) -> ValidationSection:
         columns=("topology", "check", "loads", "flows", "largest relative error", "bar", "holds"),
         rows=rows,
         notes=[f"{row[0]}: {row[1]}: {row[4]:.3g}, allowed are {MAX_RELATIVE_ERROR:g}   MISSED" for row in missed],
+        summary=[f"{sum(bool(row[-1]) for row in rows)} of {len(rows)} checks hold."],
         missed=len(missed),
     )
 

@@ -263,6 +263,7 @@ def check_published_results(folder: Path, only: Collection[str] = (), all_papers
             ),
             *(_describe_mismatch(row) for row in missed),
         ],
+        summary=[*_summary_lines(rows), *map(_describe_mismatch, missed)],
         missed=len(missed),
         known_misses=len(known),
         details={"figures": [_published_result_as_json(paper, figure) for paper, figure in figures]},

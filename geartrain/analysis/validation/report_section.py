@@ -23,13 +23,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from rich import box
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
 
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, print_display_items
 from geartrain.perf.trace.run_files import versions
-from geartrain.perf.trace.table_format import print_full_width
+from geartrain.perf.trace.table_format import choose_time_unit
 
 TableValue = str | float | bool | None
 """A table cell. Numbers are in SI units, and fractions are stored as 0.05 rather than 5 %."""
@@ -37,9 +36,6 @@ TableValue = str | float | bool | None
 
 FORMAT_VERSION = 1
 """Version of `validation.json`."""
-
-_TIME_UNITS = ((1.0, "s"), (1e-3, "ms"), (1e-6, "us"))
-_MAX_COLUMN_WIDTH = 48  # longer text wraps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +47,7 @@ class ValidationSection:
         columns: headers, with the unit where a column has one.
         rows: one value per column.
         notes: Misses, omissions and their reasons.
+        summary: Lines that replace a long table and its notes, unless details are requested.
         missed: Number of missed thresholds or figures; 0, with a note, if the section could not run.
         known_misses: Number of additional misses that their study file explains.
         details: Extra JSON-compatible data.
@@ -61,6 +58,7 @@ class ValidationSection:
     columns: Sequence[str]
     rows: Sequence[Sequence[TableValue]]
     notes: Sequence[str] = ()
+    summary: Sequence[str] | None = None
     missed: int = 0
     known_misses: int = 0
     details: Mapping[str, Any] = field(default_factory=dict)
@@ -87,40 +85,32 @@ class ValidationSection:
 def section_table(section: ValidationSection) -> Table:
     """Render validation results as a table. Columns ending in `[s]` share a time unit; `[%]` shows percentages."""
     columns = [[row[index] for row in section.rows] for index in range(len(section.columns))]
-    unit = _time_unit(
-        [values for header, values in zip(section.columns, columns, strict=True) if header.endswith("[s]")]
-    )
-    table = Table(
-        title=escape(section.title), title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)
-    )
+    times = [value for h, values in zip(section.columns, columns, strict=True) if h.endswith("[s]") for value in values]
+    unit = choose_time_unit(time for time in times if isinstance(time, int | float) and time > 0)
+    table = Table(title=section.title)
     texts = []
     for header, values in zip(section.columns, columns, strict=True):
         is_numeric = any(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
         name, scale, format_spec = _column_format(header, unit)
-        table.add_column(
-            escape(name.replace(" [", "\n[")),
-            justify="right" if is_numeric else "left",
-            overflow="fold",
-            max_width=_MAX_COLUMN_WIDTH,
-        )
+        table.add_column(name.replace(" [", "\n["), justify="right" if is_numeric else "left")
         if not any(isinstance(value, int | float) and value < 0 for value in values) and section.unsigned:
             format_spec = format_spec.removeprefix("+")
         texts.append([_format_value(value, scale, format_spec) for value in values])
     for row in zip(*texts, strict=True):
-        table.add_row(*map(escape, row))
+        table.add_row(*row)
     return table
 
 
-def print_section(console: Console, section: ValidationSection) -> None:
-    """Print one table of validation results, followed by its notes."""
-    if section.rows:
-        print_full_width(console, section_table(section))
-    else:
-        console.print(section.title, style="bold", markup=False)
-    for note in section.notes:
-        style = "red" if note.endswith("MISSED") else None
-        console.print(note, style=style, markup=False, soft_wrap=True)
-    console.print(f"missed: {section.missed}\n", markup=False)
+def print_section(console: Console, section: ValidationSection, details: bool = True) -> None:
+    """Print one table of validation results with its notes. Without `details`, only its summary, if any."""
+    notes = section.notes
+    items: list[DisplayItem] = [Paragraph(section.title, "bold")]
+    if section.rows and (details or section.summary is None):
+        items = [section_table(section), Paragraph("")]
+    elif section.rows:
+        notes = section.summary or ()
+    items += [Paragraph(note, "red" if note.endswith("MISSED") else "") for note in notes]
+    print_display_items(console, [Paragraph(""), *items])
 
 
 def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -> dict[str, Any]:
@@ -134,19 +124,13 @@ def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -
     }
 
 
-def _time_unit(columns: Sequence[Sequence[TableValue]]) -> tuple[float, str]:
-    """Return (seconds per unit, unit name) of the largest unit in which a table's shortest time is at least 1."""
-    times = [value for values in columns for value in values if isinstance(value, int | float) and value > 0]
-    return next((unit for unit in _TIME_UNITS if min(times, default=1.0) >= unit[0]), _TIME_UNITS[-1])
-
-
 def _column_format(header: str, unit: tuple[float, str]) -> tuple[str, float, str]:
     """Return a column's displayed header, value divisor and format spec."""
     if header.endswith("[s]"):
-        return header.removesuffix("[s]") + f"[{unit[1]}]", unit[0], ".4g"
+        return header.removesuffix("[s]") + f"[{unit[1]}]", unit[0], ".3g"
     if header.endswith("[%]"):
         return header, 0.01, "+.1f" if not header.startswith("host") else ".0f"
-    return header, 1.0, ".4g"
+    return header, 1.0, ".3g"
 
 
 def _format_value(value: TableValue, scale: float, format_spec: str) -> str:
@@ -156,4 +140,7 @@ def _format_value(value: TableValue, scale: float, format_spec: str) -> str:
         return "yes" if value else "no"
     if isinstance(value, int) and scale == 1.0:
         return str(value)
-    return value if isinstance(value, str) else format(value / scale, format_spec)
+    if isinstance(value, str):
+        return value
+    text = format(value / scale, format_spec)
+    return f"{float(text):.0f}" if "e+" in text and abs(float(text)) < 1e6 else text

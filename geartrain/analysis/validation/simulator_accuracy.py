@@ -120,6 +120,7 @@ def accuracy_report_section(engine: str, file: ValidationConfig, outcomes: Seque
     """Build the report section with per-case errors, strategy rankings and threshold checks."""
     checks = check_thresholds(outcomes, file.trust, file.thresholds)
     taus = [(group, rank_correlation(cells)) for group, cells in group_by_setup(outcomes).items()]
+    failures = [f"{outcome.case}: {outcome.failed}" for outcome in outcomes if outcome.failed]
     missed = [check for check in checks if not check.met]
     return ValidationSection(
         title=f"Simulated against {engine}: error per phase",
@@ -127,7 +128,7 @@ def accuracy_report_section(engine: str, file: ValidationConfig, outcomes: Seque
         rows=[_outcome_table_row(outcome, unreliable_measurement_reason(outcome, file.trust)) for outcome in outcomes],
         notes=[
             TABLE_LEGEND,
-            *(f"{outcome.case}: {outcome.failed}" for outcome in outcomes if outcome.failed),
+            *failures,
             *(str(check) for check in checks),
             *(
                 f"order of strategies, {' '.join(map(str, group))} workers: Kendall's tau {tau:.2f}"
@@ -135,6 +136,7 @@ def accuracy_report_section(engine: str, file: ValidationConfig, outcomes: Seque
                 if tau is not None
             ),
         ],
+        summary=[*failures, *map(str, checks)],
         missed=len(missed),
         details={
             "cells": [

@@ -14,8 +14,10 @@ from pathlib import Path
 
 from rich.console import Console
 
+from geartrain.analysis.predict.number_format import format_metric
 from geartrain.api.progress import ProgressOption, ProgressUpdate, progress_bar
 from geartrain.api.train.result import format_metrics
+from geartrain.common.terminal_text import wrap_text
 from geartrain.training.trainer import StepCallback
 
 _POLL_SECONDS, _PROGRESS_PRINT_INTERVAL_SECONDS = 0.25, 10.0
@@ -40,7 +42,7 @@ def step_progress(
         yield None
         return
     for note in () if callable(option) else notes:
-        console.print(f"note: {note}", style="dim", markup=False, soft_wrap=True)
+        console.print(wrap_text(note, "note: "), style="dim", markup=False, soft_wrap=True)
     with (
         tempfile.TemporaryDirectory(prefix="geartrain-") as folder,
         _open_progress_display(option, console, first_step, steps) as show,
@@ -70,7 +72,7 @@ def _tail_progress_file(file: Path, show: _ShowStepFn, stop: threading.Event) ->
             stopped = stop.wait(_POLL_SECONDS)
             *lines, unfinished = (unfinished + stream.read()).split("\n")
             for step, loss, metrics in map(json.loads, lines):
-                text = "" if loss is None else f"loss {loss:.4f} (rank 0)"
+                text = "" if loss is None else f"loss {format_metric(loss)} (rank 0)"
                 show(step, f"{text}  evaluation: {format_metrics(metrics)}" if metrics else text, bool(metrics))
 
 
@@ -83,7 +85,7 @@ def _open_progress_display(
     def show_line(step: int, text: str, keep: bool) -> None:
         nonlocal next_line
         if keep or step == steps or time.monotonic() >= next_line:
-            console.print(f"step {step}/{steps}  {text}", markup=False, soft_wrap=True)
+            console.print(wrap_text(text, f"step {step}/{steps}  "), markup=False, soft_wrap=True)
             next_line = time.monotonic() + _PROGRESS_PRINT_INTERVAL_SECONDS
 
     def show_bar(step: int, text: str, keep: bool) -> None:

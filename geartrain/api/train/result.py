@@ -13,12 +13,21 @@ from typing import Any
 import torch
 from torch import nn
 
+from geartrain.analysis.predict.number_format import format_metric
+from geartrain.analysis.report import charts
+from geartrain.analysis.report.rendering import render_template
+from geartrain.analysis.report.result_base import Paragraph
+from geartrain.analysis.report.template_views import FigureView
 from geartrain.common.errors import OutputError
+from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.checkpoint.files import file_checksum
 from geartrain.training.checkpoint.final_model import MODEL_DIR, build_trained_model, read_final_weights, save_model
 from geartrain.training.task.definition import Task
+
+_MAX_CURVE_POINTS = 500
+_MAX_MARKED_POINTS = 30
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -84,17 +93,49 @@ class TrainResult:
             **{name: getattr(self, name) for name in options + results},
         }
 
-    def __repr__(self) -> str:
-        rows = {
-            "model": self.out and self.out / MODEL_DIR,
-            "evaluation": format_metrics(self.metrics),
-            "training loss": self.final_loss is not None and f"{self.final_loss:.4f}",
-            "step time": self.step_time and f"{format_time(self.step_time)} ({self.engine})",
-            "resumed from": self.resumed_from and f"step {self.resumed_from}",
+    def _headline(self) -> str:
+        main_metric = format_metrics(dict(list(self.metrics.items())[:1]))
+        return f"Trained {self.task.name} for {self.steps} step(s)" + (f": {main_metric}" if main_metric else "")
+
+    def _summary_fields(self) -> list[Paragraph]:
+        fields = {
+            "Model": self.out and self.out / MODEL_DIR,
+            "Run": f"{self.strategy} on {self.workers} worker(s), global batch {self.batch}",
+            "Metrics": self.metrics and f"{format_metrics(self.metrics)} on the evaluation data",
+            "Loss": self.final_loss is not None and f"{format_metric(self.final_loss)} in the last training step",
+            "Speed": self.step_time and f"{format_time(self.step_time)} per step ({self.engine})",
+            "Resumed": self.resumed_from and f"from step {self.resumed_from}",
         }
-        title = f"Trained {self.task.name} for {self.steps} steps with {self.strategy} on {self.workers} worker(s)."
-        lines = [f"  {label:<15}{value}" for label, value in rows.items() if value]
-        return "\n".join([title, *lines, *(f"note: {note}" for note in self.notes)])
+        labeled = [*fields.items(), *(("Note", note) for note in self.notes)]
+        return [Paragraph(str(text), label=label) for label, text in labeled if text]
+
+    def to_html(self) -> str:
+        """Return the summary and the learning curves as a self-contained HTML document."""
+        curves = {"training loss": self.losses}
+        for step, metrics in self.evaluations.items():
+            for name, value in metrics.items():
+                curves.setdefault(f"evaluation {name}", {})[step] = value
+        figures = [_learning_curve_figure(name, values) for name, values in curves.items() if values]
+        return render_template(
+            "train", title=self.task.name, headline=self._headline(), fields=self._summary_fields(), figures=figures
+        )
+
+    def __repr__(self) -> str:
+        return "\n".join(
+            [wrap_text(self._headline()), "", *(field.terminal_text() for field in self._summary_fields())]
+        )
+
+
+def _learning_curve_figure(name: str, values_by_step: dict[int, float]) -> FigureView:
+    points = [(float(step), value) for step, value in values_by_step.items()]
+    series = charts.LineSeries(
+        name=name,
+        points=points[:: 1 + len(points) // _MAX_CURVE_POINTS],
+        color=0,
+        markers=len(points) < _MAX_MARKED_POINTS,
+    )
+    chart = charts.line_chart([series], charts.ChartAxis(title="step"), charts.ChartAxis(title=name))
+    return FigureView(name.capitalize(), "", chart)
 
 
 class FinalWeights:
@@ -116,8 +157,8 @@ class FinalWeights:
 
 
 def format_metrics(metrics: dict[str, float]) -> str:
-    """Format evaluation metrics on one line, e.g. "accuracy 0.9700, loss 0.1000"."""
-    return ", ".join(f"{name} {value:.4f}" for name, value in metrics.items())
+    """Format evaluation metrics on one line, e.g. "accuracy 0.970, loss 0.100"."""
+    return ", ".join(f"{name} {format_metric(value)}" for name, value in metrics.items())
 
 
 def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:

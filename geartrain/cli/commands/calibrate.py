@@ -12,11 +12,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.cli.output import (
+    DetailsFlag,
+    JsonFlag,
+    OverwriteFlag,
+    print_json,
+    print_notes,
+    print_text,
+    stderr_progress,
+    stdout_console,
+    try_write,
+)
 from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
 from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.common.units import format_bandwidth, format_flops, format_size, format_time, parse_size
-from geartrain.perf.trace.table_format import format_table_time, print_full_width
+from geartrain.perf.trace.table_format import format_table_time, print_table
 
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
@@ -109,7 +119,8 @@ def calibrate(
     quick: Annotated[
         bool, typer.Option("--quick", help="Fewer repeats and sizes: takes seconds, less accurate.")
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")] = False,
+    details: DetailsFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Measure your cluster's network and devices, and write a cluster file.
 
@@ -138,12 +149,12 @@ def calibrate(
             overwrite=overwrite,
             quick=quick,
         )
-        raise typer.Exit(profiling.make_device_profile(profile_options, as_json))
+        raise typer.Exit(profiling.make_device_profile(profile_options, as_json, details))
 
     options = CalibrateOptions(
         ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, overwrite=overwrite, quick=quick
     )
-    raise typer.Exit(run_calibration(options, as_json))
+    raise typer.Exit(run_calibration(options, as_json, details))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,7 +170,7 @@ class CalibrateOptions:
     quick: bool
 
 
-def run_calibration(options: CalibrateOptions, as_json: bool) -> int:
+def run_calibration(options: CalibrateOptions, as_json: bool, details: bool) -> int:
     """Measure the cluster, write and print the results, and return the exit code."""
     cluster = _validate_options(options)
     sizes = _message_sizes(options)
@@ -190,7 +201,7 @@ def run_calibration(options: CalibrateOptions, as_json: bool) -> int:
         if site.is_main_process:
             # Write the files first, because printing fails if the reader closes the pipe.
             write_ok = try_write(lambda: _write_outputs(options, calibration.cluster, table))
-            _print_calibration(calibration, as_json)
+            _print_calibration(calibration, as_json, details)
             print_notes(*calibration.notes, *remarks(), *(_describe_outputs(options, table) if write_ok else ()))
     return 0 if write_ok else 1
 
@@ -205,7 +216,7 @@ def _validate_options(options: CalibrateOptions) -> Cluster | None:
     if options.engine not in ENGINES:
         raise UnknownNameError("engine", options.engine, ENGINES)
     if options.ranks is not None and options.ranks < 1:
-        raise ConfigurationError(f"--ranks {options.ranks}: give at least 1; at least 2 to measure what joins them")
+        raise ConfigurationError(f"--ranks {options.ranks}: give at least 1; at least 2 to measure the network")
     if options.out is not None:
         _check_output_path(options.out, options.overwrite)
     if options.engine == "real":
@@ -356,19 +367,29 @@ def _calibration_progress(is_leader: bool, total: int) -> Iterator[Callable[[str
 # --- output ---
 
 
-def _print_calibration(calibration: Calibration, as_json: bool) -> None:
+def _print_calibration(calibration: Calibration, as_json: bool, details: bool) -> None:
     if as_json:
         print_json(_to_json(calibration))
         return
-    console = stdout_console()
-    for line in _describe_measured_devices(calibration.cluster):
-        console.print(line, markup=False, soft_wrap=True)
-    measured = calibration.cluster.measured
-    if measured is not None and measured.pairs:
-        print_full_width(console, _pairwise_link_table(calibration.cluster))
+    cluster = calibration.cluster
+    pairs = cluster.measured.pairs if cluster.measured else ()
+    if pairs:
+        bandwidth = _format_range([pair.bandwidth for pair in pairs], format_bandwidth)
+        latency = _format_range([pair.latency for pair in pairs], format_table_time)
+        print_text(f"Links: {bandwidth}, latency {latency}\n", "bold")
+    print_text("\n".join(_describe_measured_devices(cluster)))
     if calibration.predictions:
-        print_full_width(console, _collective_timings_table(calibration))
-        console.print(_summarize_calibration_error(calibration), markup=False, soft_wrap=True)
+        print_text(_summarize_calibration_error(calibration))
+    if details and pairs:
+        print_text("")
+        print_table(stdout_console(), _pairwise_link_table(cluster))
+    if details and calibration.predictions:
+        print_text("")
+        print_table(stdout_console(), _collective_timings_table(calibration))
+
+
+def _format_range(values: list[float], format_value: Callable[[float], str]) -> str:
+    return " to ".join(dict.fromkeys([format_value(min(values)), format_value(max(values))]))
 
 
 def _describe_measured_devices(cluster: Cluster) -> Iterator[str]:
@@ -392,7 +413,7 @@ def _pairwise_link_table(cluster: Cluster) -> TextTable:
     from geartrain.perf.cluster import Placement
 
     assert cluster.measured is not None
-    table = _make_table("from", "to", "latency", "in the file", "bandwidth", "in the file")
+    table = _make_table("from", "to", "latency", "fitted", "bandwidth", "fitted")
     placement = Placement(cluster, cluster.measured.ranks)
     for pair in cluster.measured.pairs:
         route = placement.route(pair.source, pair.target)
@@ -459,12 +480,11 @@ def _format_relative_error(value: float) -> str:
 
 
 def _make_table(*columns: str) -> TextTable:
-    from rich import box
     from rich.table import Table as TextTable
 
-    table = TextTable(box=box.SIMPLE_HEAD, pad_edge=False)
+    table = TextTable()
     for index, column in enumerate(columns):
-        table.add_column(column, justify="left" if index == 0 else "right", no_wrap=True)
+        table.add_column(column, justify="left" if index < 2 else "right")
     return table
 
 

@@ -12,13 +12,14 @@ from geartrain.analysis.compare.grid_results import num_runs
 from geartrain.analysis.compare.output_folder import COMPARISON_CONFIG_FILE, read_comparison_config
 from geartrain.analysis.compare.plot import check_plot_path, write_plot
 from geartrain.analysis.compare.results_table import (
-    collect_warnings,
+    comparison_display_items,
     failure_messages,
     lost_worker_messages,
-    print_comparison,
+    out_of_memory_messages,
 )
 from geartrain.analysis.compare.runner import Comparison
 from geartrain.analysis.report.html_report import write_report
+from geartrain.analysis.report.result_base import print_display_items
 from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
 from geartrain.api.compare import DEFAULT_STRATEGIES
 from geartrain.api.run import Run, expand_run_grid
@@ -71,16 +72,16 @@ class CompareOptions:
         return {name: value for name, value in asdict(self).items() if name not in transient}
 
 
-def compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str] = ()) -> int:
+def compare(options: CompareOptions, as_json: bool, details: bool, explicit_flags: Collection[str] = ()) -> int:
     """Run and print the comparison, and return the exit code. Under a launcher, rank 0 drives all nodes.
 
     Args:
         explicit_flags: Names of the options given on the command line rather than defaulted.
     """
-    return run_on_rank_zero(lambda: _compare(options, as_json, explicit_flags))
+    return run_on_rank_zero(lambda: _compare(options, as_json, details, explicit_flags))
 
 
-def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[str]) -> int:
+def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_flags: Collection[str]) -> int:
     folder = resolve_run_folder(options.out, options.resume)
     if folder and options.out and not options.overwrite and not (folder / COMPARISON_CONFIG_FILE).exists():
         options = replace(options, resume=None)
@@ -92,14 +93,14 @@ def _compare(options: CompareOptions, as_json: bool, explicit_flags: Collection[
             raise ConfigurationError("--plot draws the loss, which a workload does not have; give --task")
     with stderr_progress(num_runs(grid)) as progress:
         comparison = run_grid_and_clean_up(grid, progress)
-    print_notes(*comparison.notes, *collect_warnings(comparison))
     if as_json:
         print_json([result.as_json() | comparison.seed_statistics(result) for result in comparison.results])
-        print_notes(*failure_messages(comparison), *lost_worker_messages(comparison))
+        print_notes(
+            *failure_messages(comparison), *lost_worker_messages(comparison), *out_of_memory_messages(comparison)
+        )
     else:
-        print_comparison(stdout_console(), comparison)
-        if len(comparison.grid.cells) > 1:
-            stdout_console().print(comparison.verdict, markup=False, soft_wrap=True)
+        print_display_items(stdout_console(), comparison_display_items(comparison, details))
+    print_notes(*comparison.footnotes(details or as_json))
     write_ok = try_write(lambda: write_html_report(grid, comparison)) and not comparison.write_errors
     if plot and any(all(run.loss_curve for run in trial.runs) for trial in comparison.trials):
         write_ok &= try_write(lambda: write_plot(comparison.plot(), plot))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from rich.table import Table
 
-from geartrain.cli.output import print_json, print_notes, stdout_console
+from geartrain.cli.output import print_json, print_notes, print_text, stdout_console
 from geartrain.common.units import format_bandwidth, format_time
 from geartrain.engines.cluster_diagnostics.diagnose import DoctorReport, diagnose_cluster
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS
+from geartrain.perf.trace.table_format import print_table
 
 _CLOCK_OFFSET_TOLERANCE = 0.01  # seconds; assumed error of reading a clock over the network
 _MAX_NODES_IN_BANDWIDTH_TABLE = 16  # larger jobs print no bandwidth matrix
@@ -22,16 +23,19 @@ def doctor(as_json: bool) -> int:
     if as_json:
         print_json(findings.as_json())
         return 1 if findings.problems else 0
-    print_notes(f"geartrain: {findings.launch_info}")
-    stdout_console().print(_nodes_table(findings))
-    if len(findings.machines) == 1:
-        stdout_console().print("One machine. Start this with your launcher on all machines to check what joins them.")
-    elif len(findings.machines) <= _MAX_NODES_IN_BANDWIDTH_TABLE:
-        stdout_console().print(_bandwidth_table(findings))
+    count = len(findings.machines)
+    answer = f"{len(findings.problems)} problem(s) found." if findings.problems else "Nothing wrong was found."
+    print_text(answer, "bold")
     for problem in findings.problems:
-        stdout_console().print(problem, markup=False, soft_wrap=True)
-    if not findings.problems:
-        stdout_console().print("Nothing wrong was found.")
+        print_text(problem, "red")
+    print_text("")
+    print_table(stdout_console(), _nodes_table(findings))
+    print_text("")
+    if count == 1:
+        print_text("One machine. To check the network, start this on all with your launcher.")
+    elif count <= _MAX_NODES_IN_BANDWIDTH_TABLE:
+        print_table(stdout_console(), _bandwidth_table(findings))
+    print_notes(f"geartrain: {findings.launch_info}")
     return 1 if findings.problems else 0
 
 
@@ -42,10 +46,10 @@ def _single_process_launch() -> LaunchEnv:
 
 
 def _nodes_table(findings: DoctorReport) -> Table:
-    table = Table("machine", "listens on", "clock", "CUDA devices", "versions", box=None, pad_edge=False)
+    table = Table("machine", "listens on", "clock", "GPUs", "versions")
     for machine in findings.machines:
         clock_offset = f"{'+' if machine.clock_offset > 0 else '-'}{format_time(abs(machine.clock_offset))}"
-        versions = ", ".join(f"{name} {version}" for name, version in machine.versions.items())
+        versions = "\n".join(f"{name} {version}" for name, version in machine.versions.items())
         interface = f"{machine.gloo_interface} {machine.address}"
         table.add_row(
             machine.name,
@@ -59,7 +63,7 @@ def _nodes_table(findings: DoctorReport) -> Table:
 
 def _bandwidth_table(findings: DoctorReport) -> Table:
     names = [machine.name for machine in findings.machines]
-    table = Table("from \\ to", *names, box=None, pad_edge=False)
+    table = Table("from \\ to", *names)
     for source, name in enumerate(names):
         cells = [_bandwidth_cell(findings, source, target) for target in range(len(names))]
         table.add_row(name, *cells)
@@ -70,4 +74,4 @@ def _bandwidth_cell(findings: DoctorReport, source: int, target: int) -> str:
     if source == target:
         return ""
     bandwidth = findings.bandwidths.get((source, target), 0.0)
-    return format_bandwidth(bandwidth) if bandwidth else "no way"
+    return format_bandwidth(bandwidth) if bandwidth else "unreachable"

@@ -6,9 +6,13 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from geartrain.cli.output import print_json, stdout_console
+from geartrain.analysis.predict.number_format import format_count
+from geartrain.cli.output import print_json, print_text
+from geartrain.common.terminal_text import format_definition
 
 TableRow = dict[str, str]
+
+_MAX_NAME_WIDTH = 24
 
 
 def strategy_rows() -> list[TableRow]:
@@ -51,13 +55,17 @@ def workload_rows() -> list[TableRow]:
     from geartrain.models.hf_configs import KNOWN_CONFIGS
 
     hf_rows = [
-        _make_table_row(f"{HF_PREFIX}{name}", f"{entry.num_parameters:,} parameters", f"config.json of {name}")
+        _make_table_row(
+            f"{HF_PREFIX}{name}", f"{format_count(entry.num_parameters)} parameters", f"config.json of {name}"
+        )
         for name, entry in KNOWN_CONFIGS.items()
         if not entry.hub_names  # the others are listed as presets
     ]
     presets = [
         _make_table_row(
-            name, f"{preset.num_parameters:,} parameters{_format_preset_options(preset.options)}", preset.source
+            name,
+            f"{format_count(preset.num_parameters)} parameters{_format_preset_options(preset.options)}",
+            preset.source,
         )
         for name, preset in PRESETS.items()
     ]
@@ -80,36 +88,44 @@ ROW_BUILDERS_BY_COMMAND: Mapping[str, Callable[[], list[TableRow]]] = {
 }
 
 
-def show_list(kind: str, as_json: bool) -> None:
+def show_list(kind: str, as_json: bool, details: bool) -> None:
     """Print the list of strategies, clusters, tasks or workloads."""
     rows = ROW_BUILDERS_BY_COMMAND[kind]()
     if as_json:
         print_json(rows)
         return
+    width = min(_MAX_NAME_WIDTH, max(len(row["name"]) for row in rows))
+    for heading, members in _group_rows(kind, rows).items():
+        print_text(heading, "bold")
+        for row in members:
+            summary = row["summary"].removeprefix("device: ")
+            text = f"{summary}\nsource: {row['source']}" if details else summary.partition("; options: ")[0]
+            print_text(format_definition(f"  {row['name']}", text, width + 2))
+        print_text("")
+    if kind == "strategies" and details:
+        fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
+        print_text(f"If a worker fails, these continue with the others: {fault_tolerant}.")
+    if kind in ("strategies", "clusters"):
+        print_text(f"`geartrain {kind} NAME` describes one of them.", "dim")
+    elif not details:
+        print_text("--details adds sources and options.", "dim")
+
+
+def _group_rows(kind: str, rows: Sequence[TableRow]) -> dict[str, Sequence[TableRow]]:
+    """Return the rows of a list by heading."""
     if kind == "strategies":
-        _print_grouped_strategies(rows)
-        return
-    console = stdout_console()
-    width = max(len(row["name"]) for row in rows)
-    for row in rows:
-        console.print(f"{row['name']:{width}}  {row['summary']}", markup=False, soft_wrap=True)
-        console.print(f"{'':{width}}  source: {row['source']}", style="dim", markup=False, soft_wrap=True)
+        from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 
-
-def _print_grouped_strategies(rows: Sequence[TableRow]) -> None:
-    from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
-
-    console = stdout_console()
-    width = max(len(row["name"]) for row in rows)
-    for effect, meaning in EFFECT_DESCRIPTIONS.items():
-        console.print(f"{effect}: {meaning}", style="bold", markup=False, soft_wrap=True)
-        for row in rows:
-            if row["effect"] == effect:
-                console.print(f"  {row['name']:{width}}  {row['summary']}", markup=False, soft_wrap=True)
-        console.print()
-    fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
-    console.print(f"If a worker fails, these continue with the others: {fault_tolerant}.", markup=False, soft_wrap=True)
-    console.print("`geartrain strategies NAME` shows the update rule, cost, options and paper of one.", markup=False)
+        return {
+            f"{effect}: {meaning}": [row for row in rows if row["effect"] == effect]
+            for effect, meaning in EFFECT_DESCRIPTIONS.items()
+        }
+    devices = [row for row in rows if row["summary"].startswith("device: ")]
+    others = [row for row in rows if row not in devices]
+    groups: dict[str, Sequence[TableRow]] = {f"{len(others)} {kind}, for --{kind.removesuffix('s')}:": others}
+    if devices:
+        groups[f"{len(devices)} devices, for --gpu and cluster files:"] = devices
+    return groups
 
 
 def docstring_summary(value: Any) -> str:

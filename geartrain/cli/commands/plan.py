@@ -7,8 +7,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from geartrain.cli.commands.predict import ComputeModelFlag, FrameworkFlag, JsonFlag, TaskFlag
-from geartrain.cli.output import OverwriteFlag, print_json, print_notes, stdout_console, try_write
+from geartrain.cli.commands.predict import ComputeModelFlag, FrameworkFlag, TaskFlag
+from geartrain.cli.output import (
+    DetailsFlag,
+    JsonFlag,
+    OverwriteFlag,
+    print_json,
+    print_notes,
+    stdout_console,
+    try_write,
+)
 from geartrain.cli.parse_world_sizes import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, output_folder, write_files_into_folder
@@ -21,7 +29,7 @@ HELP_EPILOG = (
     "geartrain plan --workload llama3-8b --gpu h100 --ranks 64 --tokens 100B\n\n"
     "geartrain plan --workload llama3-8b:tuning=lora,seq_len=2048 --tokens 50M --emit accelerate\n\n"
     "geartrain plan --workload qwen3-32b --gpu h100,b200 --ranks 32,64 --price h100=2.5\n\n"
-    "geartrain plan --workload resnet50 --cluster ethernet-10g --ranks 16 --explain"
+    "geartrain plan --workload resnet50 --cluster ethernet-10g --ranks 16 --details"
 )
 
 
@@ -91,7 +99,7 @@ def plan(
         ),
     ] = None,
     compute: ComputeModelFlag = None,
-    explain: Annotated[bool, typer.Option("--explain", help="Also print the breakdowns and why others lost.")] = False,
+    details: DetailsFlag = False,
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Write the page plan.html there, and the plan as JSON and code.")
     ] = None,
@@ -111,7 +119,7 @@ def plan(
     from geartrain.api.plan_result import PLAN_FILES
 
     if workload and len(workload) > 1:
-        if task or cluster or max_time or price or emit or min_efficiency or statistics or explain:
+        if task or cluster or max_time or price or emit or min_efficiency or statistics  or details:
             raise ConfigurationError(
                 "several workloads take only --gpu, --ranks, --batch, --tokens, --framework, --compute, --out and "
                 "--json; leave out the other options"
@@ -137,14 +145,13 @@ def plan(
             min_efficiency=min_efficiency,
             statistics=statistics,
             compute=compute,
-            explain=explain,
         )
         if as_json:
             print_json(result.as_json())
         else:
-            print_display_items(stdout_console(), result.display_items())
-            if out is None and not explain:
-                print_notes("\n--explain prints details, --out DIR writes a page, --emit NAME a config file")
+            print_display_items(stdout_console(), result.display_items(details))
+            if out is None and not details:
+                print_notes("\n--details says why, --out DIR writes a page, --emit NAME a config file")
             if result.plan.request.gpu and tokens and not (ranks or max_time):
                 print_notes("to finish sooner on more GPUs, give --max-time or --ranks")
         written = out is None or try_write(lambda: _write_plan_files(result, out, overwrite))

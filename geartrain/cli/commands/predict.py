@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from geartrain.cli.output import print_json, print_notes, print_warnings_plainly, stderr_progress, stdout_console
+from geartrain.cli.output import (
+    DetailsFlag,
+    JsonFlag,
+    print_json,
+    print_notes,
+    print_warnings_plainly,
+    stderr_progress,
+    stdout_console,
+)
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.progress import no_progress
 
@@ -73,7 +81,6 @@ FrameworkFlag = Annotated[
 SimulateFlag = Annotated[
     bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")
 ]
-JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
 
 
 def predict(
@@ -114,6 +121,7 @@ def predict(
         ),
     ] = None,
     simulate: SimulateFlag = False,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Predict step time, memory, energy and price, what limits the step, and which upgrade helps most.
@@ -149,7 +157,7 @@ def predict(
     specs = rescale_to_measurement(unscaled, measured_step_time)
     if measured_step_time is not None:
         print_notes(f"to reuse this scale in plan or sweep, give --framework {specs[0].framework}")
-    raise typer.Exit(run_predictions(specs, simulate, as_json))
+    raise typer.Exit(run_predictions(specs, simulate, as_json, details))
 
 
 def _reject_flags_besides_runs(ctx: typer.Context) -> None:
@@ -158,7 +166,7 @@ def _reject_flags_besides_runs(ctx: typer.Context) -> None:
             raise ConfigurationError(f"--runs takes every setting from the table; leave out {param.opts[0]}")
 
 
-def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool) -> int:
+def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool, details: bool) -> int:
     """Predict and print all runs, and return the exit code."""
     from geartrain.analysis.predict.prediction_list import predict_all
     from geartrain.analysis.report.result_base import print_display_items
@@ -168,7 +176,7 @@ def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool) ->
     if as_json:
         print_json(predictions.as_json())
     else:
-        print_display_items(stdout_console(), predictions.display_items())
+        print_display_items(stdout_console(), predictions.display_items(details))
         print_notes(
             *dict.fromkeys(line for prediction in predictions for line in prediction.spec.compute_model.report())
         )

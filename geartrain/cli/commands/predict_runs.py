@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from rich import box
-from rich.markup import escape
-from rich.table import Table
-
 from geartrain.analysis.runs.predict_rows import RowPrediction, predict_rows, summarize_assumptions
 from geartrain.analysis.runs.run_table import read_run_table
-from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console
+from geartrain.cli.output import print_json, print_notes, print_text, stderr_progress, stdout_console
 from geartrain.common.units import format_size, format_time
+from geartrain.perf.trace.table_format import build_table, print_table
 
 
 def predict_run_table(path: Path, as_json: bool) -> int:
@@ -29,14 +26,14 @@ def predict_run_table(path: Path, as_json: bool) -> int:
 
 
 def _print_row_predictions(predictions: Sequence[RowPrediction]) -> None:
-    console = stdout_console()
-    table = Table("id", "step time", "peak memory", "fits", box=box.SIMPLE_HEAD)
-    for row in predictions:
-        if row.error is None:
-            table.add_row(
-                escape(row.id), format_time(row.step_time), format_size(row.reserved), "yes" if row.fits else "no"
-            )
-    console.print(f"{table.row_count} of {len(predictions)} runs predicted", table)
+    rows = [row for row in predictions if row.error is None]
+    values = {
+        "step time": [format_time(row.step_time) for row in rows],
+        "peak memory": [format_size(row.reserved) for row in rows],
+        "fits": ["yes" if row.fits else "no" for row in rows],
+    }
+    print_text(f"{len(rows)} of {len(predictions)} runs predicted\n", "bold")
+    print_table(stdout_console(), build_table({"id": [row.id for row in rows]}, values))
     for row in predictions:
         if row.error is not None:
-            console.print(f"{row.id}: {row.error}", style="red", markup=False)
+            print_text(f"{row.id}: {row.error}", "red")

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.cli.output import print_json, print_notes, print_text, stderr_progress, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.common.units import format_bandwidth, format_flops, format_time
 from geartrain.perf.cluster.device import load_device
-from geartrain.perf.trace.table_format import print_full_width
+from geartrain.perf.trace.table_format import print_table
 
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
@@ -47,7 +47,7 @@ class ProfileOptions:
     quick: bool
 
 
-def make_device_profile(options: ProfileOptions, as_json: bool) -> int:
+def make_device_profile(options: ProfileOptions, as_json: bool, details: bool) -> int:
     """Measure or import a device profile, write and print it, and return the exit code."""
     _validate_options(options)
     profile = _import_trace(options) if options.trace else _benchmark_device(options)
@@ -55,10 +55,9 @@ def make_device_profile(options: ProfileOptions, as_json: bool) -> int:
     if as_json:
         print_json(_to_json(profile))
     else:
-        console = stdout_console()
-        for line in _summary_lines(profile):
-            console.print(line, markup=False, soft_wrap=True)
-        print_full_width(console, _profile_accuracy_table(profile))
+        print_text("\n".join(_summary_lines(profile)))
+        if details:
+            print_table(stdout_console(), _profile_accuracy_table(profile))
     if write_ok:
         print_notes(f"profile: {options.out} (--compute profile:{options.out})")
     return 0 if write_ok else 1
@@ -125,7 +124,9 @@ def _summary_lines(profile: DeviceProfile) -> Iterator[str]:
     yield f"{device.name}: {flops}; memory {format_bandwidth(device.memory_bandwidth, 'B')}"
     execution_mode = "host and device in parallel" if profile.queued else "host and device in sequence"
     host_overhead = overheads.between + overheads.before.get("default", 0.0) + overheads.launch
-    yield f"{execution_mode}; of an operation the host takes {format_time(host_overhead)} before its kernel"
+    yield f"{execution_mode}; host overhead {format_time(host_overhead)} per operator"
+    if means := [mean for _, mean, _ in profile.errors.values()]:
+        yield f"mean error on held-out kernels: {min(means):.0%} to {max(means):.0%}, depending on their class"
     if profile.kernel_time_used is not None:
         yield f"used {profile.kernel_time_used:.0%} of the trace's kernel time, not counting communication"
         if profile.kernel_time_used < 0.99:
@@ -133,14 +134,13 @@ def _summary_lines(profile: DeviceProfile) -> Iterator[str]:
 
 
 def _profile_accuracy_table(profile: DeviceProfile) -> TextTable:
-    from rich import box
     from rich.table import Table as TextTable
 
-    table = TextTable(box=box.SIMPLE_HEAD, pad_edge=False)
+    table = TextTable()
     for index, column in enumerate(("class", "kernels held out", "mean error", "worst")):
-        table.add_column(column, justify="left" if index == 0 else "right", no_wrap=True)
+        table.add_column(column, justify="left" if index == 0 else "right")
     for kind, (count, mean, worst) in profile.errors.items():
-        table.add_row(kind, str(count), f"{mean:.1%}", f"{worst:.1%}")
+        table.add_row(kind, str(count), f"{mean:.0%}", f"{worst:.0%}")
     return table
 
 

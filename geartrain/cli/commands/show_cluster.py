@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from geartrain.cli.output import print_json, stdout_console
+from geartrain.cli.output import print_json, print_text
+from geartrain.common.terminal_text import format_definition
 from geartrain.perf.cluster import (
     Cluster,
     Device,
@@ -19,20 +20,21 @@ from geartrain.perf.cluster import (
 
 _METADATA_FIELDS = ("name", "summary", "source", "origins", "measured", "batch_split")
 _IDENTIFIER_FIELDS = ("name", "kind", "source", "node", "direction", "bidirectional")  # labels, not constants
+_MAX_KEY_WIDTH = 38
 _NO_SOURCE_TEXT = "no source given"
 
 
-def show_cluster(name: str, as_json: bool) -> None:
+def show_cluster(name: str, as_json: bool, details: bool) -> None:
     """Print the hardware constants of a cluster preset, cluster file or device, with their sources."""
     if name in {device.name for device in list_devices()}:
         device = load_device(name)
         header = PresetSummary(name, f'a device; a cluster file names it: device = "{name}"', device.source)
-        _print_hardware_specs(header, list(iter_hardware_constants(device)), {}, None, as_json)
+        _print_hardware_specs(header, list(iter_hardware_constants(device)), {}, None, as_json, details)
     else:
         cluster = load_cluster(name)
         header = PresetSummary(cluster.name, cluster.summary, cluster.source)
         _print_hardware_specs(
-            header, list(iter_hardware_constants(cluster)), cluster.origins, cluster.measured, as_json
+            header, list(iter_hardware_constants(cluster)), cluster.origins, cluster.measured, as_json, details
         )
 
 
@@ -42,20 +44,20 @@ def _print_hardware_specs(
     origins: Mapping[str, str],
     measured: Measurements | None,
     as_json: bool,
+    details: bool,
 ) -> None:
     if as_json:
         entries = [{"key": key, "value": value, "origin": find_provenance(key, origins)} for key, value in rows]
         print_json({**header._asdict(), "constants": entries, "measured": measured.model_dump() if measured else None})
         return
-    console = stdout_console()
-    console.print(f"{header.name}  {header.summary}", markup=False, soft_wrap=True)
-    console.print(f"source: {header.source}", style="dim", markup=False, soft_wrap=True)
-    width = max(len(key) for key, _ in rows)
+    print_text(f"{header.name}  {header.summary}", "bold")
+    if details:
+        print_text(f"source: {header.source}", "dim")
+    width = min(_MAX_KEY_WIDTH, max(len(key) for key, _ in rows))
     for key, value in rows:
-        console.print(f"{key:{width}}  {value}", markup=False, soft_wrap=True)
-        if origins:
-            origin = find_provenance(key, origins) or _NO_SOURCE_TEXT
-            console.print(f"{'':{width}}  {origin}", style="dim", markup=False, soft_wrap=True)
+        print_text(format_definition(key, str(value), width))
+        if details and origins:
+            print_text(f"    {find_provenance(key, origins) or _NO_SOURCE_TEXT}", "dim")
 
 
 def iter_hardware_constants(spec: Cluster | Device) -> Iterator[tuple[str, Any]]:

@@ -8,7 +8,8 @@ import textwrap
 from dataclasses import fields
 from typing import Any
 
-from geartrain.cli.output import print_json, stdout_console
+from geartrain.cli.output import print_json, print_text
+from geartrain.common.terminal_text import TERMINAL_WIDTH, wrap_text
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.strategy import Equivalence, Strategy
 from geartrain.training.core.strategy_format import format_options
@@ -42,39 +43,38 @@ _DOCSTRING_HEADING_PATTERN = re.compile(r"^(Args|Example|Source|Attributes):")
 _OPTION_LINE_PATTERN = re.compile(r"^    (\w+(?:, \w+)*): ")
 
 
-def show_strategy(text: str, as_json: bool) -> None:
+def show_strategy(text: str, as_json: bool, details: bool) -> None:
     """Print the documentation of a strategy given as `name` or `name:key=value,...`."""
     strategy = parse(text)
     info = describe_strategy(strategy)
     if as_json:
         print_json(info)
         return
-    console = stdout_console()
-    console.print(f"{info['strategy']}  {info['summary']}", markup=False, soft_wrap=True)
-    console.print(f"paper: {info['paper']}", style="dim", markup=False, soft_wrap=True)
-    for name in ("rule", "cost", "when to use"):
-        if info[name]:  # user-defined strategies may omit sections
-            console.print(f"\n{name}", style="bold")
-            console.print(_indented(info[name]), markup=False, soft_wrap=True)
-    console.print("\nsettings" if info["options"] else "\nno options", style="bold")
-    for name, option in info["options"].items():
-        console.print(f"  {name} = {option['value']}", markup=False, soft_wrap=True)
-        meaning = textwrap.wrap(option["meaning"], min(console.width, 120) - 6)
-        console.print(_indented("\n".join(meaning), 6), style="dim", markup=False, soft_wrap=True)
-    if info["equivalences"]:
-        console.print("\nsame weights", style="bold")
-        console.print(_indented("\n".join(info["equivalences"])), markup=False, soft_wrap=True)
-    console.print(f"\nif a worker fails: {info['lost worker']}", markup=False, soft_wrap=True)
-    console.print(f"with another number of workers: {info['resize']}", markup=False, soft_wrap=True)
-    if info["needs"]:
-        console.print("\nin your program and on your cluster", style="bold")
-        console.print(
-            _indented("\n".join(REQUIREMENT_DESCRIPTIONS[requirement] for requirement in info["needs"])),
-            markup=False,
-            soft_wrap=True,
-        )
-    if info["source"]:  # sources that the docstring lists in addition to `paper`
-        console.print(f"\nsource: {info['source']}", style="dim", markup=False, soft_wrap=True)
+    print_text(f"{info['strategy']}: {info['summary']}", "bold")
+    options = [f"  {name} = {o['value']}\n{wrap_text(o['meaning'], ' ' * 6)}" for name, o in info["options"].items()]
+    sections = {
+        "When to use it": _reflow_docstring(info["when to use"]),
+        "Algorithm": _reflow_docstring(info["rule"]),
+        "Options": "\n".join(options),
+    }
+    if details:
+        properties = [
+            f"if a worker fails: {info['lost worker']}",
+            f"with another number of workers: {info['resize']}",
+            *(REQUIREMENT_DESCRIPTIONS[requirement] for requirement in info["needs"]),
+        ]
+        sections |= {
+            "Cost": _reflow_docstring(info["cost"]),
+            "Same weights": textwrap.indent("\n".join(info["equivalences"]), "  "),
+            "Properties": textwrap.indent("\n".join(properties), "  "),
+            "Source": wrap_text(f"{info['paper']}\n{info['source']}".strip(), "  "),
+        }
+    for heading, text in sections.items():
+        if text:  # user-defined strategies may omit sections
+            print_text(f"\n{heading}", "bold")
+            print_text(text)
+    if not details:
+        print_text("\n--details adds its cost, properties and paper.", "dim")
 
 
 def describe_strategy(strategy: Strategy) -> dict[str, Any]:
@@ -149,5 +149,19 @@ def _describe_equivalence(equivalence: Equivalence) -> str:
     return f"{equivalence.special_case} and {equivalence.reference}{workers_note}{rounding}"
 
 
-def _indented(text: str, width: int = 2) -> str:
-    return "\n".join(" " * width + line if line else line for line in text.splitlines())
+def _reflow_docstring(text: str) -> str:
+    """Refill the prose of a docstring for the terminal, and keep the line structure of its indented pseudo-code."""
+    return "\n\n".join(
+        "\n".join(map(_fit_pseudo_code, block.split("\n")))
+        if block.startswith(" ")
+        else wrap_text(re.sub(r"\n(?![ *-])", " ", block), "  ")
+        for block in text.split("\n\n")
+    )
+
+
+def _fit_pseudo_code(line: str) -> str:
+    """Move the last column of a long line, usually a comment, to a line of its own."""
+    columns = re.fullmatch(r"( *)(\S.{12,}\S) {3,}(\S.*)", line)
+    if len(line) <= TERMINAL_WIDTH or not columns:
+        return line
+    return f"{columns[1]}{columns[2]}\n{wrap_text(columns[3], columns[1] + ' ' * 8)}"

@@ -14,12 +14,13 @@ from geartrain.cli.commands.predict import (
     BatchSplitFlag,
     ComputeModelFlag,
     FrameworkFlag,
-    JsonFlag,
     SimulateFlag,
     TaskFlag,
     WorkloadFlag,
 )
 from geartrain.cli.output import (
+    DetailsFlag,
+    JsonFlag,
     OverwriteFlag,
     print_json,
     print_notes,
@@ -80,6 +81,7 @@ def sweep(
         typer.Option(metavar="DIR", help="Write index.html, curves.svg, map.svg, sweep.json and sweep.csv there."),
     ] = None,
     overwrite: OverwriteFlag = False,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Vary one or two parameters, and show which strategy wins where and at which value that changes.
@@ -102,10 +104,10 @@ def sweep(
         framework=framework,
         simulated=simulate,
     )
-    raise typer.Exit(run_sweep(prepared_sweep, out, overwrite, as_json))
+    raise typer.Exit(run_sweep(prepared_sweep, out, overwrite, as_json, details))
 
 
-def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, json: bool) -> int:
+def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, json: bool, details: bool) -> int:
     """Run, print and optionally save the sweep, and return the exit code."""
     from geartrain.analysis.report.result_base import print_display_items
     from geartrain.analysis.sweep.export import as_json
@@ -117,7 +119,7 @@ def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, 
         if json:
             print_json(as_json(result.grid))
         else:
-            print_display_items(stdout_console(), result.display_items())
+            print_display_items(stdout_console(), result.display_items(details))
         write_ok = out is None or try_write(lambda: _save_output_files(out, result.files()))
         print_notes(*prepared_sweep.base_specs[0].compute_model.report())
     return 0 if write_ok and all(point.fastest_strategy_index is not None for point in result.grid.points) else 1

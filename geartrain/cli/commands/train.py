@@ -78,7 +78,7 @@ def train(
         raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
     load_torch()
     from geartrain.cli.launch import run_on_rank_zero
-    from geartrain.cli.output import print_json, print_notes, stdout_console
+    from geartrain.cli.output import print_json, print_notes, print_text
 
     def command() -> int:
         try:
@@ -105,7 +105,7 @@ def train(
         if as_json:
             print_json(result.as_json())
         else:
-            stdout_console().print(str(result), markup=False, soft_wrap=True)
+            print_text(str(result))
         return 1 if getattr(result, "errors", None) else 0
 
     raise typer.Exit(run_on_rank_zero(command))

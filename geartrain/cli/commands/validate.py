@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from geartrain.analysis.validation.simulator_accuracy import (
 from geartrain.cli.output import (
     print_json,
     print_notes,
+    print_text,
     stderr_progress,
     stdout_console,
     try_write,
@@ -56,7 +57,7 @@ class ValidateOptions:
     runs: Path | None = None
 
 
-def validate(options: ValidateOptions, as_json: bool) -> int:
+def validate(options: ValidateOptions, as_json: bool, details: bool) -> int:
     """Run, print and optionally save the selected validations.
 
     Returns:
@@ -69,13 +70,15 @@ def validate(options: ValidateOptions, as_json: bool) -> int:
         raise ConfigurationError(f"there is no validation to resume in {str(options.resume)!r}; begin one with --out")
     names = (RESULT_FILE, CASE_RESULTS_DIR, RUNS_DIR)
     with output_folder(out, names, resume=options.resume is not None, overwrite=options.overwrite):
-        return _validate(options, out, as_json)
+        return _validate(options, out, as_json, details)
 
 
-def _validate(options: ValidateOptions, out: Path | None, as_json: bool) -> int:
-    sections, interrupted = _run_selected_validations(options, out, _ReportSectionPrinter(as_json))
+def _validate(options: ValidateOptions, out: Path | None, as_json: bool, details: bool) -> int:
+    sections, interrupted = _run_selected_validations(options, out)
     if as_json:
         print_json(validation_json(sections, quick=options.quick))
+    else:
+        _print_validation(sections.values(), interrupted, details)
     write_ok = True
     if out is not None:
         content = pretty_json(validation_json(sections, quick=options.quick))
@@ -86,40 +89,35 @@ def _validate(options: ValidateOptions, out: Path | None, as_json: bool) -> int:
     if not any(section.rows for section in sections.values()):
         print_notes("nothing was checked")
         return 2
-    missed = sum(section.missed for section in sections.values())
-    known_misses = sum(section.known_misses for section in sections.values())
-    print_notes(f"missed: {missed} new, {known_misses} known" if known_misses else f"missed: {missed}")
-    return 1 if missed or not write_ok else 0
+    return 1 if any(section.missed for section in sections.values()) or not write_ok else 0
 
 
-@dataclass(frozen=True)
-class _ReportSectionPrinter:
-    """Prints each section of the validation report as it finishes, unless stdout is reserved for JSON."""
+def _print_validation(sections: Collection[ValidationSection], interrupted: bool, details: bool) -> None:
+    missed, known = sum(section.missed for section in sections), sum(section.known_misses for section in sections)
+    if missed or known:
+        answer = f"{missed + known} accuracy target(s) missed" + (f": {missed} new, {known} known" if known else "")
+    else:
+        answer = "All checked accuracy targets are met" if any(section.rows for section in sections) else "No results"
+    print_text(answer + (" (interrupted)." if interrupted else "."), "bold")
+    for section in sections:
+        print_section(stdout_console(), section, details)
 
-    as_json: bool
 
-    def __call__(self, section: ValidationSection) -> ValidationSection:
-        if not self.as_json:
-            print_section(stdout_console(), section)
-        return section
-
-
-def _run_selected_validations(
-    options: ValidateOptions, out: Path | None, show: _ReportSectionPrinter
-) -> tuple[dict[str, ValidationSection], bool]:
+def _run_selected_validations(options: ValidateOptions, out: Path | None) -> tuple[dict[str, ValidationSection], bool]:
     """Run the selected validations, fastest first. Return their results by name, and whether the user interrupted."""
     if options.runs:
-        return {name: show(section) for name, section in _score_measured_runs(options.runs).items()}, False
+        return _score_measured_runs(options.runs), False
     names, papers = parse_only_flag(options.only)
     files = options.files or STUDIES_DIR
     grids = load_validation_config(files / VALIDATION_CONFIG_FILE) if set(names) & set(ENGINES) else None
     sections: dict[str, ValidationSection] = {}
     if PUBLISHED_RESULTS_SECTION in names:
+        print_notes("predicting published results...")
         sections[PUBLISHED_RESULTS_SECTION] = _validate_against_published_results(
-            files, papers, _selects_all_papers(options.only), show
+            files, papers, _selects_all_papers(options.only)
         )
     if NETWORK_SECTION in names:
-        sections[NETWORK_SECTION] = show(check_network(options.quick))
+        sections[NETWORK_SECTION] = check_network(options.quick)
     for engine in ENGINES:
         if grids is None or engine not in names:
             continue
@@ -130,7 +128,7 @@ def _run_selected_validations(
             with stderr_progress(len(engine_cases)) as progress:
                 runs = run_cases(engine_cases, out, options.resume is not None, progress)
             section, interrupted = accuracy_report_section(engine, grids, runs.outcomes), runs.interrupted
-        sections[engine] = show(section)
+        sections[engine] = section
         if interrupted:
             return sections, True
     return sections, False
@@ -164,11 +162,9 @@ def _selects_all_papers(only: str | None) -> bool:
     return only is not None and PUBLISHED_RESULTS_SECTION in (name.strip() for name in only.split(","))
 
 
-def _validate_against_published_results(
-    files: Path, papers: Sequence[str], all_papers: bool, show: _ReportSectionPrinter
-) -> ValidationSection:
+def _validate_against_published_results(files: Path, papers: Sequence[str], all_papers: bool) -> ValidationSection:
     try:
-        return show(check_published_results(files, papers, all_papers))
+        return check_published_results(files, papers, all_papers)
     except UnknownNameError as error:
         raise UnknownNameError(
             "section, or paper with figures,", error.given, [*REPORT_SECTIONS, *error.known]

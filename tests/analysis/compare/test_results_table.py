@@ -4,21 +4,28 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from geartrain.analysis.compare.results_table import collect_warnings, failure_messages, print_comparison
+from geartrain.analysis.compare.results_table import (
+    collect_warnings,
+    comparison_display_items,
+    comparison_table,
+    failure_messages,
+)
 from geartrain.analysis.compare.runner import run_grid
 from geartrain.analysis.compare.winner_summary import describe_winner
+from geartrain.analysis.report.result_base import print_display_items
 from geartrain.common.errors import DeadlockError
 from geartrain.perf.cluster import InjectedFault, load_cluster
 from geartrain.perf.trace.rank_log import Restart, Span
 from geartrain.training.early_stopping import StoppingTargets
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
+from tests.printed_text import unwrapped
 
 EXPECTED = Path(__file__).with_name("expected_table.txt")
 
 
 def printed(comparison, width=80):
     console = Console(file=io.StringIO(), width=width, color_system=None)
-    print_comparison(console, comparison)
+    print_display_items(console, comparison_display_items(comparison, details=True))
     return console.file.getvalue()
 
 
@@ -32,7 +39,7 @@ def test_table_is_the_same_in_every_terminal():
     assert printed(comparison, 40).split() == printed(comparison, 300).split()
     narrow = printed(comparison, 40).splitlines()
     assert narrow == printed(comparison, 120).splitlines()
-    assert "ethernet-10g" in "".join(narrow[-6:])
+    assert "ethernet-10g" in "".join(narrow)
 
 
 def test_failures_are_listed_below_table():
@@ -41,16 +48,16 @@ def test_failures_are_listed_below_table():
             raise DeadlockError("no rank can continue at t = 0.4 s\n  rank 0  waits")
 
     comparison = run_grid(grid(engine=FakeEngine(trouble)), RecordingProgress())
-    text = printed(comparison)
+    text = unwrapped(printed(comparison))
     assert "failed" in text
-    assert "fake:time=2,nbytes=4000 on ethernet-1g with 2 worker(s): no rank can continue at t = 0.4 s" in text
+    assert "fake:time=2,nbytes=4000 on ethernet-1g with 2 workers: no rank can continue at t = 0.4 s" in text
     assert len(failure_messages(comparison)) == 1
 
 
 def test_cells_that_never_ran_are_counted():
     comparison = run_grid(grid(), RecordingProgress())
     comparison.results.pop()
-    assert failure_messages(comparison) == ["1 of 2 cells did not run"]
+    assert failure_messages(comparison) == ["1 of 2 runs did not start"]
 
 
 def test_a_target_has_its_column_note_and_winner():
@@ -61,9 +68,9 @@ def test_a_target_has_its_column_note_and_winner():
         grid(engine=FakeEngine(reach), targets=StoppingTargets(loss=1.5, metric=0.9)), RecordingProgress()
     )
     text = " ".join(printed(comparison).split())
-    assert "time to" in text and "target s" in text and "at most 4 steps" in text
-    rows = [line for line in printed(comparison).splitlines() if "fake:time" in line]
-    assert " 3.000 " in rows[0] and " - " in rows[1]
+    assert "time to" in text and "target" in text and "at most 4 steps" in text
+    rows = [line for line in printed(comparison).splitlines() if line.startswith("fake:time") and "  " in line]
+    assert " 3 s " in rows[0] and " not reached " in rows[1]
     assert "until the mean loss of 10 steps is 1.5 and the metric, every 10 steps, is 0.9" in text
     assert "Evaluation time is not counted." in text
     assert describe_winner(comparison.results).endswith(
@@ -83,9 +90,10 @@ def test_codec_columns_appear_with_compression():
     )
     assert "codec" not in plain and "residual" not in plain
     text = printed(compressing)
-    assert "wait codec comm. hidden" in " ".join(text.split()) and "residual" in text and "Comm.: " in text
-    rows = [line.split() for line in text.splitlines() if line.startswith(" fake:time")]
-    assert [row[6:11] for row in rows] == [["0", "0.250", "0", "0", "B"], ["0.500", "1.250", "0", "0", "B"]]
+    assert "residual" in text and "Codec: " in text
+    columns = {column.header: list(column.cells) for column in comparison_table(compressing, details=True).columns}
+    values = [columns[header] for header in ("codec\ns", "in flight\ns", "hidden\ns", "residual")]
+    assert values == [["0", "0.5"], ["0.25", "1.25"], ["0", "0"], ["0 B", "0 B"]]
 
 
 def verdict_for(*strategies, **values):
@@ -94,8 +102,8 @@ def verdict_for(*strategies, **values):
 
 def test_verdict_names_bytes_of_the_busiest_rank():
     assert verdict_for(FakeTimedStrategy(), FakeTimedStrategy(time=2.0, comm=1.25, nbytes=4000)) == (
-        "On ethernet-1g with 2 workers fake:time=1,nbytes=1000 wins with 1 s a step, 2 times as fast as "
-        "fake:time=2,nbytes=4000 (its busiest rank sends 1 kB a step instead of 4 kB)."
+        "fake:time=1,nbytes=1000 wins with 1 s per step.\nIt is 2 times as fast as "
+        "fake:time=2,nbytes=4000: its busiest rank sends 1 kB per step instead of 4 kB."
     )
 
 
@@ -108,21 +116,22 @@ def test_verdict_covers_second_and_slowest_at_largest_world_size():
         clusters=("ethernet-1g", "ethernet-10g"),
     )
     half = (
-        "with 4 workers fake:time=1,nbytes=1000 wins with 1 s a step, 2 times as fast as fake:time=2,nbytes=1000 (it "
-        "computes 750 ms a step instead of 1.75 s) and 4 times as fast as fake:time=4,nbytes=1000 (it waits "
-        "250 ms a step for communication instead of 3.25 s)"
+        "fake:time=1,nbytes=1000 wins with 1 s per step ({}, 4 workers).\n"
+        "It is 2 times as fast as fake:time=2,nbytes=1000: it computes 750 ms per step instead of 1.75 s.\n"
+        "It is 4 times as fast as fake:time=4,nbytes=1000: it waits 250 ms per step "
+        "for communication instead of 3.25 s."
     )
-    assert text == f"On ethernet-1g {half}; on ethernet-10g {half}."
+    assert text == "\n".join(map(half.format, ("ethernet-1g", "ethernet-10g")))
 
 
 @pytest.mark.parametrize(
     ("strategies", "words"),
     [
-        ((FakeTimedStrategy(),), "fake:time=1,nbytes=1000 takes 1 s a step"),
-        ((FakeTimedStrategy(), FakeTimedStrategy(nbytes=5)), "all strategies take about 1 s a step"),
+        ((FakeTimedStrategy(),), "fake:time=1,nbytes=1000 takes 1 s per step"),
+        ((FakeTimedStrategy(), FakeTimedStrategy(nbytes=5)), "All strategies take about 1 s per step"),
         (
             (FakeTimedStrategy(), FakeTimedStrategy(nbytes=5), FakeTimedStrategy(time=3.0, comm=2.25)),
-            "(about as fast: fake:time=1,nbytes=5), 3 times as fast",
+            "instead of 2.25 s.\nAbout as fast: fake:time=1,nbytes=5.",
         ),
     ],
 )
@@ -140,9 +149,9 @@ def test_lost_workers_are_reported():
             run.lost = {1: "was killed by SIGKILL in step 2"}
 
     comparison = run_grid(grid(engine=FakeEngine(lose)), told := RecordingProgress())
-    text = printed(comparison)
+    text = unwrapped(printed(comparison))
     assert "2, 1 lost" in text and not comparison.failed and len(told.messages) > 2
-    assert "2 worker(s): worker 1 was killed by SIGKILL in step 2; the others continued without it" in text
+    assert "2 workers: worker 1 was killed by SIGKILL in step 2; the others continued without it" in text
     assert [result.as_json()["lost"] for result in comparison.results] == [{}, {"1": "was killed by SIGKILL in step 2"}]
 
 

@@ -99,7 +99,7 @@ def test_orphaned_processes_are_found_and_killed(tmp_path):
     assert wait_until(lambda: len(list(find_run_processes(run))) == 1), "only what a rank had started by itself"
     command = [sys.executable, "-m", "geartrain", "emulate", "--clean"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=30)
-    assert f"removed run {run}: 1 process(es) ended" in done.stderr
+    assert f"removed run {run}: 1 process ended" in done.stderr
     assert wait_until(lambda: live_resources() == before)
     assert not (run_registry_dir() / f"{run}.json").exists()
 

@@ -1,0 +1,92 @@
+"""Lays out `--help`: commands grouped by job, options grouped by topic, and examples that can be pasted."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from typer.core import TyperCommand
+
+from geartrain.common.terminal_text import format_definition, wrap_text
+
+COMMAND_GROUPS = {
+    "Train and compare": {
+        "train": "Train a model with one strategy, and save it.",
+        "compare": "Find the strategy that trains a model fastest on a cluster.",
+        "report": "Make an HTML page of finished runs.",
+        "export": "Send finished runs to an experiment tracker, CSV or Parquet.",
+    },
+    "Plan a job": {
+        "plan": "Choose GPUs and a parallel layout, with time and cost.",
+        "predict": "Estimate step time and memory of a given configuration.",
+        "sweep": "Find which strategy wins as bandwidth, batch or workers vary.",
+    },
+    "Check a training script": {
+        "check": "Verify that a script or strategy trains correctly.",
+        "simulate": "Time a script on a simulated cluster.",
+        "run": "Time a script on this machine.",
+        "emulate": "Time a script on this machine, over a throttled network.",
+    },
+    "Measure a cluster": {
+        "doctor": "Find out whether your machines can train together.",
+        "calibrate": "Measure your network and devices, and write a cluster file.",
+        "validate": "Measure how accurate the predictions are.",
+    },
+    "List what is built in": {
+        "strategies": "Ways to distribute training.",
+        "tasks": "Models with data, to train.",
+        "workloads": "Models without data, to estimate time and memory.",
+        "clusters": "Networks and GPUs.",
+    },
+}
+
+_UNGROUPED = "Options"
+_OPTION_GROUPS = {
+    "Arguments": "",
+    "Model and strategy": "task workload strategy strategies framework layer-groups vary",
+    "Hardware": "gpu cluster ranks engine device price",
+    "Training": "steps tokens batch batch-per-worker batch-split seed seeds lr-scales",
+    "Goals": "target-loss target-metric max-time min-efficiency statistics",
+    "Evaluation": "evaluate evaluate-every charge-evaluation",
+    "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only fake-cuda",
+    "Resuming and failures": "checkpoint-every resume trust max-restarts timeout",
+    "Output": "out to emit plot keep-models profile trace overwrite details json",
+    _UNGROUPED: "",
+}
+_GROUP_BY_FLAG = {f"--{name}": group for group, names in _OPTION_GROUPS.items() for name in names.split()}
+_MAX_NAME_WIDTH = 22
+
+
+class GroupedHelpCommand(TyperCommand):
+    """A command whose help groups its options by topic."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        formatter.write(format_command_help(self, ctx, {}))
+
+
+def format_command_help(command: Any, ctx: Any, subcommands: Mapping[str, Mapping[str, str]]) -> str:
+    """Return the help page of a Typer command or group. `subcommands` holds summaries by heading and name."""
+    options: dict[str, dict[str, str]] = {group: {} for group in _OPTION_GROUPS}
+    for param in command.get_params(ctx):
+        if record := param.get_help_record(ctx):
+            is_option = param.param_type_name == "option"
+            group = _GROUP_BY_FLAG.get(param.opts[0], _UNGROUPED) if is_option else "Arguments"
+            options[group][record[0]] = " ".join(record[1].split())
+    blocks = [
+        f"Usage: {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}",
+        *(wrap_text(" ".join(text.split())) for text in inspect.cleandoc(command.help).split("\n\n")),
+        *_format_sections(subcommands),
+        *_format_sections(options),
+        wrap_text(command.epilog or ""),
+    ]
+    return "\n\n".join(blocks)
+
+
+def _format_sections(sections: Mapping[str, Mapping[str, str]]) -> Iterable[str]:
+    width = min(_MAX_NAME_WIDTH, max((len(name) for rows in sections.values() for name in rows), default=0))
+    for heading, rows in sections.items():
+        if rows:
+            yield "\n".join(
+                [f"{heading}:", *(format_definition(f"  {n}", text, width + 2) for n, text in rows.items())]
+            )

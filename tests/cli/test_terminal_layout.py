@@ -1,0 +1,82 @@
+"""Every command starts with its answer, fits 80 columns and prints few digits, in a pipe and on a wide terminal."""
+
+import re
+import shlex
+
+import pytest
+from rich.text import Text
+from typer.main import get_command
+
+from geartrain.cli.app import app
+from geartrain.strategies import STRATEGY_REGISTRY
+from tests.cli.test_commands import run_cli
+
+COMMANDS = get_command(app).commands
+DIGITS = "--task digits --cluster ethernet-1g"
+STRATEGIES = "--strategies ddp,parameter_server:servers=2,chunk_size=64KiB,overlap=true"
+
+FIRST_LINES = {
+    f"compare {DIGITS} {STRATEGIES} --ranks 2 --steps 2 --jobs 1": "synchronous wins",
+    f"compare {DIGITS} --strategies ddp --ranks 2 --steps 2 --seeds 0,1 --jobs 1": "synchronous takes",
+    "compare --workload alexnet --cluster ethernet-1g --strategies single --ranks 1 --batch 99999 --steps 1 --jobs 1": (
+        "1 of 1 run would not fit in memory"
+    ),
+    f"predict {DIGITS} --ranks 2": "A step takes",
+    f"predict {DIGITS},ethernet-10g {STRATEGIES} --ranks 2,4": "Fastest is",
+    "predict --workload alexnet --gpu t4 --ranks 1 --batch 8192": "Does not fit in memory",
+    f"sweep {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
+    f"plan {DIGITS} --ranks 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
+    f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
+    "check --task digits --steps 2": r"\d passed",
+    "validate --quick --only network": "All checked accuracy targets are met",
+    "calibrate --engine simulated --cluster ethernet-1g --ranks 2 --quick": "Links: ",
+    "doctor": "Nothing wrong was found",
+    "strategies": "exact: ",
+    "clusters": r"\d+ clusters",
+    "clusters dgx-h100": "dgx-h100",
+    "tasks": r"\d+ tasks",
+    "workloads": r"\d+ workloads",
+    "predict --workload unknown": "UnknownNameError",
+    **{
+        f"{name} {'missing-' * 6}": r"\w+Error"
+        for name in ("simulate", "run", "emulate", "report", "export --to csv:a")
+    },
+}
+
+
+def run_within_80_columns(capsys, *args):
+    _, out, err = run_cli(capsys, *args)
+    text = Text.from_ansi((out + err).replace("\r", "\n")).plain
+    assert [line for line in text.splitlines() if len(line) > 80] == []
+    return text
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("command", FIRST_LINES)
+def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkeypatch):
+    name, *args = shlex.split(command)
+    text = run_within_80_columns(capsys, name, *args)
+    assert re.match(FIRST_LINES[command], text), text
+    assert not re.findall(r"[Ll]emma|\w\(e?s\)|\b[1-9]\d*\.\d{3,}", text)
+    assert "not fit in" not in text.splitlines()[0] or re.search("To fit|Try ", text)
+
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("COLUMNS", "200")
+    details = ["--details" for param in COMMANDS[name].params if param.name == "details"]
+    assert re.match(FIRST_LINES[command], run_within_80_columns(capsys, name, *details, *args))
+
+
+def test_help_lists_each_command_and_option_once(capsys):
+    assert {command.split()[0] for command in FIRST_LINES} == set(COMMANDS)
+    listed = re.findall(r"^  (\w+) ", run_within_80_columns(capsys, "--help"), re.MULTILINE)
+    assert sorted(listed) == sorted(COMMANDS)
+    for name, command in COMMANDS.items():
+        options = run_within_80_columns(capsys, name, "--help").partition("Examples:")[0]
+        flags = [flag for param in command.params for flag in param.opts if flag.startswith("--")]
+        assert sorted(re.findall(r"^  (?:-\w, )?(--[\w-]+)", options, re.MULTILINE)) == sorted([*flags, "--help"])
+
+
+@pytest.mark.extended
+def test_strategy_descriptions_fit(capsys):
+    for name in STRATEGY_REGISTRY:
+        run_within_80_columns(capsys, "strategies", name, "--details")
