@@ -88,7 +88,7 @@ def test_default_batch_scales_with_workers(found):
 
 
 def test_repr_includes_verdict(found):
-    assert "On ethernet-10g with 4 workers all strategies take about " in repr(found)
+    assert repr(found).startswith("All strategies take about ") and "4 workers)" in found.verdict
     assert found._repr_html_().count("<tr>") == 1 + 4
 
 

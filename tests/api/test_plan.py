@@ -21,7 +21,7 @@ def test_plan_converts_to_run(found):
 
 
 def test_plan_report_explains_choice(found, tmp_path):
-    text = repr(found)
+    text = found.details()
     assert text.startswith("alexnet on ethernet-10g with ") and "How it was chosen" in text and "lemma" not in text
     assert len(found.records()) == 1 + len(found.plan.runners_up)
     told = json.loads((found.save(tmp_path) / "plan.json").read_text())

@@ -125,4 +125,4 @@ def test_split_between_recurrent_encoder_and_parametrized_head_matches_plain_loo
 
 def test_prediction_says_to_which_run_each_verdict_applies():
     predictions = gt.predict(workload="alexnet", strategies="stanza", cluster="ethernet-10g", workers=[2, 3])
-    assert "with 3 worker(s): 1 dense worker(s)" in " ".join(str(predictions).split())
+    assert "with 3 workers: 1 dense worker" in " ".join(predictions.details().split())

@@ -126,7 +126,7 @@ def test_untraceable_model_trains_without_a_prediction():
         return F.cross_entropy(torch.cat([model(row[None]) for row in batch[0]]), batch[1])
 
     comparison = assert_matches_plain_loop(network, DATA, loss, "ddp,fsdp")
-    assert comparison.results[0].analytical_step_time is None and "No prediction" in repr(comparison)
+    assert comparison.results[0].analytical_step_time is None and "No prediction" in comparison.details()
     with pytest.raises(TaskError, match="cannot be traced"):
         gt.Run(task=make_task(loss=loss), workers=2).predict()
 
