@@ -53,7 +53,7 @@ class PlanManyResult(Result):
         """Seconds until the last trial ends."""
         return schedule_makespan(self.schedule)
 
-    def display_items(self) -> Iterator[DisplayItem]:
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         lengths = " or ".join(dict.fromkeys(job.length_text for job in self.jobs))
         duration = f"{format_duration(self.total_time)} in all, {lengths} each"
         yield Paragraph(wrap_text(f"{len(self.jobs)} trials on {self.hardware}: {duration}"), "bold")

@@ -10,6 +10,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, TaskError
+from tests.printed_text import unwrapped
 
 
 @pytest.fixture(scope="module")
@@ -35,11 +36,10 @@ def test_run_predict_matches_predict(found):
 
 
 def test_repr_has_table_and_explanations(found):
-    text = repr(found)
-    assert text.startswith("alexnet on ethernet-10g, analytical model, compute model: fitted")
-    assert (
-        "synchronous on ethernet-10g with 2 worker(s): network bandwidth: " in text and "trains in one process" in text
-    )
+    assert repr(found).startswith("Fastest is ")
+    text = unwrapped(found.details())
+    assert "alexnet on ethernet-10g, analytical model, compute model: fitted" in text
+    assert "synchronous on ethernet-10g with 2 workers: network bandwidth: " in text and "trains in one process" in text
 
 
 def test_a_notebook_shows_a_table(found):

@@ -28,7 +28,9 @@ def test_sweep_points_match_predict(found):
 def test_report_shows_winners_and_failures(found):
     text = repr(found)
     assert (
-        text.startswith("alexnet on ethernet-10g, analytical model") and "single: single trains in one process" in text
+        text.startswith("Fastest")
+        and "alexnet on ethernet-10g, analytical model" in text
+        and "single: single trains in one process" in text
     )
     assert [(one["workers"], one["strategy"], one["wins"]) for one in found.records()][:2] == [
         (2, "dear", True),

@@ -167,7 +167,7 @@ def test_compare_keeps_models(tmp_path):
 def test_every_process_under_torchrun_receives_the_model():
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", __file__]
     done = subprocess.run(command, capture_output=True, text=True, timeout=580)
-    assert done.returncode == 0 and done.stdout.count("on 2 worker(s)") == 2, done.stdout + done.stderr
+    assert done.returncode == 0 and done.stdout.count("on 2 workers") == 2, done.stdout + done.stderr
 
 
 if __name__ == "__main__":

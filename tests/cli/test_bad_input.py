@@ -201,7 +201,7 @@ def test_unencodable_character_is_escaped(workdir, monkeypatch):
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", out)
     with pytest.raises(SystemExit) as left:
-        main(["clusters", "c.toml"])
+        main(["clusters", "c.toml", "--details"])
     assert not left.value.code and b"source: \\xe9" in out.buffer.getvalue()
 
 

@@ -8,13 +8,14 @@ import pytest
 from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner, Interrupted
 from geartrain.perf.cluster import find_provenance, load_cluster
 from tests.cli.test_commands import run_cli
+from tests.printed_text import unwrapped
 
 OFFICE = ["calibrate", "--engine", "simulated", "--cluster", "examples/clusters/slow-office.toml"]
 
 
 def test_a_cluster_file_is_written_and_shown(tmp_path, capsys):
     out = tmp_path / "found.toml"
-    code, text, told = run_cli(capsys, *OFFICE, "--ranks", "4", "--sizes", "1 KiB", "--out", str(out))
+    code, text, told = run_cli(capsys, *OFFICE, "--ranks", "4", "--sizes", "1 KiB", "--out", str(out), "--details")
     assert code == 0 and str(out) in told
     assert "all_to_all" in text and "median error 0%" in text
     found, given = load_cluster(out), load_cluster("examples/clusters/slow-office.toml")
@@ -25,7 +26,7 @@ def test_a_cluster_file_is_written_and_shown(tmp_path, capsys):
     origins = {row["key"]: row["origin"] for row in shown["constants"]}
     assert code == 0 and all(origins.values()) and shown["measured"]["ranks"] == 4
     assert origins["topology.link.bandwidth"] == find_provenance("topology.link.bandwidth", found.origins)
-    _, text, _ = run_cli(capsys, "clusters", str(out))
+    _, text, _ = run_cli(capsys, "clusters", str(out), "--details")
     assert "topology.link.latency" in text and "measured: under a virtual clock" in text
 
 
@@ -45,7 +46,7 @@ def test_single_rank_measures_only_the_device(capsys):
 
 
 def test_a_preset_is_shown_without_origins(capsys):
-    code, text, _ = run_cli(capsys, "clusters", "ethernet-10g")
+    code, text, _ = run_cli(capsys, "clusters", "ethernet-10g", "--details")
     assert code == 0 and "topology.link.bandwidth" in text and "source: " in text and "origin" not in text
 
 
@@ -87,7 +88,7 @@ def test_options_conflicting_with_launcher_are_rejected(monkeypatch, capsys):
     code, _, told = run_cli(capsys, "calibrate", "--ranks", "3")
     assert code == 2 and "the launcher started 2" in told
     code, _, told = run_cli(capsys, *OFFICE)
-    assert code == 2 and "call it once, without a launcher" in told
+    assert code == 2 and "call it once, without a launcher" in unwrapped(told)
 
 
 @pytest.mark.parametrize("what", [Interrupted, KeyboardInterrupt])

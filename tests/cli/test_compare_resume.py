@@ -12,6 +12,7 @@ import pytest
 from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.cli import main
 from geartrain.training.checkpoint.manager import latest_checkpoint
+from tests.printed_text import unwrapped
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--batch", "64", "--steps", "50"]
 GRID += ["--strategies", "synchronous,parameter_server:servers=2,peer_to_peer"]
@@ -80,7 +81,7 @@ def test_ctrl_c_stops_all_jobs_and_keeps_partial_results(capsys, tmp_path):
     out, err = process.communicate(timeout=60)
     assert process.returncode == 130, err
     assert [row["steps"] > 0 for row in json.loads(out)] == [True, True] and "Traceback" not in err
-    assert "1 of 3 cells did not run" in err and "stopped after" in err
+    assert "1 of 3 runs did not start" in err and "stopped after" in unwrapped(err)
     wait_until_gone(process.pid)
     assert len(json.loads((tmp_path / "compare.json").read_text())) == 2
 
@@ -150,7 +151,7 @@ def test_a_metric_target_needs_a_metric(capsys, workdir):
     (workdir / "own.py").write_text(USER_TASKS)
     with pytest.raises(SystemExit) as left:
         main(["compare", "--task", "own.py:Blind", "--target-metric", "0.5"])
-    assert left.value.code == 2 and "has no metric" in capsys.readouterr().err
+    assert left.value.code == 2 and "has no metric" in unwrapped(capsys.readouterr().err)
 
 
 @pytest.mark.extended
@@ -173,7 +174,7 @@ def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys
     monkeypatch.setattr("geartrain.analysis.compare.grid_results.single_worker_compute_time", lambda *_: reason)
     with pytest.raises(SystemExit) as ended:
         main([*GRID, "--strategies", "ddp", "--steps", "1", "--jobs", "1", "--out", str(tmp_path)])
-    assert ended.value.code == code and reason in capsys.readouterr().err
+    assert ended.value.code == code and reason in unwrapped(capsys.readouterr().err)
     monkeypatch.undo()
     run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--jobs", "1", "--json")
     assert json.loads((tmp_path / "compare.json").read_text())[0]["efficiency"] > 0

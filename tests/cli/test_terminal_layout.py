@@ -27,7 +27,7 @@ FIRST_LINES = {
     f"sweep {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
     f"plan {DIGITS} --ranks 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
     f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
-    "check --task digits --steps 2": r"\d passed",
+    "check --task digits --steps 2": r"\d+ passed",
     "validate --quick --only network": "All checked accuracy targets are met",
     "calibrate --engine simulated --cluster ethernet-1g --ranks 2 --quick": "Links: ",
     "doctor": "Nothing wrong was found",

@@ -8,6 +8,7 @@ from geartrain.common.errors import TaskError
 from geartrain.common.usercode import loader
 from geartrain.models.tasks.causal_lm import CausalLM
 from geartrain.perf.trace.run_files import checksummed_json
+from tests.printed_text import unwrapped
 
 
 def run(*words):
@@ -27,11 +28,11 @@ def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
     assert run(*options, "--out", folder) == 0
     loader._load_module.cache_clear()  # as in another process
     assert run("--resume", folder) == 2
-    error = capfd.readouterr().err
+    error = unwrapped(capfd.readouterr().err)
     assert "mine.py would be run because a file that was read names it" in error and "Traceback" not in error
     assert mine.with_suffix(".log").read_text() == "ran "
     assert run("--resume", folder, "--trust") == 0
-    assert "runs " in capfd.readouterr().err
+    assert "runs " in unwrapped(capfd.readouterr().err)
     assert mine.with_suffix(".log").read_text() == "ran ran "
 
 
@@ -46,4 +47,4 @@ def test_resume_requires_trust_to_download_a_model(tmp_path, capfd, monkeypatch)
     (tmp_path / "grid.json").write_bytes(checksummed_json(grid))
     for flags in ((), ("--trust",), ("--task", task)):
         assert run("--resume", tmp_path, *flags) == 2
-        assert ("reached the Hub" if flags else "add --trust") in capfd.readouterr().err
+        assert ("reached the Hub" if flags else "add --trust") in unwrapped(capfd.readouterr().err)

@@ -156,10 +156,10 @@ def test_exact_sizes_round_trip(value):
 
 @given(st.data())
 @pytest.mark.parametrize("quantity", ["rate", "time", "flops", "flop"])
-def test_readable_format_keeps_four_digits(quantity, data):
+def test_readable_format_keeps_three_digits(quantity, data):
     kind = units.QUANTITIES[quantity]
     value = data.draw(st.just(0.0) | st.floats(min_value=1.01 * kind.min_value, max_value=0.99 * kind.max_value))
-    assert math.isclose(kind.parse(kind.format(value)), value, rel_tol=6e-4)  # four significant digits
+    assert math.isclose(kind.parse(kind.format(value)), value, rel_tol=6e-3)  # three significant digits
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ def section_table(section: ValidationSection) -> Table:
     """Render validation results as a table. Columns ending in `[s]` share a time unit; `[%]` shows percentages."""
     columns = [[row[index] for row in section.rows] for index in range(len(section.columns))]
     times = [value for h, values in zip(section.columns, columns, strict=True) if h.endswith("[s]") for value in values]
-    unit = choose_time_unit(time for time in times if isinstance(time, int | float) and time > 0)
+    unit = choose_time_unit([min((time for time in times if isinstance(time, int | float) and time > 0), default=1.0)])
     table = Table(title=section.title)
     texts = []
     for header, values in zip(section.columns, columns, strict=True):

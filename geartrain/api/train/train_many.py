@@ -22,6 +22,7 @@ from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import remove_outputs, write_files_atomically
 from geartrain.common.resource_limits import check_int_range
+from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.engines.launch.multinode.run_command import current_coordinator, run_multinode_command
@@ -67,8 +68,10 @@ class TrainManyResult:
         total = len(self.results) + len(self.errors)
         lines = [f"Trained {len(self.results)} of {total} model(s) in {format_time(self.total_time)}."]
         for name, result in self.results.items():
-            lines.append(f"  {name}: {format_metrics(result.metrics) or f'training loss {result.final_loss:.4f}'}")
-        return "\n".join(lines + [f"  {name}: stopped, because {error}" for name, error in self.errors.items()])
+            lines.append(f"  {name}: {format_metrics(result.metrics) or f'training loss {result.final_loss:.3g}'}")
+        return wrap_text(
+            "\n".join(lines + [f"  {name}: stopped, because {error}" for name, error in self.errors.items()])
+        )
 
 
 @use_argument_names_in_errors()

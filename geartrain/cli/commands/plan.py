@@ -119,7 +119,7 @@ def plan(
     from geartrain.api.plan_result import PLAN_FILES
 
     if workload and len(workload) > 1:
-        if task or cluster or max_time or price or emit or min_efficiency or statistics  or details:
+        if task or cluster or max_time or price or emit or min_efficiency or statistics or details:
             raise ConfigurationError(
                 "several workloads take only --gpu, --ranks, --batch, --tokens, --framework, --compute, --out and "
                 "--json; leave out the other options"

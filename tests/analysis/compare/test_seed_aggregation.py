@@ -41,7 +41,7 @@ def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search)
     selected = [row for row in search.records() if row["selected"]]
     assert [(row["lr_scale"], row["seed"]) for row in selected] == [(10, 1), (10, 2)]
     assert selected[0]["final_loss_mean"] == pytest.approx(np.mean(losses))
-    assert f"+/- {np.std(losses, ddof=1):.4f}" in repr(search)
+    assert f"+/- {np.std(losses, ddof=1):.2f}" in repr(search)
     assert search.results[-1].error and not search.failed
 
 
@@ -101,7 +101,7 @@ class FakeLossyStrategy(FakeTimedStrategy):
     ("lossy", "exact", "expected"),
     [
         ((None, None), (None, None), "No winner is declared"),
-        ((9, 10), (4, 5), "time=2,nbytes=1000 wins: it reaches the target in 4.5 s"),
+        ((9, 10), (4, 5), "time=2,nbytes=1000 wins: it reaches the target in 4.50 +/- 0.71 s"),
         ((1, None), (4, 5), "time=2,nbytes=1000 wins"),
         ((2, 5), (4, 5), "too close to call"),
     ],

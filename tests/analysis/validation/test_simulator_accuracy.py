@@ -13,7 +13,6 @@ from geartrain.analysis.validation.case_runner import CaseOutcome, CaseRunner, b
 from geartrain.analysis.validation.report_section import (
     ValidationSection,
     print_section,
-    section_table,
     validation_json,
 )
 from geartrain.analysis.validation.simulator_accuracy import (
@@ -107,14 +106,14 @@ def test_table_shows_units_and_percentages():
         title="T", columns=("a [s]", "b [%]", "c"), rows=[(0.0021, 0.5, True), (1.0, None, "[x]")]
     )
     console = Console(width=60, record=True)
-    console.print(section_table(found))
+    print_section(console, found)
     lines = [line.split() for line in console.export_text().splitlines()]
     assert ["[ms]", "[%]", "c"] in lines and ["2.1", "+50.0", "yes"] in lines and ["1000", "-", "[x]"] in lines
 
 
 def test_a_section_without_rows_says_why(capsys):
     print_section(Console(), ValidationSection(title="T", columns=("a",), rows=[], notes=["not run: no links here"]))
-    assert capsys.readouterr().out.splitlines()[:2] == ["T", "not run: no links here"]
+    assert capsys.readouterr().out.strip().splitlines() == ["T", "not run: no links here"]
 
 
 def test_row_length_mismatch_raises():
