@@ -16,6 +16,7 @@ import itertools
 import os
 import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -134,8 +135,7 @@ def is_slow_command(command):
 @pytest.mark.parametrize(
     "command", [pytest.param(command, marks=[pytest.mark.slow] * is_slow_command(command)) for command in SHOWN]
 )
-def test_command_output_matches_docs(command, workdir, monkeypatch, capsys):
-    monkeypatch.setenv("COLUMNS", "120")
+def test_command_output_matches_docs(command, workdir, capsys):
     prepare(workdir)
     if command.startswith("report"):
         run_and_capture(FIRST, capsys)
@@ -190,7 +190,7 @@ def similarity(shown, actual):
 
 def prepare(workdir):
     """Create the files that the docs refer to."""
-    (workdir / "examples").symlink_to(ROOT / "examples")
+    shutil.copytree(ROOT / "examples", workdir / "examples")  # a copy, so that printed paths are relative
     for text in PAGES.values():
         for _, title, body in BLOCK.findall(text):
             if title:

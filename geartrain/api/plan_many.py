@@ -19,13 +19,14 @@ from geartrain.analysis.planner.trial_schedule import (
     trial_gpu_counts,
 )
 from geartrain.analysis.predict.number_format import format_duration
-from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, render_result_page, wrap_text
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.api import user_args
 from geartrain.api.plan import PlanOptions, status_reporter
 from geartrain.api.progress import ProgressOption
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
+from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.trace.run_files import pretty_json
 

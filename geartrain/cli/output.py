@@ -5,10 +5,11 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Annotated, Any
 
 import typer
@@ -55,7 +56,10 @@ def print_text(text: str, style: str | None = None) -> None:
 
 def print_error(error: Exception) -> None:
     """Print an error's class and message in red on stderr, without interpreting markup."""
-    stderr_console().print(wrap_text(f"{type(error).__name__}: {error}"), style="red", markup=False, soft_wrap=True)
+    message = f"{type(error).__name__}: {error}"
+    with suppress(OSError):  # source locations become relative to the working directory, if that still exists
+        message = re.sub(rf"(?<= ){re.escape(os.getcwd() + os.sep)}(?=\S+:\d+ in )", "", message)
+    stderr_console().print(wrap_text(message), style="red", markup=False, soft_wrap=True)
 
 
 def print_notes(*lines: str) -> None:

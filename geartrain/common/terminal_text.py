@@ -17,6 +17,7 @@ _UNBREAKABLE_PHRASE = re.compile(
 _OPTIONAL_PLURAL = re.compile(r"(?<![\w.:])(\d[\d,]*)((?: [A-Za-z-]{3,}){1,2})\((e?s)\)")
 _SHELL_COMMAND = re.compile(r"\s*(?:geartrain [a-z]+ --|torchrun -|srun -|pip install |[A-Z_]+=\S+ geartrain )")
 _SHELL_ARGUMENT = re.compile(r"""(?:--?[\w-]+ (?!-))?(?:"[^"]*"|'[^']*'|\S)+""")
+_SOURCE_LINE = re.compile(r"( {1,20})(\S+:\d+ in \S+:) (.+)")
 _TRACEBACK_LOCATION = re.compile(r'\s*File ".*", line \d+')
 
 
@@ -47,6 +48,8 @@ def _wrap_line(line: str, prefix: str) -> str:
         return prefix + line
     if _SHELL_COMMAND.match(line) and not prefix.strip():
         return wrap_command(prefix + line)
+    if source := _SOURCE_LINE.fullmatch(prefix + line):
+        return f"{source[1]}{source[2]}\n{_wrap_line(source[3], source[1] + '  ')}"
     indent = len(line) - len(line.lstrip())
     hanging = " " * min(len(prefix) + (indent + 2 if indent else 0), TERMINAL_WIDTH // 2)
     room = TERMINAL_WIDTH - len(hanging)

@@ -56,6 +56,7 @@ def comparison_table(comparison: GridResults, details: bool) -> Table:
     if has_target:
         times = _format_cells((result.time_to_target for result in results), format_table_time, "not reached")
         values = {"time to\ntarget": times, "steps": [str(result.steps) for result in results], **values}
+    values["status"] = ["stopped" if result.error and result.mean else "-" for result in results]
     values |= _fault_columns(results, has_target)
     if details:
         values |= _throughput_columns(comparison)

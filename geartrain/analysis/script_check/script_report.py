@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page, wrap_text
+from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.analysis.script_check.recorded_run import UncheckedRules
+from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.simulated.simulation_state import format_ranks
 from geartrain.perf.trace.findings import Finding, format_file_and_line
 
@@ -45,7 +46,7 @@ class ScriptCheckReport(Result):
     def __bool__(self) -> bool:
         return self.status == "passed"
 
-    def display_items(self) -> Iterator[DisplayItem]:
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         count = f"{len(self.findings) or 'No'} finding{'s' * (len(self.findings) != 1)}"
         extent = f"{self.workers} ranks, {self.steps} step{'s' * (self.steps != 1)}"
         extent += f", {len(self.suppressed)} suppressed" if self.suppressed else ""

@@ -6,8 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from geartrain.cli.output import JsonFlag
-from geartrain.cli.output import output_to_stderr, print_json, stdout_console
+from geartrain.cli.output import JsonFlag, output_to_stderr, print_json, stdout_console
 from geartrain.common.errors import ConfigurationError
 
 HELP_EPILOG = (

@@ -75,7 +75,7 @@ def test_a_script_runs_once_in_all_processes_of_a_launch(tmp_path):
     (code, text, told), other = run_under_srun(tmp_path, "0")
     assert code == 0, told
     assert sorted(line for line in text.splitlines() if line.startswith("[")) == ["[0] sum 2.0 0", "[1] sum 2.0 1"]
-    assert "│ 1 " in text  # the summary has a line for each rank
+    assert "2 real ranks" in text
     assert other == (0, "", "")
 
 
