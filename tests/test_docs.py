@@ -174,14 +174,13 @@ def rewrite(command, output):
 
 
 def update_excerpt(excerpt, actual):
-    place = 0
-    for part in list(output_fragments(excerpt)):
+    place, updated = 0, []
+    for part in output_fragments(excerpt):
         starts = range(place, len(actual) - len(part) + 1)
         place = max(starts, key=lambda i: sum(map(similarity, part, actual[i : i + len(part)])))
-        for old, new in zip(part, actual[place:], strict=False):
-            excerpt = excerpt.replace(f"{old}\n", f"{new}\n")
+        updated += actual[place : place + len(part)]
         place += len(part)
-    return excerpt
+    return "".join(f"{line if line.strip() in ('', '...') else updated.pop(0)}\n" for line in excerpt.splitlines())
 
 
 def similarity(shown, actual):
