@@ -1,10 +1,13 @@
-"""An embedding table in host memory, with its recently used rows on the device. Uses only PyTorch.
+"""An embedding table in host memory or on disk, with its recently used rows on the device.
 
-Run it with `python examples/embedding_cache.py`.
+Run it with `python examples/embedding_cache.py [FILE]`. With FILE, the table is kept in that new NumPy file.
 """
 
+import sys
 from collections import OrderedDict
+from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -58,6 +61,12 @@ class CachedEmbedding(nn.Module):
         return self.table
 
 
+def create_table_file(path, shape):
+    """Return a tensor of zeros that is backed by a new .npy file. The operating system pages its rows in and out."""
+    Path(path).touch(exist_ok=False)
+    return torch.from_numpy(np.lib.format.open_memmap(path, "w+", np.float32, shape))
+
+
 def train_embedding(embedding, steps=100):
     """Train on indices that follow Zipf's law with exponent 1.2."""
     generator = torch.Generator().manual_seed(0)
@@ -70,9 +79,9 @@ def train_embedding(embedding, steps=100):
 
 
 if __name__ == "__main__":
-    cached = CachedEmbedding(torch.randn(NUM_ROWS, WIDTH), CACHE_ROWS).to(
-        "cuda" if torch.cuda.is_available() else "cpu"
-    )
+    table = create_table_file(sys.argv[1], (NUM_ROWS, WIDTH)) if sys.argv[1:] else torch.empty(NUM_ROWS, WIDTH)
+    cached = CachedEmbedding(table.normal_(), CACHE_ROWS).to("cuda" if torch.cuda.is_available() else "cpu")
     train_embedding(cached)
+    cached.flush_to_host()
     print(f"{cached.cache.nbytes / cached.table.nbytes:.0%} of the table is on the device")
-    print(f"{cached.num_fetches / cached.num_lookups:.0%} of the lookups fetched a row from the host")
+    print(f"{cached.num_fetches / cached.num_lookups:.0%} of the lookups fetched a row")

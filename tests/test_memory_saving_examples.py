@@ -1,10 +1,12 @@
 """Compares the examples of "My model does not fit" with PyTorch and other libraries, and measures their savings."""
 
+import copy
 import runpy
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -72,13 +74,15 @@ def test_dynamic_rematerialization_frees_what_it_evicts():
         example.DynamicRematerializer(layers, 100)(inputs)
 
 
-def test_cached_embedding_trains_like_a_whole_table():
+def test_cached_embedding_on_disk_trains_like_a_whole_table(tmp_path):
     example = load_example("embedding_cache")
     whole = nn.Embedding(example.NUM_ROWS, 2)
-    cached = example.CachedEmbedding(whole.weight.detach().clone(), example.CACHE_ROWS)
+    table = example.create_table_file(tmp_path / "table.npy", (example.NUM_ROWS, 2))
+    cached = example.CachedEmbedding(table.copy_(whole.weight.detach()), example.CACHE_ROWS)
     for embedding in (whole, cached):
         example.train_embedding(embedding)
     assert_close(cached.flush_to_host(), whole.weight)
+    assert_close(torch.from_numpy(np.load(tmp_path / "table.npy")), whole.weight)
     assert 2 * example.CACHE_ROWS < cached.num_fetches < 0.15 * cached.num_lookups
 
 
@@ -99,6 +103,43 @@ def test_2d_tensor_parallelism_has_the_gradients_of_one_device_and_saves_a_quart
     gradients = SIMULATED.run(run_rank, CLUSTER, workers=4).results[0]
     loss = ((inputs @ up.requires_grad_()).relu() @ down.requires_grad_()).square().sum()
     assert_close(gradients, torch.autograd.grad(loss, [up, down]))
+
+
+def test_3d_tensor_parallelism_has_an_eighth_of_each_gradient_of_one_device():
+    example = load_example("tensor_parallel_3d")
+    inputs, up, down = (torch.randn(shape).double().requires_grad_() for shape in [(12, 4), (4, 8), (8, 6)])
+    ((inputs @ up).relu() @ down).square().sum().backward()
+
+    def run_rank(ctx):
+        x, y, z = example.init_device_mesh("cpu", (2, 2, 2)).get_all_groups()
+        first, second = example.Linear3D(up, x, y, z), example.Linear3D(down, x, z, y)
+        block = example.local_block(inputs.detach(), x, z, y).requires_grad_()
+        second(first(block).relu()).square().sum().backward()
+        cases = (block, inputs, (x, z, y)), (first.weight, up, (y, x, z)), (second.weight, down, (z, x, y))
+        for local, full, groups in cases:
+            assert_close(local.grad, example.local_block(full.grad, *groups))
+        return {full.numel() / local.numel() for local, full, _ in cases}
+
+    assert list(SIMULATED.run(run_rank, CLUSTER, workers=8).results) == [{8}] * 8
+
+
+def test_2bw_pipeline_equals_a_plain_loop_with_gradients_that_are_one_step_stale():
+    example, (inputs, targets) = load_example("pipeline_2bw"), torch.randn(2, 5, 3, 2, 4).double()
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(4, 4), nn.Tanh()) for _ in range(3))).double()
+
+    def run_rank(ctx):
+        stage = example.DoubleBufferedStage(copy.deepcopy(model[ctx.rank]), torch.optim.AdamW)
+        return stage.train_batches(inputs, targets).state_dict()
+
+    stages = SIMULATED.run(run_rank, CLUSTER, workers=3).results
+    optimizer, stale = torch.optim.AdamW(model.parameters()), copy.deepcopy(model)
+    for batch, target in zip(inputs, targets, strict=True):
+        gradients = torch.autograd.grad((stale(batch) - target).square().mean(), stale.parameters())
+        stale = copy.deepcopy(model)
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+    assert_close(stages, [stage.state_dict() for stage in model], rtol=0, atol=1e-12)
 
 
 @pytest.mark.frameworks
