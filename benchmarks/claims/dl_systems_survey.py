@@ -50,6 +50,9 @@ def main() -> None:
             seconds[f"job queue ({checkpoint})"] = gt.train_many(tasks, **options).total_time
             seconds[f"each on both GPUs ({checkpoint})"] = len(tasks) * STEPS * gt.train(TASK, **options).step_time
         print(f"{tokens} tokens:", ", ".join(f"{label} {time / sharp:.2f}" for label, time in seconds.items()))
+        four = dict.fromkeys("abcd", TASK)  # both ranks then update the same number of models
+        one, two = (gt.train_many(four, workers=n, layer_groups=4, **setup).total_time for n in (1, 2))
+        print(f"  with four models: SHARP on one GPU {one / two:.2f}")
 
 
 if __name__ == "__main__":

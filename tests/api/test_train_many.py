@@ -1,6 +1,6 @@
 """Tests of `train_many`: each model trains as if alone, and the devices stay busy."""
 
-from itertools import pairwise
+from itertools import pairwise, permutations
 
 import pytest
 import torch
@@ -15,14 +15,14 @@ SIMULATED = {"engine": "simulated", "cluster": "dgx-a100"}
 SAMPLES = torch.linspace(-1, 1, 96).view(24, 4)
 
 
-def make_task(lr, dropout=0.3):
+def make_task(lr, dropout=0.3, optimizer=torch.optim.SGD):
     return gt.Task(
         model=lambda: nn.Sequential(
             nn.Linear(4, 8), nn.Dropout(dropout), nn.BatchNorm1d(8), nn.Linear(8, 4), nn.Dropout(dropout)
         ),
         train_data=list(SAMPLES),
         loss=lambda model, batch: (model(batch) - batch).square().mean(),
-        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9),
+        optimizer=lambda model: optimizer(model.parameters(), lr=lr, momentum=0.9),
         lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9),
         shuffle=False,
     )
@@ -44,10 +44,10 @@ def test_models_that_change_devices_within_a_step_equal_solo_runs_bitwise(engine
         assert_equals_solo_run(trained.results[name])
         turns = [row for row in trained.schedule if row["name"] == name]
         if engine:  # the clocks of real ranks differ slightly
-            assert [row["group"] for row in turns] == [None, 0, 1, 2, 1, 0] * 4 + [None]
+            assert [row["group"] for row in turns] == [None, 0, 1, 2, 1, 0, None] * 4 + [None]
             assert all(first["end_time"] <= second["start_time"] for first, second in pairwise(turns))
     assert not engine or len({(row["name"], row["worker"]) for row in trained.schedule}) > len(TASKS)
-    work = sum(row["end_time"] - row["start_time"] for row in trained.schedule)
+    work = sum(row["end_time"] - row["start_time"] for row in trained.schedule if row["phase"] != "update")
     assert not engine or work / 2 <= trained.total_time < 1.1 * work / 2
 
 
@@ -76,9 +76,33 @@ def test_copies_are_charged_and_prefetched():
 def test_model_with_the_longest_remaining_time_goes_first():
     scheduler, order = LongestRemainingFirst([9, 9, 18], num_groups=2, num_devices=1), []
     for _ in range(30):
-        order.append(scheduler.assign_free_devices()[0].model)
-        scheduler.complete_turn(0, (1.0, 9.0, 2.0)[order[-1]], is_last=False)
-    assert order[:3] == [0, 1, 2] and set(order[18:]) == {1}
+        turn = scheduler.assign_free_devices()[0]
+        order.append(turn.model)
+        scheduler.complete_turn(turn.model, (1.0, 9.0, 2.0)[turn.model], is_last=False)
+        if turn.phase == "backward":
+            scheduler.record_gradient_copy(turn.model)
+        for update in scheduler.start_ready_updates():
+            scheduler.complete_turn(update.model, 0.0, is_last=False)
+    assert order[:3] == [0, 1, 2] and order[18:].count(1) >= 9
+
+
+def test_updates_overlap_with_other_models_unless_they_draw_random_numbers():
+    class NoisySGD(torch.optim.SGD):
+        def step(self):
+            self.param_groups[0]["params"][0].grad.add_(torch.randn(()))
+            super().step()
+
+    tasks = {"noisy": make_task(0.1, optimizer=NoisySGD), "plain": make_task(0.1)}
+    setup = {"engine": "simulated", "cluster": offloading.make_cluster(cpu=1e4)}
+    trained = gt.train_many(tasks, steps=3, layer_groups=2, batch=4, **setup)
+    overlapped = {
+        update["name"]
+        for update, other in permutations(trained.schedule, 2)
+        if (update["phase"], other["phase"]) == ("update", "backward")
+        and update["start_time"] < other["end_time"] < update["end_time"]
+    }
+    assert overlapped == {"plain"}
+    assert_equals_solo_run(trained.results["noisy"])
 
 
 @pytest.mark.parametrize("options", [{"layer_groups": 2}, {"strategy": "fsdp:cpu_offload=true", "workers": 2}])

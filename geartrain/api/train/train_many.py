@@ -47,7 +47,8 @@ class TrainManyResult:
         results: The result of each task that finished, by name. Its `step_time` is the median.
         errors: Why each other task was stopped, by name.
         schedule: A dict for each use of a device, with "name", "worker", "phase", "group", and "start_time" and
-            "end_time" in seconds. The phase is "all", or with layer groups "forward", "backward" or "update".
+            "end_time" in seconds. The phase is "all", or with layer groups "load", "forward", "backward" or
+            "update". Updates run on the CPU, and overlap with the other phases of other models.
     """
 
     results: dict[str, TrainResult]

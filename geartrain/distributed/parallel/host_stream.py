@@ -61,6 +61,18 @@ class HostStream:
         with uncharged():
             return [tensor.detach().clone() for tensor in tensors]
 
+    def start_job_after_kernels(self, function: Callable[[], Any]) -> Callable[[], Any]:
+        """Call `function` in the background, on a CUDA stream that waits for the kernels launched so far."""
+        if self._cuda_stream is None:
+            return self.start_job(function)
+        self._cuda_stream.wait_stream(torch.cuda.current_stream())
+
+        def run_on_stream() -> Any:
+            with torch.cuda.stream(self._cuda_stream):
+                return function()
+
+        return self.start_job(run_on_stream)
+
     def close(self) -> None:
         """End the background task after its remaining jobs."""
         self._jobs.put(None)

@@ -51,14 +51,15 @@ def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
         check_optimizer_supports_split(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
 
 
-def preflight(task: Task, layout: ParallelLayout, num_chunks: int) -> None:
+def preflight(task: Task, layout: ParallelLayout, num_chunks: int, *, splits_optimizer: bool = True) -> None:
     """Validate a parallel layout before the workers start, unless the model is too large for the CPU."""
     device = torch.device("cpu")
     deferred = build_meta_model(task, 0, device)
     if sum(map(Tensor.numel, deferred.model.parameters())) > _MAX_PARAMETERS_FOR_CPU_VALIDATION:
         return
-    with lazily_loaded_parameters(deferred.model, deferred.loaders, device):
-        check_optimizer(task.build_optimizer(deferred.model), layout)
+    if splits_optimizer:
+        with lazily_loaded_parameters(deferred.model, deferred.loaders, device):
+            check_optimizer(task.build_optimizer(deferred.model), layout)
     analysis = ModelAnalysis(task, deferred, layout, num_chunks, device)
     analysis.verify_stages()
 

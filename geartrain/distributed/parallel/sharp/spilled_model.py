@@ -57,7 +57,7 @@ class StepInProgress:
 def check_layer_groups(task: Task, num_groups: int) -> None:
     """Raise `StrategyError` if the task's model cannot be split into `num_groups` groups of layers."""
     try:
-        preflight(task, _layer_group_layout(num_groups), num_groups)
+        preflight(task, _layer_group_layout(num_groups), num_groups, splits_optimizer=False)
     except StrategyError as error:
         reason = str(error).splitlines()[0].partition("; give")[0]
         raise StrategyError(
@@ -112,8 +112,11 @@ class SpilledModel:
         """Return the last value that any rank has stored under `name`."""
         return torch.load(f"{self._prefix}-{name}", weights_only=False)
 
-    def run_group(self, group: int, copies: Sequence[Tensor], *, backward: bool) -> None:
-        """Run forward, or forward and backward, of a layer group, given `copies` of `group_state` on the device."""
+    def run_group(self, group: int, copies: Sequence[Tensor], *, backward: bool) -> dict[str, Tensor]:
+        """Run forward, or forward and backward, of a layer group, given `copies` of `group_state` on the device.
+
+        Returns the gradients that are still on the device, by name. Pass them to `store_gradients`.
+        """
         step, counters = self.read_message("step"), _numeric_attributes(self._model)
         names = list(self.group_state(group))
         loaded = {name: copy.requires_grad_(name in self.gradients) for name, copy in zip(names, copies, strict=True)}
@@ -125,15 +128,25 @@ class SpilledModel:
                 f"forward changes the Python attribute {min(changed)[0]}, which cannot follow the model to another "
                 "device.\n  register it as a buffer, or leave out --layer-groups"
             )
+        gradients = {}
         # Only the repeated forward pass updates buffers, so that both passes start from the same values.
         for name in names if backward else ():
             value = tensors[f"model.{name}"]
             if name not in self._placeholders and self._partition.chunks_of[name] == [group]:
                 self._copy_to_host(self.state[name], value, accumulate=False)
             elif name in self.gradients and value.grad is not None:
-                self._copy_to_host(self.gradients[name], value.grad, accumulate=name in step.has_gradient)
+                if self._partition.chunks_of[name] == [group]:
+                    gradients[name] = value.grad
+                else:  # the next turn may add to it
+                    self._copy_to_host(self.gradients[name], value.grad, accumulate=name in step.has_gradient)
                 step.has_gradient.add(name)
         self.write_message("step", step)
+        return gradients
+
+    def store_gradients(self, gradients: dict[str, Tensor]) -> None:
+        """Move `gradients` to the host, and remove each from the dict to free its device memory."""
+        for name in list(gradients):
+            self._copy_to_host(self.gradients[name], gradients.pop(name), accumulate=False)
 
     def _run_passes(self, group: int, step: StepInProgress, backward: bool) -> None:
         inputs = _transfer(self.read_message(f"inputs-{group}"), self._device) if group else []
@@ -192,7 +205,7 @@ class _ReplayingChunkRunner(ChunkRunner):
 
 
 def _transfer(tensors: Any, device: torch.device | str) -> Any:
-    """Move nested tensors between host and device, as new leaves of autograd. The device waits for the copy."""
+    """Move nested tensors between host and device, as new leaves of autograd. The caller waits for the copy."""
     if torch.device(device).type == "cpu":
         add_simulated_op_time(host_copy_cost(sum(tensor.nbytes for tensor in tensors_in(tensors) if tensor.is_cpu)))
     return map_tensors(tensors, lambda tensor: tensor.detach().to(device).requires_grad_(tensor.requires_grad))

@@ -25,7 +25,7 @@ from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.shared_devices import SoloContext, single_rank_context
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
-from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
+from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
 from geartrain.training.trainer import Trainer
 
 
@@ -48,48 +48,105 @@ class SharpTrainer:
     folder: Path
 
     def __call__(self, ctx: Context) -> list[dict[str, Any]]:
-        alone, own = single_rank_context(ctx), range(ctx.rank, len(self.trainers), ctx.num_workers)
-        models = [
-            SpilledModel(ctx, trainer.task, self.num_groups, self.folder / str(index), verify=index in own)
-            for index, trainer in enumerate(self.trainers)
-        ]
-        loops = {index: _PausableTrainer(alone, index, self.trainers[index], models[index]) for index in own}
-        log, records = ctx.control_plane.open_coordination_log("turns"), list[dict[str, Any]]()
-        with closing(HostStream(ctx, "to device")) as stream:
-            copies = dict[ModelTurn, Callable[[], list[Tensor]]]()
+        with closing(_SharpRank(ctx, self)) as rank:
             for turn, following in self._assigned_turns(ctx):
-                start, result = ctx.clock.now(), {}
-                copies = {  # the two buffers
-                    item: copies.get(item)
-                    or stream.start_copy_to_device(list(models[item.model].group_state(item.group).values()))
-                    for item in (turn, following)
-                    if item and item.group is not None
-                }
-                if turn.group is None:
-                    result = loops[turn.model].run_until_next_forward()
+                if turn.phase == "update":
+                    rank.start_update(turn)
                 else:
-                    copies[turn]()
-                    add_simulated_op_time(HOST_SYNC)  # no kernel was launched while the rank waited
-                    models[turn.model].run_group(turn.group, copies.pop(turn)(), backward=turn.phase == "backward")
-                end = ctx.clock.now()
-                records.append({**turn._asdict(), "worker": ctx.rank, "start_time": start, "end_time": end, **result})
-                log.post([ctx.rank, end - start, bool(result)])
-        return records
+                    rank.run_device_turn(turn, following)
+        return rank.records
 
     def _assigned_turns(self, ctx: Context) -> Iterator[tuple[ModelTurn, ModelTurn | None]]:
         """Follow the schedule of all ranks, and yield each turn of this one with the turn that it can prefetch."""
         scheduler = LongestRemainingFirst(self.remaining_steps, self.num_groups, ctx.num_workers)
         log = ctx.control_plane.open_coordination_log("turns")
-        entries = (entry for unread in iter(log.wait, None) for entry in unread)
-        while True:
-            if turn := scheduler.assign_free_devices().get(ctx.rank):
-                following = scheduler.reserved.get(ctx.rank)
-                weights_will_change = following and following.model == turn.model and turn.phase == "update"
-                yield turn, None if weights_will_change else following
-            if not scheduler.running:
-                return
-            rank, seconds, is_last = next(entries)
-            scheduler.complete_turn(rank, seconds, is_last=is_last)
+
+        def assign_own_device() -> list[tuple[ModelTurn, ModelTurn | None]]:
+            turn = scheduler.assign_free_devices().get(ctx.rank)
+            return [(turn, scheduler.reserved.get(ctx.rank))] if turn else []
+
+        yield from assign_own_device()
+        while not scheduler.is_finished:
+            device_turns = []
+            for event, model, *values in log.wait():
+                if event == "gradients stored":
+                    scheduler.record_gradient_copy(model)
+                else:
+                    scheduler.complete_turn(model, values[0], is_last=values[1])
+                for update in scheduler.start_ready_updates():
+                    if update.model % ctx.num_workers == ctx.rank:
+                        yield update, None
+                device_turns += assign_own_device()
+            yield from device_turns  # last, because the rank cannot start updates meanwhile
+
+
+class _SharpRank:
+    """Runs one rank's turns. Copies of weights and gradients, and optimizer steps, run in the background."""
+
+    def __init__(self, ctx: Context, config: SharpTrainer) -> None:
+        alone, own = single_rank_context(ctx), range(ctx.rank, len(config.trainers), ctx.num_workers)
+        self._ctx, self.records = ctx, list[dict[str, Any]]()
+        self._models = [
+            SpilledModel(ctx, trainer.task, config.num_groups, config.folder / str(index), verify=index in own)
+            for index, trainer in enumerate(config.trainers)
+        ]
+        self._loops = {i: _PausableTrainer(alone, i, config.trainers[i], self._models[i]) for i in own}
+        self._streams = {name: HostStream(ctx, name) for name in ("to device", "to host", "optimizer")}
+        threads = "main", "to host", "optimizer"
+        self._logs = {thread: ctx.control_plane.open_coordination_log("turns") for thread in threads}
+        self._copies = dict[ModelTurn, Callable[[], list[Tensor]]]()
+        self._wait_for_gradients: Callable[[], Any] = lambda: None
+
+    def run_device_turn(self, turn: ModelTurn, following: ModelTurn | None) -> None:
+        """Run a load, forward or backward turn, and prefetch the weights of the `following` one."""
+        start, result, start_copy = self._ctx.clock.now(), {}, self._streams["to device"].start_copy_to_device
+        weights_may_change = following and following.model == turn.model and turn.phase == "load"
+        self._copies = {  # the two buffers
+            item: self._copies.get(item) or start_copy(list(self._models[item.model].group_state(item.group).values()))
+            for item in (turn, None if weights_may_change else following)
+            if item and item.group is not None
+        }
+        if turn.group is None:
+            result = self._loops[turn.model].run_until_next_forward()
+        else:
+            self._copies[turn]()
+            add_simulated_op_time(HOST_SYNC)  # no kernel was launched while the rank waited
+            backward = turn.phase == "backward"
+            gradients = self._models[turn.model].run_group(turn.group, self._copies.pop(turn)(), backward=backward)
+            if backward:
+                self._start_gradient_copy(turn.model, gradients)
+        self._report_turn("main", turn, start, result)
+
+    def _start_gradient_copy(self, model: int, gradients: dict[str, Tensor]) -> None:
+        def store_gradients() -> None:
+            self._models[model].store_gradients(gradients)
+            self._logs["to host"].post(["gradients stored", model])
+
+        self._wait_for_gradients()  # or gradients could pile up on the device
+        self._wait_for_gradients = self._streams["to host"].start_job_after_kernels(store_gradients)
+
+    def start_update(self, turn: ModelTurn) -> None:
+        """Step a model's optimizer, in the background unless it may need the global random number generators."""
+        worker = self._loops[turn.model].worker
+
+        def update_model(thread: str) -> None:
+            start = self._ctx.clock.now()
+            worker.apply_gradients()
+            self._report_turn(thread, turn, start, {})
+
+        if worker.is_update_deterministic:
+            self._streams["optimizer"].start_job(lambda: update_model("optimizer"))
+        else:
+            update_model("main")
+
+    def _report_turn(self, thread: str, turn: ModelTurn, start: float, result: dict[str, Any]) -> None:
+        end, rank = self._ctx.clock.now(), self._ctx.rank
+        self.records.append({**turn._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
+        self._logs[thread].post(["turn ended", turn.model, end - start, bool(result)])
+
+    def close(self) -> None:
+        for stream in self._streams.values():
+            stream.close()
 
 
 class _PausableTrainer:
@@ -98,6 +155,8 @@ class _PausableTrainer:
     Its thread runs only while the caller waits, because they share the global random number generators.
     """
 
+    worker: _SpilledModelWorker
+
     def __init__(self, ctx: Context, index: int, trainer: Trainer, model: SpilledModel) -> None:
         self._resumed, self._paused = ctx.queue(), ctx.queue()
         num_threads = torch.get_num_threads()
@@ -105,8 +164,8 @@ class _PausableTrainer:
         def train_model() -> None:
             self._resumed.get()
             torch.set_num_threads(num_threads)
-            worker = _SpilledModelWorker(trainer.task, ctx.seed, model, self._pause)
-            self._paused.put(SoloContext(ctx, index, step_numbers=None).train_model(trainer, worker))
+            self.worker = _SpilledModelWorker(trainer.task, ctx.seed, model, self._pause)
+            self._paused.put(SoloContext(ctx, index, step_numbers=None).train_model(trainer, self.worker))
 
         ctx.spawn(train_model, f"model {index}", daemon=True)
 
@@ -126,29 +185,47 @@ class _SpilledOptimizerStep(OptimizerStep):
 
 
 class _SpilledModelWorker(Worker):
-    """Steps a spilled model's optimizer on the CPU, once the devices have run forward and backward."""
+    """Steps a spilled model's optimizer on the CPU, once the devices have run forward and backward.
+
+    Attributes:
+        is_update_deterministic: Whether the first optimizer step drew no random numbers, or None before it.
+    """
 
     @uncharged()
-    def __init__(self, task: Task, seed: int, spilled: SpilledModel, wait_for_backward: Callable[[], None]) -> None:
-        self.model, self._spilled, self._wait_for_backward = task.build_model(seed), spilled, wait_for_backward
+    def __init__(self, task: Task, seed: int, spilled: SpilledModel, wait_for_update: Callable[[], None]) -> None:
+        self.model, self._spilled, self._wait_for_update = task.build_model(seed), spilled, wait_for_update
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
             if name in spilled.state:
                 tensor.data = spilled.state[name].copy_(tensor.detach())
         self._optimizer = _SpilledOptimizerStep(task, self.model)
+        self.is_update_deterministic: bool | None = None
 
     def step(self, batches: Batches) -> StepResult:
         spilled, optimizer = self._spilled, self._optimizer
         with uncharged():
             batch = batches.take().map(torch.clone)  # a view would be saved with its whole dataset
         spilled.write_message("step", StepInProgress(batch, optimizer.loss_scale, [get_global_rng_state()]))
-        self._wait_for_backward()
+        self._wait_for_update()
         step = spilled.read_message("step")
         set_global_rng_state(step.rng_states[-1])
+        return StepResult(step.loss, batch.num_samples, items=step.items)
+
+    def apply_gradients(self) -> None:
+        """Clip the gradients in host memory, and step the optimizer and its schedule."""
+        spilled, optimizer, step = self._spilled, self._optimizer, self._spilled.read_message("step")
         for name, parameter in self.model.named_parameters():
             parameter.grad = spilled.gradients[name] if name in step.has_gradient else None
         optimizer.normalize_gradients(1)
+        if self.is_update_deterministic:
+            optimizer.step()
+            return
+        set_global_rng_state(step.rng_states[-1])
+        before = peek_random_numbers()
         optimizer.step()
-        return StepResult(step.loss, batch.num_samples, items=step.items)
+        if self.is_update_deterministic is None and not (optimizer.scaler and optimizer.scaler.overflowed):
+            self.is_update_deterministic = peek_random_numbers() == before
+        step.rng_states.append(get_global_rng_state())
+        spilled.write_message("step", step)
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model_state_dict(), "optimizer": self._optimizer.state_dict()}

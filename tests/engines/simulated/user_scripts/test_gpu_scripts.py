@@ -167,8 +167,8 @@ task = gt.Task(
 context, trainer = gt.init(), Trainer(strategy=gt.Single(), task=task, steps=3, batch=4)
 context.device = torch.device("cuda", 0)
 # A script's context has no shared memory and no coordination log. One rank needs only these stand-ins.
-entries, context.tensor_shared_within_node = [], torch.zeros_like
-log = SimpleNamespace(post=entries.append, wait=lambda: [entries.pop()])
+entries, context.tensor_shared_within_node = context.queue(), torch.zeros_like
+log = SimpleNamespace(post=entries.put, wait=lambda: [entries.get()])
 context.control_plane = SimpleNamespace(open_coordination_log=lambda _: log, elastic=False, has_virtual_clock=True)
 sharp = SharpTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=pathlib.Path("{tmp_path}"))
 print(sharp(context)[-1]["outcome"]["losses"] == trainer(context)["losses"])
