@@ -41,6 +41,9 @@ class FSDP(ParallelPreset):
             reduce-scatters the gradients.
         cpu_offload: keep the shards of parameters, gradients and optimizer state in host memory and step the optimizer
             on the CPU, with PyTorch's `CPUOffloadPolicy`. It has no effect when training on CPUs.
+        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
+        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
+        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
         sequence_parallel: also split the sequence over `tp` between attention and MLP.
         vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
@@ -54,7 +57,7 @@ class FSDP(ParallelPreset):
 
     With `cpu_offload`, the device holds only unsharded blocks and activations. Each all-gather starts with a copy from
     the host, and each reduce-scatter ends with a copy to it. Both overlap with compute, except for gradients that
-    the host accumulates. `parallel` can also offload activations, use a disk and delay the update.
+    the host accumulates.
 
     Use it if the model and optimizer state do not fit on one device. If they do, `synchronous` sends a third less.
 
@@ -83,6 +86,9 @@ class FSDP(ParallelPreset):
     tp: Count = 1
     num_microbatches: Count = 1
     cpu_offload: bool = False
+    activation_offload: bool = False
+    nvme_path: str | None = None
+    delayed_update: bool = False
     sequence_parallel: bool = False
     vocab_parallel: bool = False
     activation_checkpoint: ActivationCheckpoint = "none"

@@ -37,6 +37,9 @@ class HSDP(FSDP):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
+        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
+        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
         sequence_parallel: also split the sequence over `tp` between attention and MLP.
         vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.

@@ -15,6 +15,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.cross_replica_cost import sharded_replicas_step_cost
 from geartrain.distributed.parallel.step_graph_replay import ReplayWorker, ShardedReplicasReplayWorker
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.cost import layout_cost
@@ -46,11 +47,15 @@ from geartrain.strategies.model_parallel.layout_options import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import check_runs_on_shards, is_elementwise
+from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_format import unnest_options
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
+
+DELAYED_UPDATE_ATTRIBUTES = {"effect": "late", "matches_single_process": False, "on_resize": "refused"}
+"""The attributes of a `Strategy` that `delayed_update=true` overrides."""
 
 _MICROBATCHES_PER_STAGE = 4
 """Default cap on the micro-batches per pipeline stage. It keeps the 1F1B bubble below a fifth of a step."""
@@ -182,7 +187,7 @@ class Parallel(Strategy):
         if self.pipeline_rounds > 1 and (self.pp == 1 or self.num_microbatches is None):
             raise StrategyError("pipeline_rounds splits a pipeline's micro-batches; also give pp and num_microbatches")
         if self.delayed_update:
-            options.update(effect="late", matches_single_process=False, on_resize="refused")
+            options.update(DELAYED_UPDATE_ATTRIBUTES)
         if (inner := self.replicate) is not None:
             if not isinstance(inner, Strategy):
                 raise StrategyError(f"replicate={inner!r} is not a strategy; give one like geartrain.DiLoCo(period=50)")
@@ -284,10 +289,14 @@ class Parallel(Strategy):
         return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
 
     def check_task(self, task: Task, num_workers: int) -> None:
-        if self._equivalent_data_parallel_strategy(num_workers) is None and not isinstance(task, TimingOnlyTask):
+        if isinstance(task, TimingOnlyTask):
+            return
+        if (equivalent := self._equivalent_data_parallel_strategy(num_workers)) is None:
             from geartrain.distributed.parallel.apply_layout.model_analysis import preflight
 
             preflight(task, self.layout(num_workers), self.pp * self.virtual_stages)
+        elif equivalent.needs_dense_gradients:
+            reject_sparse_gradients(build_meta_model(task), self.name)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         if self.replicate is None or is_elementwise(self.replicate):

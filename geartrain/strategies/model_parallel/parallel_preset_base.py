@@ -10,7 +10,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.parallel import DELAYED_UPDATE_ATTRIBUTES, Parallel
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.worker import Service, Worker
@@ -20,6 +20,9 @@ _SINGLE_WORKER_OPTIONS = (
     "num_microbatches",
     "activation_checkpoint",
     "cpu_offload",
+    "activation_offload",
+    "nvme_path",
+    "delayed_update",
     "prefetch",
     "reshard_after_forward",
     "param_dtype",
@@ -33,6 +36,11 @@ class ParallelPreset(Strategy):
 
     on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if getattr(self, "delayed_update", False):
+            vars(self).update(DELAYED_UPDATE_ATTRIBUTES)
 
     @abstractmethod
     def parallel_options(self, num_workers: int) -> dict[str, Any]:

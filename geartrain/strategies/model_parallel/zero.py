@@ -31,6 +31,9 @@ class ZeRO1(ParallelPreset):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
+        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
+        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
         sequence_parallel: also split the sequence over `tp` between attention and MLP.
         vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
@@ -62,6 +65,9 @@ class ZeRO1(ParallelPreset):
     tp: Count = 1
     num_microbatches: Count = 1
     cpu_offload: bool = False
+    activation_offload: bool = False
+    nvme_path: str | None = None
+    delayed_update: bool = False
     sequence_parallel: bool = False
     vocab_parallel: bool = False
     activation_checkpoint: ActivationCheckpoint = "none"
@@ -90,6 +96,9 @@ class ZeRO2(ZeRO1):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
+        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
+        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
         sequence_parallel: also split the sequence over `tp` between attention and MLP.
         vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
@@ -132,6 +141,9 @@ class ZeRO3(FSDP):
         tp: tensor-parallel degree, as in `tensor_parallel`.
         num_microbatches: number of gradient accumulation steps.
         cpu_offload: keep the shards in host memory and step the optimizer there.
+        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
+        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
+        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
         sequence_parallel: also split the sequence over `tp` between attention and MLP.
         vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.

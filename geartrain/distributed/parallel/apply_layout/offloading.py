@@ -6,7 +6,8 @@ Source: Ren et al., ZeRO-Offload (2021, arXiv 2101.06840); Rajbhandari et al., Z
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.output_files import make_folder, report_write_errors, reserve_file_space
+from geartrain.common.output_files import reserve_file_space
 from geartrain.common.torch_compat.sharding import hook_fsdp_unshard
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
 from geartrain.distributed.parallel.host_stream import HostStream
@@ -77,7 +78,8 @@ class HostOptimizerStep(ShardOptimizerStep):
                     f"nvme_path updates one parameter at a time, which changes the result of this "
                     f"{type(self.optimizer).__name__}.\n  leave out nvme_path, or use an optimizer such as AdamW"
                 )
-            make_folder(self._folder)
+            with _report_disk_errors(self._folder):
+                self._folder.mkdir(parents=True, exist_ok=True)
 
     def _step_optimizer(self) -> None:
         if self._folder is None:
@@ -97,10 +99,21 @@ class HostOptimizerStep(ShardOptimizerStep):
                     add_simulated_op_time(disk_transfer_cost(2 * value.nbytes))
 
 
+@contextmanager
+def _report_disk_errors(folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StrategyError(
+            f"cannot keep the optimizer state in nvme_path={folder}: {error.strerror}.\n"
+            "  give a writable folder with enough free space"
+        ) from error
+
+
 @uncharged()
 def _move_to_file(tensor: Tensor, folder: Path) -> Tensor:
     """Return a copy of `tensor` in a memory-mapped file, which is unlinked so that a crash leaves nothing behind."""
-    with report_write_errors(folder), tempfile.NamedTemporaryFile(dir=folder) as file:
+    with _report_disk_errors(folder), tempfile.NamedTemporaryFile(dir=folder) as file:
         reserve_file_space(file.fileno(), tensor.nbytes)
         mapped = torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype)
     return mapped.view(tensor.shape).copy_(tensor)

@@ -118,3 +118,16 @@ def test_sharded_delayed_update_survives_a_resume(engine, tmp_path):
 def test_option_that_would_have_no_effect_is_rejected(option):
     with pytest.raises(StrategyError, match=option.partition("=")[0]):
         parse(f"parallel:{option}").roles(1)
+
+
+@pytest.mark.parametrize("preset", ["fsdp", "hsdp", "zero1", "zero2", "zero3"])
+def test_presets_pass_on_the_offloading_options(preset):
+    strategy = parse(f"{preset}:cpu_offload=true,{ACTIVATIONS},nvme_path=state,delayed_update=true")
+    for layout in (strategy.parallel(workers).layout(workers) for workers in (1, 2)):
+        assert layout.default.activation_offload and layout.delayed_update and layout.nvme_path == "state"
+    assert (strategy.effect, parse(preset).effect) == ("late", "exact")
+
+
+def test_unusable_disk_folder_is_reported():
+    with pytest.raises(StrategyError, match="nvme_path=/dev/null"):
+        gt.train(TASK, strategy=f"{OFFLOAD},nvme_path=/dev/null", steps=1, batch=1, engine="simulated")
