@@ -35,7 +35,8 @@ def test_predicted_run_fits_as_the_comment_says(line, capsys):
 
 @pytest.mark.slow
 def test_plan_schedules_several_trials(capsys):
-    (line,) = (line for script in SCRIPTS for line in script if line.count("--workload") > 1)
+    line, replan = (line for script in SCRIPTS for line in script if line.count("--workload") > 1)
+    assert [trial["completed_steps"] for trial in run_command(replan, capsys)["trials"]] == [25000, 0]
     schedule = run_command(line, capsys)
     assert len(schedule["trials"]) == 4 and schedule["total_time"] < schedule["job_queue_time"]
 
@@ -74,12 +75,13 @@ def test_hyperparameter_search_saves_a_model(workdir):
 @pytest.mark.parametrize(
     "line", [line for script in SCRIPTS for line in script if line.startswith(("python", "torchrun"))]
 )
-def test_plain_pytorch_script_runs(line):
+def test_plain_pytorch_script_runs(line, tmp_path):
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
     program, *arguments = line.split()
     launcher = (
         ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"] if program == "torchrun" else []
     )
-    subprocess.run([sys.executable, *launcher, *arguments], cwd=ROOT, check=True, timeout=300)
+    subprocess.run([sys.executable, *launcher, *arguments], cwd=tmp_path, check=True, timeout=300)
 
 
 def test_reversible_example_has_the_gradients_of_autograd():

@@ -8,9 +8,9 @@ from functools import cache
 from typing import Any
 
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate, parse_token_count
-from geartrain.analysis.planner.mesh_search import MeshSearch
 from geartrain.analysis.planner.plan_types import Plan
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
+from geartrain.analysis.planner.search import search
 from geartrain.analysis.planner.trial_schedule import (
     ScheduledTrial,
     best_job_queue,
@@ -37,6 +37,7 @@ class PlanManyResult(Result):
 
     Attributes:
         names, jobs, schedule: Each trial's workload, its plan, and where and when it runs.
+        completed_steps: The step from which each trial resumes.
         hardware: The shared GPUs, such as "8 x h100-sxm5".
         job_queue_time: Seconds that a job queue needs with the best common GPU count, running the longest trial first.
         is_optimal: Whether the solver finished its search within its time limit.
@@ -45,6 +46,7 @@ class PlanManyResult(Result):
     names: Sequence[str]
     jobs: Sequence[JobEstimate]
     schedule: Sequence[ScheduledTrial]
+    completed_steps: Sequence[int]
     hardware: str
     job_queue_time: float
     is_optimal: bool
@@ -56,13 +58,16 @@ class PlanManyResult(Result):
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         lengths = " or ".join(dict.fromkeys(job.length_text for job in self.jobs))
-        duration = f"{format_duration(self.total_time)} in all, {lengths} each"
+        duration = (
+            f"{format_duration(self.total_time)} {'left' if any(self.completed_steps) else 'in all'}, {lengths} each"
+        )
         yield Paragraph(wrap_text(f"{len(self.jobs)} trials on {self.hardware}: {duration}"), "bold")
         for row in sorted(self.records(), key=lambda row: (row["start_time"], row["gpus"])):
             gpus = f"GPUs {row['gpus'][0]}-{row['gpus'][-1]}" if row["gpus"][1:] else f"GPU {row['gpus'][0]}"
             start = format_duration(row["start_time"]) if row["start_time"] else "the start"
             yield Paragraph(f"\n{row['workload']}: {gpus}, from {start} to {format_duration(row['end_time'])}")
-            yield Paragraph(f"  --batch {row['batch']} --strategy {row['strategy']}", "code")
+            steps = f"--steps {row['steps']}{' --resume' if row['completed_steps'] else ''}"
+            yield Paragraph(f"  --batch {row['batch']} {steps} --strategy {row['strategy']}", "code")
         saving = 1 - self.total_time / self.job_queue_time
         yield Paragraph(f"\nThis saves {saving:.0%} over a job queue with the best common GPU count.")
         if not self.is_optimal:
@@ -78,8 +83,11 @@ class PlanManyResult(Result):
                 "strategy": str(job.plan.best.strategy),
                 "batch": job.plan.best.batch,
                 "steps": job.num_steps,
+                "completed_steps": completed,
             }
-            for name, job, trial in zip(self.names, self.jobs, self.schedule, strict=True)
+            for name, job, trial, completed in zip(
+                self.names, self.jobs, self.schedule, self.completed_steps, strict=True
+            )
         ]
 
     def as_json(self) -> dict[str, Any]:
@@ -102,6 +110,7 @@ def plan_many(
     workers: int,
     batch: int | None = None,
     tokens: float | str | None = None,
+    completed_steps: Sequence[int] | None = None,
     framework: str | None = None,
     compute: str | ComputeModel | None = None,
     progress: ProgressOption = None,
@@ -113,6 +122,8 @@ def plan_many(
     Args:
         workloads: The workload of each trial, like "llama3-8b:tuning=lora". Repeat one for several trials of it.
         gpu, workers: The type and number of the GPUs that the trials share.
+        completed_steps: The step of each trial's last checkpoint, to plan the remaining work again after a trial
+            was stopped or the number of GPUs changed. The time to restart is not counted.
         batch, tokens, framework, compute, progress: See `geartrain.plan`. They apply to each trial.
 
     Raises:
@@ -123,6 +134,7 @@ def plan_many(
     check_int_range("--ranks", user_args.require_int("workers", workers), minimum=1)
     if batch is not None:
         check_int_range("--batch", user_args.require_int("batch", batch), minimum=1)
+    completed = _resolve_completed_steps(completed_steps, len(workloads), batch)
     gpu, *others = user_args.resolve_gpus(gpu, None)
     if others:
         raise ConfigurationError("several workloads share one set of GPUs; give --gpu a single type")
@@ -131,17 +143,37 @@ def plan_many(
     with status_reporter(progress) as report_status:
         estimate = cache(lambda name: _jobs_by_gpu_count(replace(options, workload=name), gpu, workers, report_status))
         jobs = [estimate(name) for name in workloads]
-        times = [{count: job.seconds for count, job in by_count.items()} for by_count in jobs]
+        times = list(map(_remaining_seconds_by_gpu_count, workloads, jobs, completed))
         report_status("scheduling the trials")
         schedule, is_optimal = schedule_trials(times, workers)
     return PlanManyResult(
         names=workloads,
         jobs=[by_count[len(trial.gpus)] for by_count, trial in zip(jobs, schedule, strict=True)],
         schedule=schedule,
+        completed_steps=completed,
         hardware=f"{workers} x {gpu}",
         job_queue_time=schedule_makespan(best_job_queue(times, workers)),
         is_optimal=is_optimal,
     )
+
+
+def _resolve_completed_steps(steps: Sequence[int] | None, num_trials: int, batch: int | None) -> Sequence[int]:
+    if steps is None:
+        return [0] * num_trials
+    if not isinstance(steps, list | tuple) or len(steps) != num_trials:
+        raise ConfigurationError(f"--completed-steps is {steps}; give a number for each of the {num_trials} workloads")
+    if batch is None:  # the default depends on the number of GPUs
+        raise ConfigurationError("--completed-steps needs the --batch with which the trials have run")
+    for step in steps:
+        check_int_range("--completed-steps", user_args.require_int("completed_steps", step), minimum=0)
+    return steps
+
+
+def _remaining_seconds_by_gpu_count(name: str, jobs: Mapping[int, JobEstimate], completed: int) -> dict[int, float]:
+    total = next(iter(jobs.values())).num_steps
+    if completed >= total:
+        raise ConfigurationError(f"{name} has completed {completed} of {total} steps; leave out finished trials")
+    return {count: job.seconds * (1 - completed / total) for count, job in jobs.items()}
 
 
 def _jobs_by_gpu_count(options: PlanOptions, gpu: str, workers: int, progress: ProgressFn) -> dict[int, JobEstimate]:
@@ -151,7 +183,7 @@ def _jobs_by_gpu_count(options: PlanOptions, gpu: str, workers: int, progress: P
         raise ConfigurationError(f"{options.workload} has no customary batch size; give --batch")
     for count in trial_gpu_counts(workers):
         request = replace(replace(options, batch=None).build_request(gpu, count, uniform_only=True), batch=batch)
-        if candidates := MeshSearch(Predictor(request, progress), count, batch).run():
+        if candidates := search(Predictor(request, progress), count, batches=()):
             jobs[count] = JobEstimate(Plan(request=request, best=candidates[0]), options.tokens)
     if not jobs:
         raise ConfigurationError(f"{options.workload} does not fit on {workers} x {gpu}; plan it alone to see why")

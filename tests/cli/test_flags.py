@@ -94,6 +94,7 @@ FLAGS = {
         "--max-time",
         "--price",
         "--tokens",
+        "--completed-steps",
         "--batch",
         "--cluster",
         "--compute",

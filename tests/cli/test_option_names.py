@@ -26,6 +26,8 @@ def test_flags_match_python_parameters(command):
     parameters = set(inspect.signature(getattr(gt, command)).parameters) - {"progress"}
     if command == "train":  # with several tasks, it calls `train_many`
         parameters |= set(inspect.signature(gt.train_many).parameters) - {"progress", "tasks"}
+    if command == "plan":
+        parameters |= set(inspect.signature(gt.plan_many).parameters) - {"progress", "workloads"}
     assert option_names(command) - CLI_ONLY == parameters - CLI_ONLY
 
 

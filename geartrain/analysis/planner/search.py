@@ -37,6 +37,7 @@ from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING, Plan, P
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
 from geartrain.analysis.predict.memory_remedy import required_accumulation_factor
 from geartrain.common.errors import ConfigurationError
+from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.layout_choices import over_sharded_replicas
 from geartrain.training.core.strategy import Strategy
@@ -120,6 +121,9 @@ def _search_at_batch_sizes(
 ) -> list[PlanCandidate]:
     """Return each strategy's best configuration over the given (batch size, activation checkpointing) pairs."""
     candidates = [] if predict.request.layouts_only else list(_tune_strategies(predict, ranks, batch_configs))
+    if load_framework(predict.request.framework or "eager").is_eager:
+        for start in search_space.table_sharding_strategies(ranks, predict.request.workload):
+            candidates += _best_if_any(_tune_strategy_options(predict, start, ranks, *item) for item in batch_configs)
     for batch in dict.fromkeys(batch for batch, _ in batch_configs):
         meshes = MeshSearch(predict, ranks, batch).run()[:_MAX_LISTED_MESHES]
         candidates += map(_with_familiar_strategy_name, meshes)

@@ -16,6 +16,7 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.sparse.table_wise_embeddings import TableWise
 from geartrain.strategies.sparse.table_wise_embeddings.cost import traced_tables
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
@@ -71,7 +72,7 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
             continue
         if name == "one_weird_trick" and not has_parameter_heavy_head(workload):
             continue
-        if name == "table_wise" and not traced_tables(workload):
+        if kind is TableWise:  # see `table_sharding_strategies`
             continue
         if name == "stanza" and not final_linear_layers(workload):
             continue
@@ -80,6 +81,12 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
         if len(as_block_chain(workload).blocks) > 1 or not kind.requirements.sequential_model:
             starts = map(parse, _INITIAL_STRATEGY_CONFIGS.get(name, (name,)))
             yield from (start for start in starts if supports_world_size(start, ranks))
+
+
+def table_sharding_strategies(ranks: int, workload: Workload) -> list[Strategy]:
+    """Return the strategies that shard the workload's embedding tables by table and by row, if it has any."""
+    by_row = [] if workload.sparse_gradient_modules else [Parallel(dp_shard=ranks, ep=ranks)]
+    return [TableWise(), *by_row] if ranks > 1 and traced_tables(workload) else []
 
 
 def supports_world_size(strategy: Strategy, ranks: int) -> bool:

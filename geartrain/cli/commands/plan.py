@@ -17,7 +17,7 @@ from geartrain.cli.output import (
     stdout_console,
     try_write,
 )
-from geartrain.cli.parse_world_sizes import parse_worker_counts
+from geartrain.cli.parse_world_sizes import parse_int_list, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, output_folder, write_files_into_folder
 
@@ -69,6 +69,10 @@ def plan(
         typer.Option(metavar="N", help="Global batch size, in samples or sequences. (default: chosen by the plan)"),
     ] = None,
     tokens: Annotated[str | None, typer.Option(metavar="N", help="Length of the job, like 50M, 100B or 1.5T.")] = None,
+    completed_steps: Annotated[
+        str | None,
+        typer.Option(metavar="LIST", help="Plan the rest of trials that have run this many steps each, like 900,0."),
+    ] = None,
     max_time: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Choose the cheapest plan that finishes in this time, like 24h or 7d."),
@@ -118,14 +122,15 @@ def plan(
     from geartrain.api.plan import plan as find_plan
     from geartrain.api.plan_result import PLAN_FILES
 
-    if workload and len(workload) > 1:
-        if task or cluster or max_time or price or emit or min_efficiency or statistics or details:
+    if len(workload or ()) > 1 or completed_steps is not None:
+        if not workload or task or cluster or max_time or price or emit or min_efficiency or statistics or details:
             raise ConfigurationError(
-                "several workloads take only --gpu, --ranks, --batch, --tokens, --framework, --compute, --out and "
-                "--json; leave out the other options"
+                "a schedule of trials needs --workload, and takes only --gpu, --ranks, --batch, --tokens, "
+                "--completed-steps, --framework, --compute, --out and --json"
             )
         options = {"gpu": gpu, "batch": batch, "tokens": tokens, "framework": framework, "compute": compute}
-        _print_trial_schedule(workload, ranks, options, out, overwrite, as_json)
+        steps = None if completed_steps is None else parse_int_list("--completed-steps", completed_steps, "900,0")
+        _print_trial_schedule(workload, ranks, {**options, "completed_steps": steps}, out, overwrite, as_json)
         return
     if out is None and emit in EMIT_TARGETS:
         out = Path(f"plan-{emit}")

@@ -12,6 +12,7 @@ from geartrain.analysis.planner.trial_schedule import (
     schedule_trials,
     trial_gpu_counts,
 )
+from geartrain.common.errors import ConfigurationError
 
 
 def brute_force_makespans(times, num_gpus):
@@ -48,3 +49,13 @@ def test_planned_trials_take_the_time_that_predict_gives(tmp_path):
         step_time = gt.predict(workload="gpt2", **setup).records()[0]["step_time"]
         assert row["end_time"] - row["start_time"] == pytest.approx(row["steps"] * step_time, rel=1e-3)
     assert repr(result).startswith("3 trials on 2 x a100") and (result.save(tmp_path) / "plan.html").is_file()
+
+
+@pytest.mark.extended
+def test_replanning_gives_both_gpus_to_the_trial_that_is_behind():
+    setup = {"gpu": "a100", "workers": 2, "batch": 8, "tokens": 1000 * 8 * 1024}
+    behind, ahead = gt.plan_many(["gpt2"] * 2, completed_steps=[0, 900], **setup).schedule
+    assert len(behind.gpus) == 2 and behind.end - behind.start == pytest.approx(10 * (ahead.end - ahead.start))
+    for steps in ([5], [0, -1], [0, 1000]):
+        with pytest.raises(ConfigurationError, match="completed"):
+            gt.plan_many(["gpt2"] * 2, completed_steps=steps, **setup)

@@ -99,6 +99,25 @@ def test_unsupported_runs_are_rejected_before_they_start(options, task, message)
         gt.train(task, strategy=f"table_wise:{options}", workers=2, batch=7, steps=1, **SIMULATED)
 
 
+def test_penalty_on_table_weights_is_rejected():
+    class PenalizedDLRM(DLRM):
+        def forward(self, *inputs):
+            return super().forward(*inputs) + sum(parameter.norm() for parameter in self.parameters())
+
+    with pytest.raises(StrategyError, match="weight directly"):
+        gt.train(
+            make_task(partial(PenalizedDLRM, SIZE)), strategy="table_wise", workers=2, batch=7, steps=1, **SIMULATED
+        )
+
+
+@pytest.mark.extended
+def test_plan_shards_equal_tables_by_table_and_unequal_ones_by_row():
+    setup = {"gpu": "a100", "workers": 4, "batch": 8192}
+    assert gt.plan(workload="dlrm", **setup).plan.best.strategy.name == "table_wise"
+    (trial,) = gt.plan_many(["dlrm-mlperf:optimizer=sgd"], **setup).records()
+    assert trial["strategy"] == "parallel:dp_shard=4,ep=4"
+
+
 def test_predicted_traffic_of_whole_tables_matches_training():
     setup = {"task": make_task(), "cluster": "ethernet-10g", "workers": 3, "batch": 12}
     for strategy in ("table_wise", "table_wise:owners=1+1+1"):

@@ -118,6 +118,11 @@ class ShardedTableLookups:
 
     def backward_into_tables(self) -> None:
         """Send the gradients of this step's results to the owners, and accumulate them in the tables."""
+        if any(self._tables[index].weight.grad is not None for index in self._tables_by_rank[self._ctx.rank]):
+            raise StrategyError(
+                "the loss reads an embedding table's weight directly, but with table_wise only one rank has it.\n"
+                "  replace a penalty on the weights by the optimizer's weight_decay, or use ddp"
+            )
         self._queued = {}
         while self._completed:
             requests, outputs = self._completed.pop()
