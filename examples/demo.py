@@ -1,58 +1,78 @@
-"""Train on this machine, then compare strategies on two simulated networks.
+"""Train a model, compare four strategies on a slow network, plan a large job, and write one report.
 
-Handwritten digits are trained on 4 processes. The same training then runs under a virtual clock with 8 workers, each as
-fast as one core of this machine, with five ways to exchange gradients. `make demo` runs it in about a minute.
+`make demo` runs this in about a minute on two cores. It needs no GPU and downloads nothing.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import torch
+
 import geartrain as gt
-from geartrain.analysis.report.html_report import write_report
+from geartrain.models.tasks.digits import Digits
 
-STRATEGIES = [
-    gt.ParameterServer(),
-    gt.ParameterServer(servers=4),
-    gt.PeerToPeer(kind="sharded"),
-    gt.PeerToPeer(kind="broadcast"),
-    gt.Synchronous(exchange="ring"),
-]
 OUT = Path("runs/demo")
+SLOW_NETWORK = Path(__file__).parent / "clusters" / "slow-network.toml"
 
 
-def main() -> int:
-    """Run both parts; 1 when a run failed, 130 after Ctrl-C."""
-    print("\n1. For real: 4 processes on this machine, trained until they read digits.")
-    real = gt.compare(
-        task="digits",
-        strategies=STRATEGIES[-1],
+class DigitsWithAdam(Digits):
+    """The built-in task of recognizing handwritten digits. With Adam, it learns in a few dozen steps."""
+
+    def build_optimizer(self, model: torch.nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.Adam(model.parameters(), lr=0.01)
+
+
+def train_model() -> gt.TrainResult:
+    return gt.train(
+        DigitsWithAdam(), workers=2, batch=64, steps=100, evaluate_every=20, out=OUT / "train", overwrite=True
+    )
+
+
+def compare_strategies() -> gt.Comparison:
+    """Train for real under a simulated clock. Each strategy gets the best of the same three learning rates."""
+    comparison = gt.compare(
+        task=DigitsWithAdam(),
+        strategies=["parameter_server", "ddp:exchange=ring", "gear:speeds=1-2", "diloco"],
+        cluster=SLOW_NETWORK,
         workers=4,
-        batch=128,
-        engine="real",
-        steps=100,
-        out=OUT / "real",
+        batch=64,
+        steps=80,
+        target_metric=0.95,
+        lr_scales=[0.3, 1, 3],
+        out=OUT / "compare",
         overwrite=True,
     )
-    print(real)
-    if real.interrupted:
-        return 130
-    print("\n2. Simulated: 8 workers on two networks. Which method is fastest?")
-    simulated = gt.compare(
-        task="digits",
-        strategies=STRATEGIES,
-        workers=8,
-        batch=128,
-        cluster=["ethernet-1g", "ethernet-10g"],
-        compute="measured",
-        steps=3,
-        out=OUT / "simulated",
-        overwrite=True,
-    )
-    print(simulated)
-    print(f"\nReport with pictures and timelines: {write_report(OUT)}")
-    return 130 if simulated.interrupted else 1 if real.failed or simulated.failed else 0
+    if comparison.interrupted:
+        raise KeyboardInterrupt
+    if comparison.failed:
+        raise SystemExit(str(comparison))
+    return comparison
+
+
+def plan_fine_tuning() -> gt.PlanResult:
+    return gt.plan(workload="llama3-8b:seq_len=2048", gpu="h100", workers=8, tokens="1B")
+
+
+PARTS = {
+    "Train a digit classifier on two real processes": train_model,
+    "Compare the time to 95% accuracy on a simulated 100 Mbit/s network": compare_strategies,
+    "Plan fine-tuning Llama 3 8B on rented GPUs": plan_fine_tuning,
+}
+
+
+def main() -> None:
+    results = {}
+    for number, (heading, run_part) in enumerate(PARTS.items(), start=1):
+        print(f"{number}. {heading}\n{'=' * 80}", flush=True)
+        results[heading] = run_part()
+        print(results[heading], end="\n\n", flush=True)
+    report = gt.combine_reports(results, OUT / "report.html", title="Train, compare and plan", overwrite=True)
+    print(f"Open the report in a browser: {report}")
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    try:
+        main()
+    except KeyboardInterrupt:
+        raise SystemExit(130) from None
