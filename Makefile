@@ -28,7 +28,7 @@ endef
 .NOTPARALLEL:
 
 help:
-	@echo "make demo         train a small model and write a report"
+	@echo "make demo         train, compare and plan in about a minute; write a report"
 	@echo "make test         lint, then test every package and integration"
 	@echo "make test-all     also full matrices, browser, trackers and other frameworks"
 	@echo "make soak         long fuzzing, fault-injection and convergence runs"

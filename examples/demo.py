@@ -30,16 +30,16 @@ def train_model() -> gt.TrainResult:
 
 
 def compare_strategies() -> gt.Comparison:
-    """Train for real under a simulated clock. Each strategy gets the best of the same three learning rates."""
+    """Train for real under a simulated clock. Each strategy gets the best of the same four learning rates."""
     comparison = gt.compare(
         task=DigitsWithAdam(),
         strategies=["parameter_server", "ddp:exchange=ring", "gear:speeds=1-2", "diloco"],
         cluster=SLOW_NETWORK,
         workers=4,
         batch=64,
-        steps=80,
+        steps=150,
         target_metric=0.95,
-        lr_scales=[0.3, 1, 3],
+        lr_scales=[0.5, 1, 2, 4],
         out=OUT / "compare",
         overwrite=True,
     )
@@ -56,7 +56,7 @@ def plan_fine_tuning() -> gt.PlanResult:
 
 PARTS = {
     "Train a digit classifier on two real processes": train_model,
-    "Compare the time to 95% accuracy on a simulated 100 Mbit/s network": compare_strategies,
+    "Compare time to 95% accuracy on a simulated 50 Mbit/s network (one seed)": compare_strategies,
     "Plan fine-tuning Llama 3 8B on rented GPUs": plan_fine_tuning,
 }
 

@@ -1,5 +1,6 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
+from .analysis.compare.runner import Comparison as Comparison
 from .analysis.conformance.check_report import CheckReport as CheckReport
 from .analysis.script_check.script_report import ScriptCheckReport as ScriptCheckReport
 from .api.analyze_operators import OperatorAnalysis as OperatorAnalysis
@@ -12,6 +13,7 @@ from .api.distributed_init import init as init
 from .api.integrations.experiment_trackers import export as export
 from .api.plan import plan as plan
 from .api.plan_many import plan_many as plan_many
+from .api.plan_result import PlanResult as PlanResult
 from .api.predict import predict as predict
 from .api.run import Run as Run
 from .api.simulate import simulate as simulate

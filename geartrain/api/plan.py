@@ -22,7 +22,6 @@ from geartrain.analysis.planner.plan_types import Plan, PlanRequest
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
 from geartrain.analysis.planner.prices import PricesLike, load_list_prices, parse_prices
 from geartrain.analysis.planner.search import plan as find_plan
-from geartrain.analysis.predict.number_format import format_rounded_size
 from geartrain.api import user_args
 from geartrain.api.plan_result import PlanResult
 from geartrain.api.progress import ProgressOption, ProgressUpdate
@@ -32,7 +31,7 @@ from geartrain.api.user_args import ClusterLike, TaskLike, WorkloadLike
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError
 from geartrain.common.garbage_collection import collect_garbage_less_often
-from geartrain.common.units import parse_time
+from geartrain.common.units import format_size, parse_time
 from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
@@ -270,7 +269,7 @@ def _default_worker_limit(cluster: Cluster) -> int:
 
 def _summarize_error(error: ConfigurationError) -> str:
     if isinstance(error, InsufficientMemoryError):
-        return f"does not fit, by {format_rounded_size(error.missing_bytes)} per device"
+        return f"does not fit, by {format_size(error.missing_bytes)} per device"
     return " ".join(str(error).split())
 
 

@@ -1,3 +1,4 @@
+import json
 import re
 import subprocess
 import sys
@@ -11,13 +12,18 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 @pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.timeout(400)
-def test_demo_prints_verdict_and_writes_report(workdir):
+def test_demo_trains_compares_and_plans_into_one_report(workdir):
     done = subprocess.run([sys.executable, EXAMPLES / "demo.py"], capture_output=True, text=True, cwd=workdir)
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
-    assert any("On ethernet-1g with 8 workers" in line and "on ethernet-10g with 8" in line for line in lines)
-    assert lines[-1].endswith("runs/demo/report.html")
-    assert len(list((workdir / "runs" / "demo").glob("*/*/run.json"))) == 1 + 2 * 5
+    assert max(map(len, lines)) <= 80 and lines[-1].endswith("runs/demo/report.html")
+    out = workdir / "runs" / "demo"
+    assert "accuracy 0.9" in lines[2] and (out / "train" / "model" / "model.safetensors").is_file()
+    runs = json.loads((out / "compare" / "compare.json").read_text())
+    reached = {run["strategy"].partition(":")[0] for run in runs if run["time_to_target"]}
+    assert reached == {"parameter_server", "synchronous", "gear", "diloco"}
+    page = (out / "report.html").read_text()
+    assert all(title in page for title in ("Training loss", "Time to target", "Memory at its peak"))
 
 
 @pytest.mark.extended

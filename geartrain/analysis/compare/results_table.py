@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from rich.table import Table
 
@@ -262,7 +263,13 @@ def lost_worker_messages(comparison: GridResults) -> list[str]:
 
 def collect_warnings(comparison: GridResults) -> list[str]:
     """Return per-run warnings, such as skipped checkpoints, followed by write errors."""
-    notes = [f"{result.cell}: {note}" for result in comparison.results for note in result.notes]
+    cells_by_note = dict[tuple[str, str], list[ComparisonCell]]()  # seeds and learning rates repeat the same notes
+    for result in comparison.results:
+        for note in result.notes:
+            cells_by_note.setdefault((str(replace(result.cell, seed=None, lr_scale=None)), note), []).append(
+                result.cell
+            )
+    notes = [f"{cells[0] if len(cells) == 1 else setup}: {note}" for (setup, note), cells in cells_by_note.items()]
     return [*notes, *dict.fromkeys(_strategy_notes(comparison)), *comparison.write_errors]
 
 

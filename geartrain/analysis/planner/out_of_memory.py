@@ -9,9 +9,9 @@ from geartrain.analysis.planner.plan_types import PlanRequest
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.analysis.predict.memory import RankMemory
 from geartrain.analysis.predict.memory_remedy import larger_world_sizes
-from geartrain.analysis.predict.number_format import format_rounded_size
 from geartrain.analysis.predict.what_if_clusters import with_unlimited_nodes
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.common.units import format_size
 from geartrain.perf.cluster import typical_cluster
 
 _MAX_LISTED_MEMORY_CATEGORIES = 3
@@ -21,9 +21,7 @@ _MAX_LISTED_REJECTIONS = 8
 def describe_shortage(memory: RankMemory) -> str:
     """Describe the memory that a rank needs and the capacity available to it."""
     need, capacity, where = memory.shortage or (memory.required, memory.limit or 0, "its device")
-    return (
-        f"{memory.role} {memory.rank} needs {format_rounded_size(need)} and {where} has {format_rounded_size(capacity)}"
-    )
+    return f"{memory.role} {memory.rank} needs {format_size(need)} and {where} has {format_size(capacity)}"
 
 
 def weights_and_gradients_fit(request: PlanRequest) -> bool:
@@ -65,9 +63,9 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
     largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_LISTED_MEMORY_CATEGORIES]
     lines = [
         f"{request.workload.name} does not fit on {request.ranks} x {device}",
-        f"the leanest layout needs {format_rounded_size(memory.required)} per device, "
-        f"{format_rounded_size(memory.required - limit)} too much",
-        ", ".join(f"{kind} {format_rounded_size(size)}" for kind, size in largest),
+        f"the leanest layout needs {format_size(memory.required)} per device, "
+        f"{format_size(memory.required - limit)} too much",
+        ", ".join(f"{kind} {format_size(size)}" for kind, size in largest),
         _describe_sufficient_devices(request),
     ]
     if request.workload.recipe.seq_len:

@@ -10,12 +10,13 @@ from geartrain.analysis.planner import summary
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.planner.step_timeline import step_timeline_figure
-from geartrain.analysis.predict.number_format import format_duration, format_rounded_size
+from geartrain.analysis.predict.number_format import format_duration
 from geartrain.analysis.predict.prediction import describe_memory, memory_by_category
 from geartrain.analysis.report import charts
 from geartrain.analysis.report.rendering import render_template
 from geartrain.analysis.report.result_base import Paragraph
 from geartrain.analysis.report.template_views import CellView, FigureView, RowView, TableView
+from geartrain.common.units import format_size
 
 _MAX_CHARTED_LAYOUTS = 6
 
@@ -48,7 +49,7 @@ def render_plan_page(
 def _memory_figure(best: PlanCandidate) -> FigureView:
     memory = best.analytical.peak_memory
     sizes = memory_by_category(memory) | {"free": max(0, (memory.limit or 0) - memory.required)}
-    bars = [(name, size, f"{name}: {format_rounded_size(size)}") for name, size in sizes.items()]
+    bars = [(name, size, f"{name}: {format_size(size)}") for name, size in sizes.items()]
     chart = charts.bar_chart(bars, charts.ChartAxis(title="memory", quantity="size"))
     return FigureView(
         "Memory at its peak",

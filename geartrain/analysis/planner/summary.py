@@ -16,11 +16,11 @@ from geartrain.analysis.predict.number_format import (
     format_dollars,
     format_duration,
     format_number,
-    format_rounded_size,
     round_to_digits,
 )
 from geartrain.analysis.predict.prediction import describe_memory, describe_memory_breakdown, describe_time_breakdown
 from geartrain.analysis.report.result_base import Paragraph
+from geartrain.common.units import format_size
 
 _MAX_REJECTIONS_SHOWN = 16
 _MAX_LABEL_WIDTH = 42
@@ -116,7 +116,7 @@ def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Tab
 
 def _format_required_memory(candidate: PlanCandidate) -> str:
     memory = candidate.analytical.peak_memory
-    return ("tight " if memory.verdict == "tight" else "") + format_rounded_size(memory.required)
+    return ("tight " if memory.verdict == "tight" else "") + format_size(memory.required)
 
 
 def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from geartrain.common.units import format_size, format_time
+from geartrain.common.units import format_time
 
 _COUNT_SUFFIXES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 _LONG_TIME_UNITS = ((10 * 86400, 86400, "days"), (4000, 3600, "hours"), (120, 60, "minutes"))
@@ -44,8 +44,3 @@ def format_dollars(value: float) -> str:
     """Format an estimated cost with two digits, such as "$17,000" or "$4.20"."""
     rounded = round_to_digits(value, 2)
     return f"${rounded:,.0f}" if rounded >= 10 else f"${rounded:.2f}" if rounded >= 0.01 else "<$0.01"
-
-
-def format_rounded_size(nbytes: float) -> str:
-    """Format bytes with three digits."""
-    return format_size(round_to_digits(nbytes))

@@ -13,7 +13,7 @@ from geartrain.analysis.predict import assumptions
 from geartrain.analysis.predict.bottleneck_types import Explanation, MemoryRemedy
 from geartrain.analysis.predict.derived_metrics import ENERGY_NOTES
 from geartrain.analysis.predict.memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
-from geartrain.analysis.predict.number_format import format_dollars, format_duration, format_number, format_rounded_size
+from geartrain.analysis.predict.number_format import format_dollars, format_duration, format_number
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.terminal_text import wrap_command
@@ -281,7 +281,7 @@ def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Par
 
 
 def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
-    yield f"{format_rounded_size(prediction.bytes_per_rank)} of traffic per worker and step"
+    yield f"{format_size(prediction.bytes_per_rank)} of traffic per worker and step"
     if prediction.energy is not None:
         yield f"{format_number(prediction.energy)} J per step"
     if prediction.price is not None:
@@ -298,7 +298,7 @@ def _describe_remedy(prediction: Prediction) -> Iterator[Paragraph]:
             flags.append(f"--ranks {remedy.ranks} --batch {remedy.batch}")
         if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
             flags.append(f"--framework {remedy.framework}")
-        result = f"needs {format_rounded_size(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
+        result = f"needs {format_size(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
         yield Paragraph(f"with these options, it {result}:", "yellow", label="To fit")
         yield Paragraph(wrap_command(" " * 10 + " ".join(flags)), "code")
     elif prediction.verdict != "fits":
@@ -316,7 +316,7 @@ def describe_time_breakdown(prediction: Prediction) -> str:
 def describe_memory(prediction: Prediction) -> str:
     """Return whether a run fits in memory and its most loaded device's usage, such as "fits: 61.2 GB of 85 GB"."""
     on_host = sum(prediction.peak_memory.host.values())
-    host = f", and {format_rounded_size(on_host)} of host memory per device" if on_host else ""
+    host = f", and {format_size(on_host)} of host memory per device" if on_host else ""
     return f"{prediction.verdict}: {_format_memory(prediction.peak_memory)}{host}"
 
 
@@ -329,7 +329,7 @@ def memory_by_category(memory: RankMemory) -> dict[str, int]:
 def describe_memory_breakdown(prediction: Prediction) -> str:
     """Return the memory breakdown of the most loaded device, such as "activations 40.1 GB, optimizer 8.03 GB"."""
     sizes = memory_by_category(prediction.peak_memory)
-    return ", ".join(f"{name} {format_rounded_size(size)}" for name, size in sizes.items())
+    return ", ".join(f"{name} {format_size(size)}" for name, size in sizes.items())
 
 
 def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table:
@@ -380,4 +380,4 @@ def _table_title(predictions: Sequence[Prediction]) -> str:
 
 def _format_memory(memory: RankMemory) -> str:
     """Format the memory that a rank needs and its capacity, such as "2.1 GB of 16 GB"."""
-    return format_rounded_size(memory.required) + (f" of {format_rounded_size(memory.limit)}" if memory.limit else "")
+    return format_size(memory.required) + (f" of {format_size(memory.limit)}" if memory.limit else "")

@@ -56,7 +56,10 @@ def step_breakdown_figure(group: RunGroup) -> FigureView:
     runs = sorted(group.timed_runs, key=lambda run: run.workers)
     if not runs:
         return FigureView(title, "No run has finished a step.")
-    chart = stacked_time_chart([step_time_bar(run, f", {format_workers(run.workers)}") for run in runs])
+    workers_vary = runs[0].workers != runs[-1].workers
+    chart = stacked_time_chart(
+        [step_time_bar(run, f", {format_workers(run.workers)}" if workers_vary else "") for run in runs]
+    )
     return FigureView(title, "Each bar is the mean step of the slowest worker.", chart)
 
 

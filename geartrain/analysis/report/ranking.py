@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from geartrain.analysis.report.charts import PALETTE, TimeBar, stacked_time_chart
 from geartrain.analysis.report.comparison_figures import step_time_bar
@@ -37,6 +38,8 @@ def ranking_figure(group: RunGroup) -> FigureView:
     if group.runs_reaching_target:
         title, caption = "Time to target", "Training time until each run reached the target, shortest first."
         bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.has_seeds) for run in runs]
+        if len({run.workers for run in runs}) == 1:
+            bars = [replace(bar, label_suffix="") for bar in bars]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS], {"time to target": PALETTE[0]})
     else:
         runs = [run for run in runs if run.workers == runs[0].workers]

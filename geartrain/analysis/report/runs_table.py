@@ -92,8 +92,8 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
         ("wait", lambda run: _format_step_phase_time(run.wait, run)),
         ("efficiency", lambda run: _format_optional(run.efficiency, "{:.1%}".format)),
         ("sent per worker", lambda run: _format_optional(run.bytes_sent, format_size)),
-        ("final loss", lambda run: _format_optional(run.final_loss, "{:.4f}".format)),
-        (metric_name, lambda run: _format_optional(run.metric, "{:.4f}".format)),
+        ("final loss", lambda run: _format_optional(run.final_loss, "{:#.3g}".format)),
+        (metric_name, lambda run: _format_optional(run.metric, "{:#.3g}".format)),
         ("time to target", lambda run: _format_optional(run.time_to_target, format_table_time)),
     ]
     compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()

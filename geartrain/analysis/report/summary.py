@@ -116,7 +116,8 @@ def _summarize_comparable_runs(group: RunGroup) -> list[str]:
     if len(candidates) == 1:
         sentences = [f"{fastest.strategy} {setup}: {speed}."]
     else:
-        sentences = [f"{fastest.strategy} is fastest {setup}: {speed}."]
+        claim = "has the shortest step" if group.runs_reaching_target else "is fastest"
+        sentences = [f"{fastest.strategy} {claim} {setup}: {speed}."]
     if tied:
         names = ", ".join(run.strategy for run in tied[:_MAX_NAMED_STRATEGIES])
         names += f" and {len(tied) - _MAX_NAMED_STRATEGIES} more" if len(tied) > _MAX_NAMED_STRATEGIES else ""

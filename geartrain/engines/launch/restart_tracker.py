@@ -11,6 +11,7 @@ from math import inf
 from pathlib import Path
 
 from geartrain.common.errors import RunError
+from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.rank_exit_handling import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     TIME_ORIGIN_FILE,
@@ -85,7 +86,10 @@ class RestartTracker:
                 _recover_killed_logs(record, start, outcome), start, end_time, last_save_time, exited_cleanly, reason
             )
         )
-        print(f"{reason}; all ranks restart ({self.num_restarts} of at most {self.max_restarts})", file=sys.stderr)
+        print(
+            wrap_text(f"{reason}; all ranks restart ({self.num_restarts} of at most {self.max_restarts})"),
+            file=sys.stderr,
+        )
         outcome.reset()
         for path in (*folder.glob("rank-*"), folder / ATTEMPT_START_FILE, folder / LAST_SAVE_FILE):
             path.unlink(missing_ok=True)

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.terminal_text import wrap_text
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.engines.launch.host_discovery import configure_network_interfaces, local_host_info, rendezvous_processes
 from geartrain.engines.launch.launcher_env import detect_launcher
@@ -87,7 +88,7 @@ def _init_default_group() -> None:
     store, topology = rendezvous_processes(launch_env)
     configure_network_interfaces(topology)
     if launch_env.rank == 0 and _script_state.process is None:
-        print(f"geartrain: {topology}", file=sys.stderr)
+        print(wrap_text(f"geartrain: {topology}"), file=sys.stderr)
     device = topology.cuda_index_by_rank[launch_env.rank] if topology.all_on_cuda else None
     if device is not None:
         torch.cuda.set_device(device)

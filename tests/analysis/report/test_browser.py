@@ -14,6 +14,7 @@ from html import unescape
 
 import pytest
 
+import geartrain as gt
 from geartrain.analysis.report.html_report import write_report
 from tests.analysis.report.run_folders import make_record, write_grid, write_run, write_validation
 
@@ -109,6 +110,20 @@ addEventListener("load", () => setTimeout(() => {
 </script>"""
 
 
+LAYOUT_PROBE = """<script>
+addEventListener("load", () => setTimeout(() => {
+  const all = (selector) => [...document.querySelectorAll(selector)];
+  all("details").forEach((node) => { node.open = true; });
+  parent.postMessage(JSON.stringify({
+    overflow: document.documentElement.scrollWidth - innerWidth,
+    chartWidths: all("figure > svg").map((node) => node.getBoundingClientRect().width),
+    timelineDrawn: all(".timeline path.kind-compute").length > 0,
+    linkedHeadings: all("nav a").map((link) => document.querySelector(link.hash + " h1").textContent),
+  }), "*");
+}, 300));
+</script>"""
+
+
 FRAME = """<!doctype html><body><iframe src="page.html" style="width: {width}px; height: 1300px; border: 0"></iframe>
 <script>addEventListener("message", (event) => {{ document.body.dataset.seen = event.data; }});</script></body>"""
 
@@ -180,3 +195,18 @@ def test_report_prints_to_pdf(folder, tmp_path):
     assert console_errors == []
     assert target.read_bytes().startswith(b"%PDF")
     assert len(re.findall(rb"/Type\s*/Page\b", target.read_bytes())) >= 4
+
+
+@pytest.mark.timeout(240)
+def test_plan_page_and_combined_report_fit_desktop_and_phone(tmp_path):
+    plan = gt.plan(workload="llama3-8b:num_layers=2,seq_len=256", gpu="h100", workers=[1, 2], batch=2, tokens="1B")
+    results = {"<b>Train": gt.train("digits", steps=2, engine="simulated", cluster="ethernet-1g"), "Plan": plan}
+    pages = {
+        plan.report(tmp_path / "plan.html"): [],
+        gt.combine_reports(results, tmp_path / "both.html"): ["1. <b>Train", "2. Plan"],
+    }
+    for page, headings in pages.items():
+        for width in (1280, 375):
+            seen = run_probe(page, LAYOUT_PROBE, width, tmp_path)
+            assert seen["overflow"] <= 0 and seen["timelineDrawn"] and seen["linkedHeadings"] == headings
+            assert 300 <= min(seen["chartWidths"]) <= max(seen["chartWidths"]) <= width

@@ -29,7 +29,7 @@ def test_figure_shows_faults_and_restarts(tmp_path):
     assert 'class="zoom"' in figure  # the script fails on a timeline without it
     for expected in ("node-1: dies", "node-0.up: loses 1 %", "lost work: node-1 died", "restart: node-1 died"):
         assert expected in figure
-    assert re.search(r"node-1 died; 1 worker\(s\) resumed at step 1 after \S+ ms, \S+ ms of training were lost", figure)
+    assert re.search(r"node-1 died; 1 worker resumed at step 1 after \S+ ms, \S+ ms of training were lost", figure)
 
 
 def test_run_without_faults_has_no_figure(tmp_path):

@@ -18,6 +18,7 @@ from pydantic import Field
 
 from geartrain.common.errors import RunError
 from geartrain.common.platforms import require_posix
+from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.authentication import (
     SignedConnection,
     accept_ranks,
@@ -88,7 +89,7 @@ def run_multinode_command(command: Callable[[], T]) -> T:
             raise RunError(result.error)
         value: T = result.value
         return value
-    print(f"geartrain: {topology}", file=sys.stderr)
+    print(wrap_text(f"geartrain: {topology}"), file=sys.stderr)
     with _start_coordinator(topology, secret, lambda port, salt: store.set(key, json.dumps([port, salt]))) as leader:
         try:
             value = command()

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.child_processes import is_stopped
 from geartrain.engines.launch.watchdog.hang_diagnosis import (
     HangDiagnosis,
@@ -194,7 +195,7 @@ class Watchdog:
         if not self._warned:
             self._warned = True
             where = truncate_source_line(observation.heartbeat.source_location)
-            print(f"{text}{f' at {where}' if where else ''}; the run continues", file=sys.stderr)
+            print(wrap_text(f"{text}{f' at {where}' if where else ''}; the run continues"), file=sys.stderr)
 
 
 def _inter_rank_bytes(beats: Sequence[Heartbeat | None]) -> dict[str, int]:
