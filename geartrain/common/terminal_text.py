@@ -65,7 +65,7 @@ def wrap_command(command: str) -> str:
         return command
     indent = command[: len(command) - len(command.lstrip())]
     room = TERMINAL_WIDTH - len(indent) - len("   \\")
-    arguments = []
+    arguments: list[str] = []
     for argument in _SHELL_ARGUMENT.findall(command):
         arguments += argument.split(" ", 1) if len(argument) > room and re.match(r"-[\w-]+ ", argument) else [argument]
     lines = [line.rstrip() for line in _pack_pieces((f"{argument} " for argument in arguments), room + 1)]

@@ -64,7 +64,7 @@ def workload_rows() -> list[TableRow]:
     presets = [
         _make_table_row(
             name,
-            f"{format_count(preset.num_parameters)} parameters{_format_preset_options(preset.options)}",
+            f"{format_count(preset.num_parameters) if preset.num_parameters else '?'} parameters{_format_preset_options(preset.options)}",
             preset.source,
         )
         for name, preset in PRESETS.items()
@@ -108,7 +108,7 @@ def show_list(kind: str, as_json: bool, details: bool) -> None:
     if kind in ("strategies", "clusters"):
         print_text(f"`geartrain {kind} NAME` describes one of them.", "dim")
     elif not details:
-        print_text("--details adds sources and options.", "dim")
+        print_text("--details adds sources" + (" and options." if kind == "workloads" else "."), "dim")
 
 
 def _group_rows(kind: str, rows: Sequence[TableRow]) -> dict[str, Sequence[TableRow]]:

@@ -15,6 +15,7 @@ from geartrain.engines.launch.host_discovery import (
 from geartrain.engines.launch.launcher_env import LaunchEnv
 from geartrain.engines.launch.loopback import LOOPBACK_ENV, ipv4_interfaces
 from tests.engines.launch.launching import free_port, srun
+from tests.printed_text import unwrapped
 
 ALL = ("gpu-a", "gpu-b")
 
@@ -113,5 +114,5 @@ def test_srun_tasks_join_one_process_group(tmp_path):
     started = srun([sys.executable, "train.py"], tmp_path, tasks=2, port=free_port())
     outputs = [task.communicate(timeout=100) for task in started]
     assert [out for out, _ in outputs] == ["0 2 (0, 0) 3.0 0\n", "1 2 (0, 0) 3.0 1\n"], outputs
-    assert "geartrain: 2 processes on" in outputs[0][1] and "started by srun" in outputs[0][1]
+    assert "geartrain: 2 processes on" in outputs[0][1] and "started by srun" in unwrapped(outputs[0][1])
     assert outputs[1][1] == ""

@@ -9,6 +9,7 @@ import pytest
 
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile, mark_rank_lost, read_heartbeats
 from geartrain.engines.launch.watchdog.watchdog import Watchdog
+from tests.printed_text import unwrapped
 
 TIMEOUT = 1.0
 HEALTHY_WATCH_SECONDS = 2.5
@@ -68,7 +69,7 @@ def test_computing_rank_causes_one_warning_and_no_abort(tmp_path, capfd):
         ).verdict
         is None
     )
-    told = capfd.readouterr().err
+    told = unwrapped(capfd.readouterr().err)
     assert told.count("all other ranks have waited for rank 1 (worker) for 1 s; it computes at file.py:3") == 1
 
 
@@ -84,7 +85,7 @@ def test_a_rank_that_hangs_is_blamed(tmp_path, loops):
 def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, capfd):
     idle = {"state": "running", "source_location": "file.py:3"}
     assert run_watchdog(tmp_path, lambda n: [{**idle, "idle": 0.1 * n}] * 2, HEALTHY_WATCH_SECONDS).verdict is None
-    told = capfd.readouterr().err
+    told = unwrapped(capfd.readouterr().err)
     assert told.count("no rank has made progress for 1 s; rank 0 (worker) waits at file.py:3; the run continues") == 1
 
 
