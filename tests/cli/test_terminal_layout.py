@@ -1,7 +1,9 @@
 """Every command starts with its answer, fits 80 columns and prints few digits, in a pipe and on a wide terminal."""
 
+import os
 import re
 import shlex
+from unittest.mock import patch
 
 import pytest
 from rich.text import Text
@@ -45,7 +47,8 @@ FIRST_LINES = {
 
 
 def run_within_80_columns(capsys, *args):
-    _, out, err = run_cli(capsys, *args)
+    with patch.dict(os.environ):  # `doctor` sets the variables of a launcher
+        _, out, err = run_cli(capsys, *args)
     text = Text.from_ansi((out + err).replace("\r", "\n")).plain
     assert [line for line in text.splitlines() if len(line) > 80] == []
     return text

@@ -55,21 +55,23 @@ def workload_rows() -> list[TableRow]:
     from geartrain.models.hf_configs import KNOWN_CONFIGS
 
     hf_rows = [
-        _make_table_row(
-            f"{HF_PREFIX}{name}", f"{format_count(entry.num_parameters)} parameters", f"config.json of {name}"
-        )
+        _make_table_row(f"{HF_PREFIX}{name}", _format_model_size(entry.num_parameters), f"config.json of {name}")
         for name, entry in KNOWN_CONFIGS.items()
         if not entry.hub_names  # the others are listed as presets
     ]
     presets = [
         _make_table_row(
             name,
-            f"{format_count(preset.num_parameters) if preset.num_parameters else '?'} parameters{_format_preset_options(preset.options)}",
+            f"{_format_model_size(preset.num_parameters)}{_format_preset_options(preset.options)}",
             preset.source,
         )
         for name, preset in PRESETS.items()
     ]
     return sorted(presets + hf_rows, key=lambda row: row["name"])
+
+
+def _format_model_size(num_parameters: int | None) -> str:
+    return f"{format_count(num_parameters)} parameters" if num_parameters else "size unknown"
 
 
 def _format_preset_options(options: Mapping[str, Any]) -> str:

@@ -31,7 +31,7 @@ def test_dense_wait_matrix_keeps_the_longest_waits():
     waits = [(i, j, float(64 * i + j)) for i in range(64) for j in range(64) if i != j]
     html = figure_html(wait_matrix_figure(replace(FAST, waits=waits)))
     assert html.count('aria-label="rank') == MAX_WAIT_HEATMAP_CELLS
-    assert "rank 63 waited 68.23 min for rank 62" in html and "rank 0 waited" not in html
+    assert "rank 63 waited 68.2 min for rank 62" in html and "rank 0 waited" not in html
 
 
 def test_link_chart_shows_the_busiest_links_first():
