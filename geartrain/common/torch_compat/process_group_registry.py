@@ -262,13 +262,16 @@ def redirect_groups_to_backend(backend: str, store: Store, rank: int, world_size
         *rest: Any,
         **options: Any,
     ) -> tuple[Any, Any]:
-        options["device_id"] = None
+        if str(requested_backend) in ("fake", "threaded"):  # PyTorch's test backends do not leave the process
+            return make(size, rank, ranks, requested_backend, store, name, *rest, **options)
+        device_id, options["device_id"] = options.get("device_id"), None
         group, prefix_store = make(size, rank, ranks, dist.Backend(backend), store, name, *rest, **options)
         if isinstance(group, dist.ProcessGroup):
             config = BackendConfig(dist.Backend(requested_backend))
             c10d._world.pg_map[group] = (requested_backend, prefix_store)
             c10d._world.pg_backend_config[group] = str(config)
             redirected: Any = group
+            redirected.bound_device_id = device_id
             # defaults to the accelerator's backend, else Gloo
             if str(requested_backend) == str(dist.Backend.UNDEFINED):
                 (requested_backend,) = config.get_device_backend_map().values()
@@ -277,11 +280,45 @@ def redirect_groups_to_backend(backend: str, store: Store, rank: int, world_size
 
     c10d._new_process_group_helper = make_redirected
     c10d.default_pg_nccl_timeout = timedelta(minutes=10)  # missing in builds without NCCL
+    split_group, modules = c10d.split_group, (c10d, dist, dist.device_mesh)
+    for module in modules:
+        vars(module)["split_group"] = _split_with_new_group
     try:
         with override_rendezvous(lambda: store, rank, world_size):
             yield
     finally:
         c10d._new_process_group_helper = make
+        for module in modules:
+            vars(module)["split_group"] = split_group
+
+
+def _split_with_new_group(
+    parent_pg: Any = None,
+    split_ranks: Sequence[Sequence[int]] = (),
+    timeout: timedelta | None = None,
+    pg_options: Any = None,
+    group_desc: str | None = None,
+    backend: str | None = None,
+) -> Any:
+    """Implement `dist.split_group` for Python process groups, which have no communicator to split."""
+    world = c10d._get_default_group()
+    if not world.bound_device_id:
+        raise RuntimeError("No device associated with the default pg, not safe to split any process groups")
+    if not split_ranks or not all(split_ranks):
+        raise ValueError("the split group cannot be empty")
+    parent = parent_pg or world
+    groups = [
+        c10d.new_group(
+            [dist.get_global_rank(parent, rank) for rank in ranks],
+            timeout,
+            backend or dist.get_backend(parent),
+            pg_options,
+            use_local_synchronization=parent is not world,
+            group_desc=group_desc,
+        )
+        for ranks in split_ranks
+    ]
+    return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
 
 
 @contextmanager

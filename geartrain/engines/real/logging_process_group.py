@@ -183,7 +183,7 @@ class RecordingGroup(ForwardingGroup):
             self._log_operation(op)
         work, buffer = RecordedWork(self, op, any_source=tag if source is None else None), tensor
         if self._through_host and needs_host_staging(tensor):
-            buffer = tensor.cpu() if is_send else torch.empty_like(tensor, device="cpu")
+            buffer = tensor.detach().cpu() if is_send else torch.empty_like(tensor, device="cpu")
             work.set_staging_buffer(buffer, None if is_send else tensor)
         if is_send:
             work.set_inner_work(self.inner.send([buffer], destination, tag))
@@ -268,7 +268,7 @@ class RecordedWork(dist.Work):
         # A timeout of zero, which callers in C++ pass, means none.
         done = self._work.wait(timeout) if timeout else self._work.wait()
         if self._target is not None and self._host is not None:
-            self._target.copy_(self._host)
+            self._target.data.copy_(self._host)  # a pipeline receives into tensors that require gradients
         self._host = self._target = None
         self._group.release(self)
         return done

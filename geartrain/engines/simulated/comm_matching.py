@@ -177,6 +177,8 @@ class PendingMessage:
         action = "send to" if self.is_send else "recv from"
         peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
         state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
+        if not self.matched and self.group_state.holds_back_sends(self):
+            state += " (NCCL starts a send only after earlier receives from that rank; use batch_isend_irecv)"
         return (
             f"{action} {peer_name}, tag {self.tag}, "
             f"group {self.group_state.name} ({format_size(self.op.size)}), {state}"
@@ -196,6 +198,7 @@ class SimulatedGroupState:
         self._sends: dict[tuple[int, int], list[PendingMessage]] = {}
         self._recvs: dict[tuple[int, int], list[PendingMessage]] = {}
         self._transfer_queues: dict[tuple[int, int], deque[tuple[PendingMessage, PendingMessage]]] = {}
+        self._ordered_messages: dict[tuple[int, int | None], deque[PendingMessage]] = {}  # by (rank, peer)
         self._joined: set[int] = set()
         self._lost_ranks: set[int] = set()
         self.created = SimEvent(self._describe)
@@ -389,6 +392,28 @@ class SimulatedGroupState:
                 return
         own_side.setdefault(match_key, []).append(message)
 
+    def post_in_order(self, message: PendingMessage) -> None:
+        """Post a message, but hold back a send until the rank's earlier receives from that peer have completed.
+
+        NCCL runs a pair's unbatched operations on one stream. Sends hold nothing back here, as if they were buffered.
+        """
+        queue = self._ordered_messages.setdefault((message.group_rank, message.peer), deque())
+        if queue or not message.is_send:
+            queue.append(message)
+        if not (queue and message.is_send):
+            self.post_message(message)
+
+    def holds_back_sends(self, message: PendingMessage) -> bool:
+        """Return whether the rank that posted `message` has a send to the same peer that waits for a receive."""
+        return any(queued.is_send for queued in self._ordered_messages.get((message.group_rank, message.peer), ()))
+
+    def _release_sends_after(self, recv: PendingMessage) -> None:
+        queue = self._ordered_messages.get((recv.group_rank, recv.peer))
+        if queue and recv in queue:
+            queue.remove(recv)
+            while queue and queue[0].is_send:
+                self.post_message(queue.popleft())
+
     def _match_send_recv(self, send: PendingMessage, recv: PendingMessage) -> None:
         if send.tensor.numel() > recv.tensor.numel() or send.tensor.dtype != recv.tensor.dtype:
             raise CollectiveMismatch(
@@ -481,6 +506,7 @@ class SimulatedGroupState:
         recv.op.done = scheduler.now
         self._record_transfer([self.ranks[recv.group_rank]], [send.op, recv.op])
         scheduler.fire_event(recv.done)
+        self._release_sends_after(recv)
 
 
 def _peers_match(message: PendingMessage, other: PendingMessage) -> bool:

@@ -162,8 +162,14 @@ class SimulatedGroup(PythonProcessGroup):
         peer: int | None,
         tag: int,
         on_receive: Callable[[Tensor], None] | None = None,
+        in_order: bool = False,
     ) -> SimulatedWork:
-        """Post a send or receive. `on_receive` gets the data if the buffer is in another process."""
+        """Post a send or receive.
+
+        Args:
+            on_receive: Gets the data if the buffer is in another process.
+            in_order: Whether this is an unbatched NCCL operation; see `SimulatedGroupState.post_in_order`.
+        """
         group_state = self.group_state
         if peer is not None and not 0 <= peer < len(group_state.ranks):
             raise RunError(
@@ -181,7 +187,7 @@ class SimulatedGroup(PythonProcessGroup):
         op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
         thread.state.rank.log.ops.append(op)
         message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
-        group_state.post_message(message)
+        (group_state.post_in_order if in_order else group_state.post_message)(message)
         return SimulatedWork(fabric, message.done, op, [tensor], message)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -173,7 +174,13 @@ class _HogwildWorker(Stateful, Worker):
     def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, machine: dist.ProcessGroup) -> None:
         self._ctx, self._machine, self._period = ctx, machine, strategy.period
         self.model, layout, flat = build_flat_model(ctx, task)
-        self._shared = flatten_parameters(layout, out=ctx.tensor_shared_within_node(flat))
+        # Processes share only host memory, so a GPU trains a replica and adds its updates to the shared model.
+        self._gpu_replica = flat if flat.is_cuda else None
+        if flat.is_cuda:
+            flat = flat.cpu()
+            self._shared = ctx.tensor_shared_within_node(flat).copy_(flat)
+        else:
+            self._shared = flatten_parameters(layout, out=ctx.tensor_shared_within_node(flat))
         self._is_leader, self._pulled = machine.rank() == 0, flat  # the weights last pulled from the server
         self._backward = TaskBackward(task, self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
@@ -189,14 +196,32 @@ class _HogwildWorker(Stateful, Worker):
         loss = self._backward.backward_into_buckets(self._buckets, batch)
         self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
         clear_unused_gradients(self._buckets.locally_unused)
-        self._optimizer.step()
+        self._update_shared_model()
         self._ctx.clock.sleep(0.0)
         self._steps += 1
         if self._steps % self._period == 0:
             self._sync_with_server()
+        self._refresh_gpu_replica()
         return StepResult(
             None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
         )
+
+    def _update_shared_model(self) -> None:
+        if self._gpu_replica is None:
+            self._optimizer.step()
+            return
+        before = self._gpu_replica.clone()
+        self._optimizer.step()
+        self._shared.add_((self._gpu_replica - before).cpu())
+
+    def _refresh_gpu_replica(self) -> None:
+        if self._gpu_replica is not None:
+            self._gpu_replica.copy_(self._shared)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        if self._gpu_replica is not None:
+            self._shared.copy_(self._gpu_replica)
 
     def _node_barrier(self) -> None:
         """Wait for all workers of this machine, so that none is writing to the shared model."""
@@ -213,6 +238,7 @@ class _HogwildWorker(Stateful, Worker):
 
     def pause(self) -> None:
         self._node_barrier()
+        self._refresh_gpu_replica()
         self._server.pause()
 
     @torch.no_grad()
@@ -227,6 +253,7 @@ class _HogwildWorker(Stateful, Worker):
             self._shared.add_(unpushed)
             self._pulled.copy_(self._shared)
         self._node_barrier()
+        self._refresh_gpu_replica()
 
     def close(self) -> None:
         self._buckets.close()

@@ -139,6 +139,29 @@ def _patched_tensor_type(self: Tensor, dtype: Any = None, non_blocking: bool = F
     return _TensorBase.type(self, dtype, non_blocking=non_blocking, **kwargs)
 
 
+class _LegacyTensorType(type):
+    """Metaclass of `torch.cuda.FloatTensor` and its siblings."""
+
+    dtype: torch.dtype
+    is_cuda, is_sparse, layout = True, False, torch.strided
+
+    def __call__(cls, *args: Any, device: Any = None) -> Any:
+        cpu_args = [arg.cpu() if isinstance(arg, Tensor) else arg for arg in args]
+        return getattr(torch, cls.__name__)(*cpu_args).cuda(device)
+
+    def __instancecheck__(cls, instance: Any) -> bool:
+        return isinstance(instance, Tensor) and instance.is_cuda and instance.dtype is cls.dtype
+
+
+def install_legacy_tensor_types() -> None:
+    """Replace `torch.cuda.FloatTensor` and its siblings, whose C++ constructors need real CUDA."""
+    for name, original in list(vars(torch.cuda).items()):
+        if type(original) is type(torch.FloatTensor):
+            setattr(
+                torch.cuda, name, _LegacyTensorType(name, (), {"__module__": "torch.cuda", "dtype": original.dtype})
+            )
+
+
 def _can_assign_tensor_data(input: Tensor, from_: Tensor) -> bool:
     """Return whether `input.data = from_` is allowed. As with CUDA, the devices may differ."""
     if _has_own_data(input) and _has_own_data(from_):

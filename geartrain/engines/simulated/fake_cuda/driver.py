@@ -145,7 +145,8 @@ class FakeCudaDriver:
             self.used = self.available = True
             self._on_first_use()
 
-    def _select_device(self, index: int) -> None:
+    def select_device(self, index: int) -> None:
+        """Make GPU `index` the current device, without counting that as a use of it."""
         if not 0 <= index < self.device_count():
             raise torch.AcceleratorError(
                 "CUDA error: invalid device ordinal\n"
@@ -159,13 +160,13 @@ class FakeCudaDriver:
         """Select the current fake GPU and initialize CUDA, as `torch.cuda.set_device` does."""
         self.activate()
         torch.cuda.init()
-        self._select_device(index)
+        self.select_device(index)
 
     def _exchange_device(self, index: int) -> int:
         previous = self.index
         if index >= 0:
             self.available = True
-            self._select_device(index)
+            self.select_device(index)
         return previous
 
     def _maybe_exchange_device(self, index: int) -> int:
@@ -180,7 +181,7 @@ class FakeCudaDriver:
 
     def _set_stream(self, stream_id: int, device_index: int, device_type: int) -> None:
         self._current_streams[device_index] = stream_id
-        self._select_device(device_index)
+        self.select_device(device_index)
 
     def _synchronize(self, index: int | None = None) -> None:
         check_not_capturing("torch.cuda.synchronize()")
@@ -214,6 +215,8 @@ class FakeCudaDriver:
             "_cuda_emptyCache": lambda: device_stats(self.index).empty_cache(),
             "_cuda_getAllocatorBackend": lambda: "native",
             "_cuda_memoryStats": lambda index: device_stats(index).stats(),
+            "_cuda_CUDAAllocator_AllocatorState": object,  # `torch.compiler.reset` imports this and the next
+            "_set_cached_tensors_enabled": lambda enabled: None,
             "_cuda_hostMemoryStats": dict,
             "_cuda_resetPeakMemoryStats": lambda index: device_stats(index).reset_peak(),
             "_cuda_resetAccumulatedMemoryStats": lambda index: device_stats(index).reset_accumulated(),

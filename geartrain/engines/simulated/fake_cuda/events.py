@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import torch
 
@@ -78,6 +78,15 @@ class Stream(torch.Stream):
     def synchronize(self) -> None:
         check_not_capturing("synchronize()")
         timeline.block_until(timeline.end_time(self.key), self.key)
+
+    def __enter__(self) -> Self:
+        context = torch.cuda.stream(cast("Any", self))
+        vars(self).setdefault("_contexts", []).append(context)
+        context.__enter__()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        vars(self)["_contexts"].pop().__exit__(*exception)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Stream) and self.key == other.key

@@ -24,7 +24,11 @@ from geartrain.engines.simulated.fake_cuda import (
     storages,
 )
 from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
-from geartrain.engines.simulated.fake_cuda.device_names import DeviceTranslator, TorchDevicePatch
+from geartrain.engines.simulated.fake_cuda.device_names import (
+    DeviceTranslator,
+    TorchDevicePatch,
+    install_legacy_tensor_types,
+)
 from geartrain.engines.simulated.fake_cuda.driver import FakeCudaDriver, hide_host_gpus
 from geartrain.engines.simulated.fake_cuda.fallbacks.flex_attention import patch_flex_attention
 from geartrain.engines.simulated.fake_cuda.fallbacks.registry import install_library_fallbacks
@@ -127,6 +131,7 @@ def install(
     driver.install(generators.devices)
     events.install(timeline)
     generators.install()
+    install_legacy_tensor_types()
     storages.patch_storage_creation(memory.track_storage)
     pinning.activate_on_first_pin()
     device_class.install()

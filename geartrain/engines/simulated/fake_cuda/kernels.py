@@ -94,12 +94,12 @@ class FakeCudaKernels:
         if torch.Tag.inplace_view in op.tags or schema.name in _METADATA_OPS:
             kernel = self._metadata_kernel(call)
         elif len(written) == 1 and written[0] is schema.arguments[0] and len(schema.returns) == 1:
-            kernel = self._inplace_kernel(call, device_checks.requires_same_device(schema.name))
+            kernel = self._inplace_kernel(call, device_checks.device_check_for(schema.name))
         elif written:
             kernel = self._mutating_kernel(call, schema)
         else:
             returns_view = any(r.alias_info for r in schema.returns)
-            kernel = self._functional_kernel(call, returns_view, device_checks.requires_same_device(schema.name))
+            kernel = self._functional_kernel(call, returns_view, device_checks.device_check_for(schema.name))
         if torch.Tag.nondeterministic_seeded in op.tags:
             kernel = self._wrap_random(kernel, self._output_device)
         kernel = capturable_kernel(op, kernel)
@@ -207,7 +207,9 @@ class FakeCudaKernels:
 
     # --- kernel wrappers, by mutation behavior ---
 
-    def _functional_kernel(self, call: KernelFn, returns_view: bool, check_devices: bool) -> KernelFn:
+    def _functional_kernel(
+        self, call: KernelFn, returns_view: bool, check_devices: device_checks.DeviceCheck | None
+    ) -> KernelFn:
         """Return a fake CUDA kernel that runs the CPU kernel of an operator that returns new tensors or views."""
         to_cpu_arg, to_device, cpu_view, output_device = (
             self._to_cpu_arg,
@@ -228,13 +230,11 @@ class FakeCudaKernels:
                     elif _tensor_ndim(arg):
                         maybe_mixed = True
                 elif arg_type not in _SCALAR_TYPES:
-                    maybe_mixed = maybe_mixed or (
-                        check_devices and arg_type is list and bool(arg) and type(arg[0]) in _TENSOR_TYPES
-                    )
+                    maybe_mixed = maybe_mixed or (arg_type is list and bool(arg) and type(arg[0]) is not int)
                     arg = to_cpu_arg(arg)
                 cpu_args.append(arg)
             if maybe_mixed and check_devices:
-                device_checks.check_same_device(args)
+                check_devices(args)
             if kwargs:
                 index = output_device(args, kwargs)
                 return _relabel_unless_cpu(
@@ -247,7 +247,7 @@ class FakeCudaKernels:
 
         return run
 
-    def _inplace_kernel(self, call: KernelFn, check_devices: bool) -> KernelFn:
+    def _inplace_kernel(self, call: KernelFn, check_devices: device_checks.DeviceCheck | None) -> KernelFn:
         """Return a fake CUDA kernel that runs the CPU kernel of an in-place operator."""
         to_cpu_arg, cpu_view = self._to_cpu_arg, self._relabeler.cpu_view
 
@@ -257,10 +257,12 @@ class FakeCudaKernels:
                 if type(arg) in _TENSOR_TYPES:
                     arg_device = _device_index(arg)
                     if arg_device != target_device and check_devices and (arg_device >= 0 or _tensor_ndim(arg)):
-                        device_checks.check_same_device((target, *args))
+                        check_devices((target, *args))
                     if arg_device >= 0:
                         arg = cpu_view(arg)
                 elif type(arg) not in _SCALAR_TYPES:
+                    if check_devices:
+                        check_devices((target, *args))
                     arg = to_cpu_arg(arg)
                 cpu_args.append(arg)
             cpu_target = cpu_view(target) if target_device >= 0 else target
@@ -299,7 +301,11 @@ class FakeCudaKernels:
             for r in schema.returns
         ]
 
+        check_devices = device_checks.device_check_for(schema.name)
+
         def run(*args: Any, **kwargs: Any) -> Any:
+            if check_devices:
+                check_devices((*args, *kwargs.values()))
             cpu_args = {
                 name: self._to_cpu_out(arg) if name in outs else self._to_cpu_arg(arg) for name, arg in kwargs.items()
             }

@@ -18,10 +18,11 @@ PATCHED_ATTRIBUTES = {
     "device_names": {
         "torch": "device as_tensor compile _has_compatible_shallow_copy_type",
         "torch._C": "_dispatch_key_for_device _group_tensors_by_device_and_dtype",
+        "torch.cuda": "*Tensor",
         "torch.Tensor": "device is_cuda data to new_tensor cuda type _make_wrapper_subclass",
     },
     "driver": {
-        "torch._C": "_cuda_* _accelerator_* _nccl_version* _get_accelerator _has_cuda",
+        "torch._C": "_cuda_* _accelerator_* _nccl_version* _get_accelerator _has_cuda _set_cached_tensors_enabled",
         "torch.cuda": "_cudart _initialized _is_in_bad_fork _exchange_device _maybe_exchange_device _lazy_init "
         "_device_count_nvml _get_device_properties default_generators",
         "torch.cuda.nvtx": "_nvtx",

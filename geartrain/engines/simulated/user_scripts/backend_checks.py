@@ -28,15 +28,47 @@ def check_devices(tensors: Sequence[Tensor], backend: str) -> None:
             )
 
 
-def check_collective_supported(call: CollectiveCall, backend: str) -> None:
-    """Raise the backend's error if it does not support this collective call."""
-    if call.op is not None and "nccl" not in backend and reduce_op_name(call.op) == "premul_sum":
+def check_collective_supported(call: CollectiveCall, uses_nccl: bool) -> None:
+    """Raise the error of NCCL or gloo if it does not support this collective call."""
+    op_name = "" if call.op is None else reduce_op_name(call.op)
+    if uses_nccl and op_name in ("band", "bor", "bxor"):
+        raise ValueError(f"Cannot use ReduceOp.{op_name.upper()} with NCCL")
+    if not uses_nccl and op_name == "premul_sum":
         raise RuntimeError("Cannot use ReduceOp.PREMUL_SUM with Gloo")
     for item in call.items:
         for tensor in (*item.inputs, *item.outputs):
             reject_dtensor(call.kind, tensor)
-        if call.kind == "all_gather" and "nccl" not in backend:
+        if call.kind == "all_gather" and not uses_nccl:
             _check_equal_sizes(item.inputs[0], item.outputs)
+        if uses_nccl:  # it copies lists of tensors through a flat buffer, so that those may have any strides
+            for tensor in item.outputs if call.kind in ("scatter", "reduce_scatter") else item.inputs:
+                _check_nccl_tensor(tensor)
+
+
+def check_message_supported(tensor: Tensor, peer: int | None, uses_nccl: bool) -> None:
+    """Raise the error of NCCL or gloo if it cannot send `tensor` to, or receive it from, `peer` (None: any rank)."""
+    if uses_nccl:
+        if peer is None:
+            raise RuntimeError(
+                "ProcessGroupNCCL does not support recvAnysource: pass src, or use gloo and a CPU tensor"
+            )
+        _check_nccl_tensor(tensor)
+    elif tensor.is_cuda:
+        raise RuntimeError("gloo sends and receives only CPU tensors: copy the tensor to the CPU, or use NCCL")
+
+
+def _check_nccl_tensor(tensor: Tensor) -> None:
+    if tensor.is_sparse:
+        raise RuntimeError("NCCL does not support all_reduce with sparse tensors. Please use dense tensors instead.")
+    if tensor.dtype is torch.int16:
+        raise TypeError("Input tensor data type is not supported for NCCL process group: Short")
+    if not tensor.is_contiguous() and not _is_dense(tensor):
+        raise ValueError("Tensors must be contiguous")
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Return whether the elements fill one block of memory, in any order of dimensions."""
+    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True)).is_contiguous()
 
 
 def reject_dtensor(kind: str, tensor: Tensor) -> None:

@@ -17,7 +17,7 @@ from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler
-from geartrain.engines.simulated.user_scripts.process_group import BACKEND, SchedulerBackedProcessGroup
+from geartrain.engines.simulated.user_scripts.process_group import SchedulerBackedProcessGroup
 from geartrain.engines.simulated.user_scripts.scheduler_client import connect_thread, get_client, main_thread_client
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.trace.rank_log import RankLog, Span
@@ -59,6 +59,7 @@ class _ProcessState:
 
     setup: RankSetup
     context: RankProcessContext | None = None
+    own_group: dist.ProcessGroup | None = None  # the default group, if `rank_context` made it for a cluster with GPUs
 
 
 def set_current_rank_setup(setup: RankSetup) -> None:
@@ -73,10 +74,18 @@ def rank_context() -> Context | None:
     """
     if main_thread_client() is None:
         return None
-    if not dist.is_initialized():
+    gpu = get_client().shared.gpu
+    if dist.is_initialized():
+        if gpu is not None and "nccl" in dist.get_backend_config() and dist.group.WORLD is not _ProcessState.own_group:
+            gpu.report.driver.activate()
+    elif gpu is not None and torch.cuda.is_available():
+        gpu.report.driver.select_device(gpu.devices.local_index % torch.cuda.device_count())
+        dist.init_process_group("cpu:gloo,cuda:nccl")
+        _ProcessState.own_group = dist.group.WORLD
+    else:
         dist.init_process_group("gloo")
     if _ProcessState.context is None or _ProcessState.context.workers is not dist.group.WORLD:
-        _ProcessState.context = RankProcessContext(_ProcessState.setup, next(_context_ids))
+        _ProcessState.context = RankProcessContext(_ProcessState.setup, next(_context_ids), dist.get_backend_config())
     return _ProcessState.context
 
 
@@ -86,18 +95,19 @@ class RankProcessContext(Context):
     Args:
         setup: The rank's setup.
         generation: Unique index of this context, equal on all ranks.
+        backend: Backends of its groups by device, such as "cuda:nccl".
     """
 
     role = "worker"
     uses_meta_tensors = False
 
-    def __init__(self, setup: RankSetup, generation: int) -> None:
+    def __init__(self, setup: RankSetup, generation: int, backend: str) -> None:
         placement = setup.placement
         self.rank, self.seed = setup.rank, setup.seed
         self.world_size = self.num_workers = placement.num_ranks
         self.nodes = placement.nodes
-        self.device = torch.device("cpu")
-        self._scope = f"script-{generation}-"
+        self._backend = {"cuda:nccl": "nccl", "cpu:gloo,cuda:gloo": "gloo"}.get(backend, backend)
+        self.scope = f"script-{generation}-"
         self._notifier, self._log = _RemoteObject("changes"), _RemoteObject("log")
         self.clock, self.trace = _RemoteClock(), _RemoteTraceRecorder(self._log)
         self._generators: dict[str, torch.Generator] = {}
@@ -105,20 +115,28 @@ class RankProcessContext(Context):
         self._speed_sampler = setup.speed_sampler
         self.control_plane = _RemoteControlPlane(self, self._generators, self._log, setup.speed_sampler)
         self._num_groups = self._num_datagrams = 0
-        default = dist.group.WORLD
-        assert default is not None, "it was made before"
-        self.workers = default
+        if dist.group.WORLD is not None:
+            self.workers = dist.group.WORLD
         self.everyone = self._register_group("everyone", tuple(range(self.world_size)))
 
-    def _register_group(self, name: str, ranks: tuple[int, ...]) -> SchedulerBackedProcessGroup:
-        group = SchedulerBackedProcessGroup(self._scope + name, ranks, ranks.index(self.rank))
-        add_group_to_world(group, self._scope + name, BACKEND, ranks)
+    @property
+    def device(self) -> torch.device:  # type: ignore[override]
+        """The rank's GPU under NCCL. Until the script asks for CUDA or NCCL, the CPU stands in for it, timed alike."""
+        gpu = get_client().shared.gpu
+        if gpu is not None and gpu.report.gpu_used and "nccl" in self._backend:
+            return torch.device("cuda", torch.cuda.current_device())
+        return torch.device("cpu")
+
+    def _register_group(self, name: str, ranks: tuple[int, ...]) -> dist.ProcessGroup:
+        group = SchedulerBackedProcessGroup(self.scope + name, ranks, ranks.index(self.rank))
+        group.set_requested_backend(self._backend, rendezvous=False)
+        add_group_to_world(group, self.scope + name, self._backend, ranks)
         return group
 
     def rng(self, purpose: str) -> torch.Generator:
         generator = self._generators.get(purpose)
         if generator is None:
-            generator = self._generators[purpose] = torch.Generator()
+            generator = self._generators[purpose] = torch.Generator(self.device)
             generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
         return generator
 
@@ -148,7 +166,7 @@ class RankProcessContext(Context):
 
     def datagrams(self, size: int) -> DatagramEndpoint:
         self._num_datagrams += 1
-        return _RemoteDatagrams(f"{self._scope}datagrams-{self._num_datagrams}")
+        return _RemoteDatagrams(f"{self.scope}datagrams-{self._num_datagrams}")
 
     def tensor_shared_across_threads(self, name: str, like: torch.Tensor) -> torch.Tensor:
         if name not in self._shared:
@@ -299,7 +317,7 @@ class _RemoteControlPlane(ControlPlane):
 
     def __init__(
         self,
-        ctx: Context,
+        ctx: RankProcessContext,
         generators: dict[str, torch.Generator],
         log: _RemoteObject,
         speed_sampler: ComputeSpeedSampler,
@@ -307,7 +325,7 @@ class _RemoteControlPlane(ControlPlane):
         self._ctx, self._generators, self._log, self._speed_sampler = ctx, generators, log, speed_sampler
 
     def open_coordination_log(self, name: str) -> CoordinationLog:
-        return _RemoteCoordinationLog(name)
+        return _RemoteCoordinationLog(self._ctx.scope + name)
 
     def random_state(self) -> dict[str, Any]:
         streams = {purpose: generator.get_state() for purpose, generator in self._generators.items()}

@@ -199,7 +199,7 @@ class SimulatedGpu:
 
     def _on_stall(self, work_id: int, begin: float, end: float) -> None:
         """Report that the GPU stalled on a communication operation."""
-        self._client.send("record_stall", work_id, begin, end)
+        self._get_client().send("record_stall", work_id, begin, end)
         self._overlap.record_stall(begin, end)
         self._client.on_blocked()
 
@@ -227,7 +227,7 @@ class SimulatedGpu:
     def use_stream_time(self) -> Iterator[None]:
         """Within this context, start communication when the current CUDA stream finishes, without blocking the host."""
         thread = self._get_client().sim_thread
-        now, thread.now = thread.now, self.streams.peek_end_time()
+        now, thread.now = thread.now, max(thread.now, self.streams.peek_end_time())
         try:
             yield
         finally:

@@ -25,7 +25,7 @@ def preload_torch_modules(main: MainModule) -> None:
     names = _scan_program_imports(files, folder)
     names.update(SLOW_IMPORTS)
     for name in sorted(names):
-        if name.partition(".")[0] == "torch":
+        if name.partition(".")[0] == "torch" and not name.startswith("torch.testing"):  # that one counts the GPUs
             with contextlib.suppress(ImportError):  # the script's own import will report it
                 importlib.import_module(name)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import traceback
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import timedelta
@@ -39,6 +40,7 @@ from geartrain.engines.simulated.shapes_only.storage import write_placeholder
 from geartrain.engines.simulated.user_scripts.backend_checks import (
     check_collective_supported,
     check_devices,
+    check_message_supported,
     device_types,
     reject_dtensor,
 )
@@ -220,14 +222,14 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         self._nccl_devices: set[int] = set()
         get_client().send("enter_group", self._group_id, name, ranks, group_rank)
 
-    def set_requested_backend(self, backend: str) -> None:
-        """Adopt the semantics of the requested backend. With gloo, creating a group blocks for all ranks."""
+    def set_requested_backend(self, backend: str, rendezvous: bool = True) -> None:
+        """Adopt the semantics of the requested backend. With gloo, a `rendezvous` waits for all ranks."""
         self._backend, self.supports_splitting = backend, "nccl" in backend
         gpu = get_client().shared.gpu
         if gpu is not None and "nccl" in backend:
             gpu.report.driver.available = True
             gpu.report.driver.on_synchronize.append(self._wait_for_nccl_collectives)
-        if "gloo" in backend:
+        if rendezvous and "gloo" in backend:
             get_client().request("join_group", self._group_id)
 
     def _wait_for_nccl_collectives(self) -> None:
@@ -248,12 +250,12 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         self._timeout = timeout if timeout < MIN_IGNORED_TIMEOUT else None
 
     def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> dist.Work:
-        check_collective_supported(call, self._backend)
         client = get_client()
         result = [tensor for item in call.items for tensor in item.outputs]
         gpu = self._find_gpu([*result, *(tensor for item in call.items for tensor in item.inputs)])
         if gpu is not None and graph_state.capture is not None:
             return capture_collective(call, self._launch_replayed)
+        check_collective_supported(call, self._uses_nccl(gpu))
         if gpu is not None:
             call.items = [
                 CollectiveBuffers(gpu.cpu_views(item.inputs), gpu.cpu_views(item.outputs)) for item in call.items
@@ -315,6 +317,24 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             claim = len(self._nccl_devices), first_rank_of_node, gpu.devices.physical_index(index)
             get_client().send("claim_gpu", self._group_id, *claim, stack=current_user_stack())
 
+    def _all_gather_buffers(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
+        if output.dtype is not src.dtype:
+            raise TypeError("output tensor must have the same type as input tensor")
+        if output.numel() != src.numel() * self.group_size:
+            raise ValueError("output tensor size must be equal to world_size times input tensor size")
+        return super()._all_gather_buffers(output, src)
+
+    def _reduce_scatter_buffers(self, output: Tensor, src: Tensor) -> CollectiveBuffers:
+        if output.dtype is not src.dtype:
+            raise TypeError("input tensor must be the same type as the output tensor.")
+        if src.numel() != output.numel() * self.group_size:
+            raise ValueError("input tensor must be the same size as output size times world size")
+        return super()._reduce_scatter_buffers(output, src)
+
+    def _uses_nccl(self, gpu: SimulatedGpu | None) -> bool:
+        """Return whether NCCL rather than gloo carries an operation on the tensors of `gpu` (None: the CPU)."""
+        return "nccl" in self._backend and (gpu is not None or "gloo" not in self._backend)
+
     def _find_gpu(self, tensors: Sequence[Tensor]) -> SimulatedGpu | None:
         """Return the GPU that holds `tensors`, or None. An NCCL barrier also runs on the GPU."""
         gpu = get_client().shared.gpu
@@ -336,7 +356,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             rank_list = ", ".join(map(str, absent if wait_all_ranks else absent[:1]))
             raise RuntimeError(
                 f"[Rank {self._ranks[self.group_rank]}]: "
-                f"{'Ranks' if ',' in rank_list else 'Rank'} {rank_list} failed to pass "
+                f"{'Ranks' if wait_all_ranks else 'Rank'} {rank_list} failed to pass "
                 f"monitoredBarrier in {int(limit.total_seconds() * 1000)} ms"
             )
         work.wait()
@@ -352,6 +372,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         gpu, client = self._find_gpu([tensor]), get_client()
         if gpu is not None and graph_state.capture is not None:
             return CapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
+        uses_nccl = self._uses_nccl(gpu)
+        check_message_supported(tensor, peer, uses_nccl)
         (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])
         if client.shared.shapes_only:
             data = strip_message_data(data, is_send)
@@ -368,15 +390,24 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
                 )
             else:
                 client.shared.on_comm_launch(work, "recv", self._ranks, [], [data])
-        tag = 0 if "gloo" not in self._backend else tag  # NCCL has no tags: messages of a pair match in order
+        tag = 0 if uses_nccl else tag  # NCCL has no tags: messages of a pair match in order
+        may_be_batched = self._coalesced_works is not None or graph_state.replaying
+        in_order = uses_nccl and not (may_be_batched or _in_batch_isend_irecv())
         with nullcontext() if gpu is None else gpu.use_stream_time():
-            client.send("post", self._group_id, work.number, packed, is_send, peer, tag, stack=current_user_stack())
+            client.send(
+                "post", self._group_id, work.number, packed, is_send, peer, tag, in_order, stack=current_user_stack()
+            )
         return work
 
 
 def _charge_launch(work: SchedulerBackedWork, gpu: SimulatedGpu | None) -> None:
     stream, seconds = (None, 0.0) if gpu is None else (gpu.streams.current, gpu.collective_launch_seconds())
     get_client().shared.host.post_communication(work.number, stream, seconds)
+
+
+def _in_batch_isend_irecv() -> bool:
+    """Return whether the caller is `batch_isend_irecv`, which does not always tell Python process groups."""
+    return any(frame.f_code.co_name == "batch_isend_irecv" for frame, _ in traceback.walk_stack(sys._getframe(1)))
 
 
 def _resolve_reduce_op(call: CollectiveCall) -> None:

@@ -244,7 +244,14 @@ class RankProxy:
         )
 
     def do_post(
-        self, group: int, work_id: int, packed: SharedTensorRef, is_send: bool, peer: int | None, tag: int
+        self,
+        group: int,
+        work_id: int,
+        packed: SharedTensorRef,
+        is_send: bool,
+        peer: int | None,
+        tag: int,
+        in_order: bool,
     ) -> None:
         results: dict[int, Sequence[Tensor]] = {}
         self._state.results[work_id] = results
@@ -253,7 +260,9 @@ class RankProxy:
             results[0] = (data,)
 
         (tensor,) = self._borrow_tensors([packed])
-        work = self._state.works[work_id] = self._state.groups[group].post_p2p(tensor, is_send, peer, tag, on_receive)
+        work = self._state.works[work_id] = self._state.groups[group].post_p2p(
+            tensor, is_send, peer, tag, on_receive, in_order
+        )
         self._state.ops[work_id] = work.op
 
     def _borrow_tensors(self, packed: Sequence[SharedTensorRef | SharedSparseRef]) -> list[Tensor]:

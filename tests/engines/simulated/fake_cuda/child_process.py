@@ -44,6 +44,14 @@ def with_fake_gpus(work: Callable[..., Any], *args: Any, devices: FakeGpuSpec = 
     return result
 
 
+def peak_bytes(work: Callable[[], Any]) -> int:
+    """Return the most GPU memory that `work` holds at a time."""
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    work()
+    return torch.cuda.max_memory_allocated() - before
+
+
 def _report(writing: int, work: Callable[[], Any]) -> None:
     try:
         result = (True, work())

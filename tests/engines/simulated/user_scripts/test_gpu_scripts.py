@@ -131,7 +131,6 @@ import geartrain
 from geartrain.strategies import parse
 from geartrain.models.tasks import get_task
 context, task = geartrain.init(), get_task("digits")
-context.device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 found = []
 for name in ("fsdp", "parallel:dp_shard=0,cpu_offload=true,activation_checkpoint=full,activation_offload=true"):
     worker = parse(name).bind(context, task)

@@ -115,7 +115,8 @@ class PacketPort:
         if self._random is None:
             return rows
         with uncharged():
-            kept: PacketRows = rows[(torch.rand(len(rows), generator=self._random) >= self._loss).numpy()]
+            draws = torch.rand(len(rows), generator=self._random, device=self._random.device)
+            kept: PacketRows = rows[(draws >= self._loss).cpu().numpy()]
         return kept
 
 
