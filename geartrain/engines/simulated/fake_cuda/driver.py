@@ -217,6 +217,8 @@ class FakeCudaDriver:
             "_cuda_memoryStats": lambda index: device_stats(index).stats(),
             "_cuda_CUDAAllocator_AllocatorState": object,  # `torch.compiler.reset` imports this and the next
             "_set_cached_tensors_enabled": lambda enabled: None,
+            "_cuda_clearCublasWorkspaces": lambda: None,
+            "_host_emptyCache": lambda: None,
             "_cuda_hostMemoryStats": dict,
             "_cuda_resetPeakMemoryStats": lambda index: device_stats(index).reset_peak(),
             "_cuda_resetAccumulatedMemoryStats": lambda index: device_stats(index).reset_accumulated(),

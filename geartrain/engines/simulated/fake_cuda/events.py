@@ -60,6 +60,10 @@ class Stream(torch.Stream):
     def cuda_stream(self) -> int:
         return int(self.stream_id)
 
+    @staticmethod
+    def priority_range() -> tuple[int, int]:
+        return 0, -1
+
     def wait_event(self, event: Any) -> None:
         event.wait(self)
 

@@ -22,7 +22,8 @@ PATCHED_ATTRIBUTES = {
         "torch.Tensor": "device is_cuda data to new_tensor cuda type _make_wrapper_subclass",
     },
     "driver": {
-        "torch._C": "_cuda_* _accelerator_* _nccl_version* _get_accelerator _has_cuda _set_cached_tensors_enabled",
+        "torch._C": "_cuda_* _accelerator_* _nccl_version* _get_accelerator _has_cuda _host_emptyCache "
+        "_set_cached_tensors_enabled",
         "torch.cuda": "_cudart _initialized _is_in_bad_fork _exchange_device _maybe_exchange_device _lazy_init "
         "_device_count_nvml _get_device_properties default_generators",
         "torch.cuda.nvtx": "_nvtx",
@@ -41,7 +42,7 @@ PATCHED_ATTRIBUTES = {
         "torch.cuda.graphs": "CUDAGraph graph _cuda_isCurrentStreamCapturing _graph_pool_handle",
     },
     "patches": {
-        "torch._C": "_broadcast_coalesced _scatter _gather",
+        "torch._C": "_broadcast* _scatter* _gather*",
         "torch._C._nested": "nested_tensor",
         "torch._dynamo.eval_frame": "_stance",
         "torch.autograd": "_engine_run_backward",

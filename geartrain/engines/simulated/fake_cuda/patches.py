@@ -31,6 +31,7 @@ def limit_data_parallel() -> None:
         return torch.cat([tensor.cpu() if destination < 0 else tensor.cuda(destination) for tensor in tensors], dim)
 
     core._broadcast_coalesced, core._scatter, core._gather = raise_unsupported, scatter, gather
+    core._broadcast = core._broadcast_out = core._scatter_out = core._gather_out = raise_unsupported
 
 
 def reject_strided_nested_ops() -> None:

@@ -232,6 +232,9 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         if rendezvous and "gloo" in backend:
             get_client().request("join_group", self._group_id)
 
+    def perform_nocolor_split(self, device: torch.device) -> None:
+        """Do nothing. With NCCL, the ranks outside a new group take part in splitting the communicator."""
+
     def _wait_for_nccl_collectives(self) -> None:
         for work in list(self._pending_collectives.values()):
             if work.runs_on_stream:

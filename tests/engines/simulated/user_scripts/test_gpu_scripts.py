@@ -164,7 +164,6 @@ task = gt.Task(
     optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
 )
 context, trainer = gt.init(), Trainer(strategy=gt.Single(), task=task, steps=3, batch=4)
-context.device = torch.device("cuda", 0)
 # A script's context has no shared memory and no coordination log. One rank needs only these stand-ins.
 entries, context.tensor_shared_within_node = context.queue(), torch.zeros_like
 log = SimpleNamespace(post=entries.put, wait=lambda: [entries.get()])
