@@ -33,4 +33,4 @@ def test_inventory_lists_exactly_the_patched_attributes():
     changed = with_fake_gpus(list_changes)
     assert changed - {name for pattern in patterns for name in matching(changed, pattern)} == set()
     unused = {pattern.rpartition(".")[2] for pattern in patterns if not matching(changed, pattern)}
-    assert unused <= {"_has_cuda", "ProcessGroupNCCL", "_NCCL_AVAILABLE"}  # A CUDA build already has these.
+    assert unused <= {"_has_cuda", "cuda", "ProcessGroupNCCL", "_NCCL_AVAILABLE"}  # A CUDA build already has these.
