@@ -93,6 +93,7 @@ nav:
       - explanation/splitting.md
       - explanation/memory.md
       - explanation/device-time.md
+      - Simulated GPUs: explanation/simulated-gpus.md
       - explanation/step-graph.md
       - Studies:
           - explanation/studies/index.md
