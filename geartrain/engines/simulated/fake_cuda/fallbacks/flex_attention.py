@@ -35,7 +35,8 @@ def patch_flex_attention(module: Any) -> None:
         mods, captured = trace_mods(score_mod, block_mask[-1], _score_dtype(q))
         _traced_mods[repr(mods)] = mods
         blocks = [tensor for tensor in block_mask[2:6] if tensor is not None]
-        return _FlexAttentionFunction.apply((blocks, block_mask[-3:-1], repr(mods), scale), q, k, v, *captured)
+        attend: Any = _FlexAttentionFunction.apply
+        return attend((blocks, block_mask[-3:-1], repr(mods), scale), q, k, v, *captured)
 
     module.flex_attention_hop, module._FLEX_ATTENTION_DISABLE_COMPILE_DEBUG = run, True
 
