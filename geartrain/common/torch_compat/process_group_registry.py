@@ -302,7 +302,7 @@ def _split_with_new_group(
 ) -> Any:
     """Implement `dist.split_group` for Python process groups, which have no communicator to split."""
     world = c10d._get_default_group()
-    if not world.bound_device_id:
+    if not world.bound_device_id and torch.__version__ < "2.15":
         raise RuntimeError("No device associated with the default pg, not safe to split any process groups")
     if not split_ranks or not all(split_ranks):
         raise ValueError("the split group cannot be empty")
