@@ -12,6 +12,7 @@ import pytest
 from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
 from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_comparison
+from tests.printed_text import unwrapped
 
 EXPORT, RESUME = "export runs --to csv:tables", "compare --resume runs --jobs 1"
 PREDICT = "predict --workload model.py:small --ranks 1"
@@ -64,23 +65,23 @@ def test_wrong_value_is_named(command, file, key, value, expected):
 
     edit_file(Path(file), edit)
     code, output = call(command.split())
-    assert code == 2 and file in output and key in output and f"expected {expected}" in output, output
+    assert code == 2 and file in output and key in output and f"expected {expected}" in unwrapped(output), output
 
 
 def test_wrong_step_is_named_by_line_and_nothing_is_exported():
     edit_file(Path("runs", RUN, "steps.jsonl"), lambda rows: [rows[0], {**rows[1], "loss": "low"}])
     code, output = call(EXPORT.split())
-    assert code == 2 and re.search(r"steps.jsonl.*line 2.*loss: expected a number, got 'low'", output)
+    assert code == 2 and re.search(r"steps.jsonl.*line 2.*loss: expected a number, got 'low'", unwrapped(output))
     assert not Path("tables").exists()
 
 
 def test_wrong_value_in_plan_is_named():
     Path("plan.toml").write_text('ranks = "4"\n[strategy]\nname = "synchronous"\n')
     code, output = call(f"{PREDICT} --strategies plan.toml".split())
-    assert code == 2 and "'plan.toml' is not a valid plan: ranks: expected an integer" in output
+    assert code == 2 and "'plan.toml' is not a valid plan: ranks: expected an integer" in unwrapped(output)
 
 
 def test_unknown_key_in_profile_is_rejected():
     edit_file(Path("v100.json"), lambda profile: {**profile, "queud": True})
     code, output = call(PROFILE.split())
-    assert code == 2 and "queud: unknown key" in output
+    assert code == 2 and "queud: unknown key" in unwrapped(output)

@@ -18,8 +18,13 @@ _RESERVE_FRACTION = 0.1
 
 
 @contextlib.contextmanager
-def guard_host_memory(pids: Collection[int], stop: Callable[[RunError], None], shapes_only: bool) -> Iterator[None]:
-    """Within this context, call `stop` if the processes `pids` have used up nearly all free memory."""
+def guard_host_memory(
+    pids: Collection[int], stop: Callable[[RunError], None], shapes_only: bool, after_poll: Callable[[], None]
+) -> Iterator[None]:
+    """Within this context, call `stop` if the processes `pids` have used up nearly all free memory.
+
+    A background thread polls the free memory, and calls `after_poll` each time.
+    """
     initially_free, finished = available_memory_bytes() or 0, threading.Event()
     reserve = min(_MAX_RESERVE_BYTES, initially_free * _RESERVE_FRACTION)
     advice = "load less data, or build the model without loading its weights" if shapes_only else SHAPES_ONLY_ADVICE
@@ -27,6 +32,7 @@ def guard_host_memory(pids: Collection[int], stop: Callable[[RunError], None], s
     def poll_free_memory() -> None:
         while not finished.wait(_POLL_SECONDS):
             free = available_memory_bytes() or 0
+            after_poll()
             # Another program may be the cause, in which case stopping would not help.
             if free < reserve and _resident_bytes(pids) > initially_free / 2:
                 left, total = (format_size(nbytes, binary=True) for nbytes in (free, initially_free))

@@ -83,8 +83,8 @@ def group_cpu_time(groups: Collection[int]) -> float:
 class CpuTimeMeter:
     """Measures the CPU seconds of a run, in this process and in the rank processes.
 
-    The cost of measuring is excluded. With many processes it exceeds `MIN_BUSY_CPU_SECONDS`, so a hung run would appear
-    busy.
+    The costs of measuring and of monitoring threads are excluded. They can exceed `MIN_BUSY_CPU_SECONDS`, so a hung run
+    would appear busy.
 
     Args:
         rank_cpu_time: Returns the CPU seconds of the ranks and their child processes.
@@ -92,10 +92,17 @@ class CpuTimeMeter:
 
     def __init__(self, rank_cpu_time: Callable[[], float]) -> None:
         self._rank_cpu_time, self._overhead, self._lock = rank_cpu_time, 0.0, threading.Lock()
+        self._excluded_seconds_by_thread: dict[int, float] = {}
+
+    def exclude_current_thread(self) -> None:
+        """Exclude the CPU time that the calling thread has used so far."""
+        with self._lock:
+            self._excluded_seconds_by_thread[threading.get_ident()] = time.thread_time()
 
     def __call__(self) -> float:
         with self._lock:
-            start_time, parent_time = time.thread_time(), time.process_time() - self._overhead
+            excluded = self._overhead + sum(self._excluded_seconds_by_thread.values())
+            start_time, parent_time = time.thread_time(), time.process_time() - excluded
             total = parent_time + self._rank_cpu_time()
             self._overhead += time.thread_time() - start_time
         return total
@@ -266,7 +273,7 @@ def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute
     groups = {process.child.pid for process in processes}
     stopped_ranks = StoppedRankDetector(fabric, processes)
     scheduler.external_cpu_time = partial(stopped_ranks.check, partial(group_cpu_time, groups))
-    scheduler.cpu_time = CpuTimeMeter(scheduler.external_cpu_time)
+    scheduler.cpu_time = cpu_meter = CpuTimeMeter(scheduler.external_cpu_time)
     try:
         store = SimulatedStore(fabric)
         results_region, detector = SharedMemoryRegion(memory, len(processes)), DesyncDetector()
@@ -283,7 +290,7 @@ def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute
             return bool(ready)
 
         scheduler.poll_external = poll_external
-        with guard_host_memory(groups, scheduler.stop, program.shapes_only):
+        with guard_host_memory(groups, scheduler.stop, program.shapes_only, cpu_meter.exclude_current_thread):
             return run_and_collect_logs(fabric, scheduler.run)
     finally:
         terminate_ranks(processes)
