@@ -1,6 +1,6 @@
 """Generates the parts of the docs that come from the strategy classes.
 
-Generated text stands between `<!-- generated -->` (in README.md, `<!-- effects -->`) and `<!-- end -->`. The rest of a
+Generated text stands between `<!-- generated -->` and `<!-- end -->`. The rest of a
 page is written by hand. To update the pages, run
 
     GEARTRAIN_REWRITE_DOCS=1 pytest tests/test_docs.py -k generated_strategy_docs
@@ -32,10 +32,7 @@ geartrain compare --task digits --cluster ethernet-1g --ranks 4 \\
 def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     """Return the up-to-date text of every page with a generated part. A new strategy gets a new page."""
     index = f"{FOLDER}/index.md"
-    updated = {
-        "README.md": replace_block(pages["README.md"], effects_table(), marker="effects"),
-        index: replace_block(pages[index], strategy_index()),
-    }
+    updated = {index: replace_block(pages[index], strategy_index())}
     for name in STRATEGY_REGISTRY:
         page = f"{FOLDER}/{name}.md"
         text = pages.get(page, NEW_PAGE.format(name=name))
@@ -44,22 +41,13 @@ def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
     return updated
 
 
-def replace_block(text: str, content: str, marker: str = "generated") -> str:
-    begin, end = f"<!-- {marker} -->", "<!-- end -->"
+def replace_block(text: str, content: str) -> str:
+    begin, end = "<!-- generated -->", "<!-- end -->"
     return re.sub(f"{begin}.*?{end}", lambda _: f"{begin}\n\n{content}\n\n{end}", text, flags=re.DOTALL)
 
 
 def names_with_effect(effect: str) -> list[str]:
     return [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.effect == effect]
-
-
-def effects_table() -> str:
-    """Return a Markdown table of strategies grouped by their effect on learning."""
-    rows = [
-        f"| {effect} | {description} | {', '.join(f'`{name}`' for name in names_with_effect(effect))} |"
-        for effect, description in EFFECT_DESCRIPTIONS.items()
-    ]
-    return "\n".join(["| effect | what is learned | strategies |", "|---|---|---|", *rows])
 
 
 def strategy_index() -> str:

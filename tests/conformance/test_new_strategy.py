@@ -115,9 +115,6 @@ def test_new_strategy_is_simulated_by_predict_and_plan(run):
 
 
 def test_new_strategy_appears_in_generated_docs():
-    pages = strategy_docs.regenerate_pages(
-        {"README.md": "<!-- effects --><!-- end -->", "reference/strategies/index.md": "<!-- generated --><!-- end -->"}
-    )
-    assert "`spp`, `gathered` |" in pages["README.md"]
+    pages = strategy_docs.regenerate_pages({"reference/strategies/index.md": "<!-- generated --><!-- end -->"})
     assert "(gathered.md)" in pages["reference/strategies/index.md"]
     assert "**`backwards`** (true or false; default `false`): add them up" in pages["reference/strategies/gathered.md"]
