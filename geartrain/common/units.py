@@ -300,11 +300,6 @@ def format_flops(value: float) -> str:
     return FLOP_RATE.format(value)
 
 
-def format_flop(value: float) -> str:
-    """Format a FLOP count, e.g. 6e9 as "6 GFLOP"."""
-    return FLOP_COUNT.format(value)
-
-
 def format_exact(value: float, quantity: QuantityName) -> str:
     """Return the shortest string that parses back to exactly `value`, e.g. "25 Gbit/s" for a rate of 3.125e9."""
     return QUANTITIES[quantity].format_exact(value)

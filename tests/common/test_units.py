@@ -131,7 +131,6 @@ def test_human_readable_formatting():
     assert units.format_size(80 * 2**30, binary=True) == "80 GiB"
     assert units.format_size(123456e15) == "123000 PB"
     assert units.format_flops(3.12e14) == "312 TFLOP/s"
-    assert units.format_flop(6e9) == "6 GFLOP"
 
 
 def test_exact_format_is_short():

@@ -1,7 +1,7 @@
 """Merges gradients into larger messages based on when they are ready and on message cost (MG-WFBP).
 
-Tensors 1, 2, ... in the order in which backward makes them, ready at r_1 <= r_2 <= ...; a message of n bytes takes
-a + b n, messages go one after another. A group that ends with tensor k would start at s = max(end of the group before,
+Backward produces tensors 1, 2, ... at times r_1 <= r_2 <= ... A message of n bytes takes a + b n seconds, and messages
+are sent one at a time. A group that ends with tensor k would start at s = max(end of the group before,
 r_k) and take t = a + b n. The next tensor joins it if
 
     r_{k+1} < s + t   and   (s > r_{k+1}   or   r_{k+1} - s < a)
@@ -46,13 +46,3 @@ def fuse_tensors(ready: Sequence[float], nbytes: Sequence[int], alpha: float, be
         groups.append([k])
         size = nbytes[k]
     return groups
-
-
-def fused_all_reduce_finish_time(
-    groups: Sequence[Sequence[int]], ready: Sequence[float], nbytes: Sequence[int], alpha: float, beta: float
-) -> float:
-    """Return the time in seconds at which the transfer of the last fused group ends."""
-    end = 0.0
-    for group in groups:
-        end = max(end, ready[group[-1]]) + alpha + beta * sum(nbytes[j] for j in group)
-    return end

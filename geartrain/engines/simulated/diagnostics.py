@@ -263,11 +263,6 @@ def _safe_str(error: BaseException) -> str:
         return f"(making its text raised {type(fault).__name__})"
 
 
-def format_caller_location() -> str:
-    """Format the innermost frame of user code in the calling thread."""
-    return _format_stack(user_stack(sys._getframe()), 1)
-
-
 def _error_stack(error: BaseException, thread: SimThread) -> Sequence[SourceLocation]:
     return user_traceback(error) if thread.get_stack is None else thread.get_stack(False)
 

@@ -166,11 +166,6 @@ class Fabric:
         links = zip(self.placement.links, self.network.link_bytes, strict=True)
         return {link.name: carried for link, carried in links if carried}
 
-    def thread_state(self) -> SimThreadState:
-        """Return the state of the calling simulated thread."""
-        state: SimThreadState = self.scheduler.current_thread().state
-        return state
-
     def wait(self, event: SimEvent, key: OpKey | None, reason: str, deadline: float | None = None) -> bool:
         """Block on `event`, record the blocked time, and return whether the event fired.
 

@@ -33,9 +33,6 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter, itemgetter
 from typing import Any, Literal
 
-import numpy as np
-from numpy.typing import NDArray
-
 from geartrain.perf.trace.intervals import Interval, merge_intervals, overlap_per_window, subtract_intervals
 from geartrain.perf.trace.merge_elastic_restarts import LOST_WORK, NODE_ABSENT, RESTART
 from geartrain.perf.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
@@ -159,16 +156,6 @@ class RunBreakdown:
                 if stall.kind == "wait":
                     seconds[rank.rank, stall.peer] += stall.end - stall.begin
         return dict(seconds)
-
-    def wait_matrix(self) -> NDArray[np.float64]:
-        """Return the seconds that rank i waited for rank j at `[i, j]`. An extra last column has waits for no known
-        rank.
-        """
-        size = len(self.ranks)
-        matrix = np.zeros((size, size + 1))
-        for (rank, other), seconds in self.waits().items():
-            matrix[rank, size if other is None else other] = seconds
-        return matrix
 
 
 def break_down_run(record: RunRecord) -> RunBreakdown:

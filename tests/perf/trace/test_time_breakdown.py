@@ -22,8 +22,8 @@ def test_stall_is_split_when_last_rank_arrives():
     assert fast.steps[0].times == fast.total
 
 
-def test_wait_matrix_identifies_awaited_rank():
-    assert break_down_run(straggler_run()).wait_matrix().tolist() == [[0.0, 3.0, 0.0], [0.0, 0.0, 0.0]]
+def test_waits_identify_awaited_rank():
+    assert break_down_run(straggler_run()).waits() == {(0, 1): 3.0}
 
 
 def test_transfer_overlapped_with_compute_is_hidden():
@@ -43,7 +43,7 @@ def test_stall_without_operation_is_unattributed_wait():
     log = rank(0, blocked=[BlockedInterval(1.0, 3.0, None, "", "queue")])
     one = break_down_run(record(log)).ranks[0]
     assert (one.total.wait, one.stalls[0].reason, one.stalls[0].peer) == (2.0, "queue", None)
-    assert break_down_run(record(log)).wait_matrix().tolist() == [[0.0, 2.0]]
+    assert break_down_run(record(log)).waits() == {(0, None): 2.0}
 
 
 def background_ring_run():

@@ -23,7 +23,7 @@ from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
 from geartrain.distributed.gradient_exchange.compressed_reduce import CompressedGradReducer
 from geartrain.distributed.gradient_exchange.compressed_strategy import CODECS
 from geartrain.distributed.gradient_exchange.global_top_k_tree import GTopKTree
-from geartrain.distributed.gradient_exchange.tensor_fusion import fuse_tensors, fused_all_reduce_finish_time
+from geartrain.distributed.gradient_exchange.tensor_fusion import fuse_tensors
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
@@ -97,6 +97,13 @@ def layers(seed, count=12):
     draws = torch.Generator().manual_seed(seed)
     ready = torch.rand(count, generator=draws).cumsum(0).tolist()
     return ready, torch.randint(1, 100, (count,), generator=draws).tolist()
+
+
+def fused_all_reduce_finish_time(groups, ready, nbytes, alpha, beta):
+    end = 0.0
+    for group in groups:
+        end = max(end, ready[group[-1]]) + alpha + beta * sum(nbytes[j] for j in group)
+    return end
 
 
 @pytest.mark.parametrize("seed", range(40))
