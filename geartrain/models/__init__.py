@@ -47,9 +47,6 @@ WORKLOADS: Mapping[str, Callable[[], Workload]] = {
 }
 """Workload factories by preset name."""
 
-WORKLOAD_SOURCES: Mapping[str, str] = {name: preset.source for name, preset in PRESETS.items()}
-"""The citation for each built-in model, available without building the model."""
-
 HF_PREFIX = "hf:"
 """Prefix that marks the name or path of a Hugging Face configuration."""
 

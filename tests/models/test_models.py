@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.models import PRESETS, WORKLOAD_SOURCES, WORKLOADS, get_workload
+from geartrain.models import PRESETS, WORKLOADS, get_workload
 from geartrain.models.hf_configs import NAMED_CONFIGS
 from geartrain.models.tasks import get_task
 from geartrain.models.workload_options import resolve_model_options
@@ -58,12 +58,8 @@ def defaults(name):
 
 
 def test_every_workload_has_a_source():
-    assert (
-        set(WORKLOADS)
-        == set(WORKLOAD_SOURCES)
-        == {*IMAGE_MULTIPLY_ADDS, *TRANSFORMERS, *ENCODER_DECODERS, *RECOMMENDERS, *NAMED_CONFIGS}
-    )
-    assert all(WORKLOAD_SOURCES.values())
+    assert set(WORKLOADS) == {*IMAGE_MULTIPLY_ADDS, *TRANSFORMERS, *ENCODER_DECODERS, *RECOMMENDERS, *NAMED_CONFIGS}
+    assert all(preset.source for preset in PRESETS.values())
     with pytest.raises(UnknownNameError, match="did you mean 'resnet50'"):
         get_workload("resnet5")
 
