@@ -77,11 +77,9 @@ def read_bytes(
         status = Path(path).stat()
         if not stat.S_ISREG(status.st_mode):
             kind = "a folder" if stat.S_ISDIR(status.st_mode) else "no regular file"
-            raise error(f"cannot read {source}: it is {kind}; give the path of a file")
+            raise error(f"cannot read {source}: it is {kind}; expected the path of a file")
         if status.st_size > max_bytes:
-            raise error(
-                f"cannot read {source}: it has {status.st_size:,} bytes, and such a file has at most {max_bytes:,}"
-            )
+            raise error(f"cannot read {source}: it has {status.st_size:,} bytes, more than the limit of {max_bytes:,}")
         return Path(path).read_bytes()
     except ConfigurationError:  # ours, which may be a ValueError, too
         raise

@@ -21,9 +21,9 @@ def parse_key_values(text: str, full_spec: str, error: type[ConfigurationError])
     for item in text.split(",") if text.strip() else []:
         key, equals, value = (part.strip() for part in item.partition("="))
         if not (key and equals and value):
-            raise error(f"{item.strip()!r} in {full_spec!r} is not an option; write key=value")
+            raise error(f"{item.strip()!r} in {full_spec!r} is not a valid option; expected key=value")
         if key in pairs:
-            raise error(f"{key!r} is given twice in {full_spec!r}; leave one of them")
+            raise error(f"{key!r} is given twice in {full_spec!r}; remove one of them")
         pairs[key] = value
     return pairs
 
@@ -39,5 +39,5 @@ def parse_float(text: str) -> float:
     """Parse a finite float of magnitude at most `MAX_FLOAT_OPTION`. Raises `ValueError` otherwise."""
     value = float(text)
     if not (math.isfinite(value) and abs(value) <= MAX_FLOAT_OPTION):
-        raise ValueError(f"{text!r} is out of the range of numbers")
+        raise ValueError(f"{text!r} is out of the floating-point range")
     return value

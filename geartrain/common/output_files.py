@@ -105,7 +105,7 @@ def make_folder(path: Path) -> None:
         reason = _os_error_message(error) if isinstance(error, OSError) else str(error)
         raise TaskError(
             f"cannot write to the output folder {str(path)!r}: {reason}\n"
-            "  give --out a folder that exists, or can be made, and that you may write to"
+            "  set --out to a writable folder, or to one that can be created"
         ) from error
 
 
@@ -121,7 +121,7 @@ def check_output_files(paths: Iterable[Path], overwrite: bool) -> None:
     for path in paths:
         check_writable(path)
         if os.path.lexists(path) and not overwrite:
-            raise TaskError(f"{str(path)!r} exists already; give --overwrite to replace it, or another name")
+            raise TaskError(f"{str(path)!r} already exists; pass --overwrite to replace it, or choose another name")
 
 
 @contextmanager

@@ -58,13 +58,15 @@ class PluginRegistry(Mapping[str, _Entry]):
             if not (isinstance(plugin_cls, type) and issubclass(plugin_cls, self._base)):
                 reason = f"{entry_point.value} is not a subclass of {self._base.__name__}"
             elif getattr(plugin_cls, "name", None) != entry_point.name:
-                reason = f"its class has the name {getattr(plugin_cls, 'name', None)!r}; both must be the same"
+                reason = (
+                    f"its class is named {getattr(plugin_cls, 'name', None)!r}, which does not match the entry point"
+                )
             elif entry_point.name in self.builtin or entry_point.name in plugins:
-                reason = "there is another one of this name"
+                reason = "the name is already taken"
             else:
                 plugins[entry_point.name] = self._make_entry(plugin_cls)
                 return
         except Exception as error:  # another package's code
             reason = f"{type(error).__name__}: {error}"
         package = entry_point.dist.name if entry_point.dist else "an installed package"
-        warnings.warn(f"{entry_point.name!r} of {package} ({self._group}) is left out: {reason}", stacklevel=2)
+        warnings.warn(f"{entry_point.name!r} of {package} ({self._group}) was skipped: {reason}", stacklevel=2)

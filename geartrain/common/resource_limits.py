@@ -52,11 +52,11 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
 def check_can_start_ranks(count: int, *, simulated: bool) -> None:
     """Raise `ConfigurationError` if this machine cannot start `count` ranks as threads (simulated) or processes."""
     check_int_range("ranks", count, maximum=MAX_RANKS)
-    label, advice = f"{count:,} ranks", "take fewer ranks" if simulated else "take fewer ranks, or simulate them"
+    label, advice = f"{count:,} ranks", "take fewer ranks" if simulated else "use fewer ranks, or simulate them"
     threads, max_threads = count * (1 if simulated else _THREADS_PER_PROCESS), min(_thread_limits(), default=None)
     if max_threads is not None and threads > max_threads:
         raise ConfigurationError(
-            f"{label} need {threads:,} threads, and this machine starts {max_threads:,}.\n  {advice}"
+            f"{label} need {threads:,} threads, and this machine allows {max_threads:,}.\n  {advice}"
         )
     check_memory(count * (_BYTES_PER_THREAD if simulated else _BYTES_PER_PROCESS), label, advice)
 

@@ -112,7 +112,7 @@ class Quantity:
         """Return the shortest string that parses back to exactly `value`."""
         self._check_finite_non_negative(value)
         if self.is_integer and (value != int(value) or value > self.max_value):
-            raise UnitError(f"{value!r} cannot be written exactly as a {self.name}: it must be whole and below 2**63.")
+            raise UnitError(f"{value!r} cannot be written exactly as a {self.name}: it must be an integer below 2**63.")
         best = f"{value!r} {self.round_trip_units[0]}"
         for unit in self.round_trip_units:
             quotient = Fraction(value) / self.units[unit]
@@ -134,13 +134,13 @@ class Quantity:
         if isinstance(text, bool) or not isinstance(text, (str, int, float)):
             raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
         if not isinstance(text, str):
-            raise UnitError(f"{text!r} is a bare number: which unit? {self._format_hint()}")
+            raise UnitError(f"{text!r} has no unit. {self._format_hint()}")
         match = _QUANTITY_PATTERN.fullmatch(text)
         if not match:
             raise UnitError(f"{text!r} is not a valid {self.name}. {self._format_hint()}")
         sign, digits, exponent, unit = match.groups()
         if unit is None:
-            raise UnitError(f"{text!r} is a bare number: which unit? {self._format_hint()}")
+            raise UnitError(f"{text!r} has no unit. {self._format_hint()}")
         if sign == "-":
             raise UnitError(f"{text!r} is negative; a {self.name} is zero or more. {self._format_hint()}")
         return Fraction(digits) * Fraction(10) ** int(exponent or 0), unit
@@ -159,7 +159,7 @@ class Quantity:
         return f"{float(self.units[unit]):g} {self.round_trip_units[0]}"
 
     def _format_hint(self) -> str:
-        return f'Write a {self.name} as text with a unit, like "{self.example}"; case matters.'
+        return f'Write a {self.name} as a string with a unit, like "{self.example}"; case matters.'
 
     def _check_finite_non_negative(self, value: float) -> None:
         if not (math.isfinite(value) and value >= 0):
@@ -231,7 +231,7 @@ PRICE = Quantity(
     max_value=1e9,
 )
 SAMPLE_RATE = Quantity(
-    name="rate of arriving data",
+    name="data arrival rate",
     units=_prefixed_unit_factors("samples/s", Fraction(1), binary=False),
     example="50 ksamples/s",
     display_units=("samples/s", "ksamples/s", "Msamples/s"),

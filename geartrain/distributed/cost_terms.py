@@ -170,7 +170,7 @@ def split_microbatches(
     if min(batch_sizes) < count:
         raise StrategyError(
             f"num_microbatches={count}: a batch of {batch} gives a worker {min(batch_sizes)} sample(s), "
-            f"too few for {count} passes"
+            f"too few for {count} micro-batches"
         )
     return batch_split.microbatch_sizes(batch_sizes, count)
 
@@ -392,5 +392,5 @@ def check_services(placement: Placement, services: Sequence[ServicePlacement], s
     if placement.services != tuple(services):
         raise StrategyError(
             f"{strategy} needs {len(services)} service(s) in the placement, which has {len(placement.services)}.\n"
-            "  make it with the services of strategy.roles(num_workers)"
+            "  build the placement with the services from strategy.roles(num_workers)"
         )

@@ -67,7 +67,7 @@ def check_faults_supported(cluster: Cluster, engine: str) -> None:
         actions = " and ".join(dict.fromkeys(f'"{event.action}"' for event in unsupported))
         hint = f" (only {', '.join(sorted(supported))})" if supported else ""
         raise ConfigurationError(
-            f"cluster {cluster.name!r} has planned events ([[events]]), {actions}, which engine {engine} does not "
-            f"support{hint}; the simulated one does.\n"
+            f"cluster {cluster.name!r} has injected faults ([[events]]), {actions}, "
+            f"which engine {engine} does not support{hint}; the simulated one does.\n"
             "  use --engine simulated or `geartrain simulate`, or remove the events from the cluster file"
         )

@@ -136,10 +136,10 @@ class ElasticRun:
             and last[0].lost_work > 0
         ):
             raise RankFailed(
-                f"training with {self._main.strategy} began "
-                f"{MAX_RESTARTS_WITHOUT_PROGRESS} times again with step {last[0].step}: "
-                "machines fail before the next checkpoint is saved.\n"
-                "  save more often (--checkpoint-every), or use rarer events or a strategy that survives them"
+                f"training with {self._main.strategy} restarted {MAX_RESTARTS_WITHOUT_PROGRESS} times from step "
+                f"{last[0].step}: machines fail before the next checkpoint is saved.\n"
+                "  save more often (--checkpoint-every), make the faults less frequent, "
+                "or use a fault-tolerant strategy"
             )
 
     # Membership and restart times

@@ -122,8 +122,8 @@ def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.M
         module = auto_class.from_config(config, trust_remote_code=False, dtype=torch.float32, **kernel)
     if module.main_input_name not in ("input_ids", "pixel_values"):
         raise TaskError(
-            f"a model whose input is called {module.main_input_name!r} takes neither text nor pictures; write a "
-            "function that makes it with its inputs, and give path/file.py:function"
+            f"the model's input is {module.main_input_name!r}, but only text and images are supported; "
+            "write a function that returns the model with its inputs, and give path/file.py:function"
         )
     if values.get("tie_word_embeddings") is False and (head := module.get_output_embeddings()) is not None:
         head.weight = nn.Parameter(torch.empty_like(head.weight))  # T5 unties it only when it loads a checkpoint

@@ -23,7 +23,7 @@ from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.models.workload_options import MAX_LAYERS
 
 _FILE_LABEL_IN_ERRORS = "Hugging Face configuration"
-_CUSTOM_MODEL_HINT = "write a function that makes the model, and give path/file.py:function"
+_CUSTOM_MODEL_HINT = "write a function that builds the model, and give path/file.py:function"
 
 _MAX_VALUE_BY_KEY_PATTERN = {r".*_layers?|depths?": MAX_LAYERS, r".*_experts": 2**14, r"num_labels": 2**20}
 """Upper limits on layer, expert and label counts in a config, since Transformers creates an object for each."""
@@ -117,7 +117,9 @@ def build_transformers_config(values: Mapping[str, Any], source: str) -> Any:
 
     if values["model_type"] not in transformers.CONFIG_MAPPING:
         if "auto_map" in values:
-            raise TaskError(f"{source} names Python code of its own, which is not run\n  {_CUSTOM_MODEL_HINT}")
+            raise TaskError(
+                f"{source} refers to custom Python code, which geartrain does not run\n  {_CUSTOM_MODEL_HINT}"
+            )
         raise TaskError(
             f"{source}: model_type: expected a model of transformers {transformers.__version__}, "
             f"got {values['model_type'][:40]!r}"
@@ -128,7 +130,9 @@ def build_transformers_config(values: Mapping[str, Any], source: str) -> Any:
             config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
             complete = config.to_dict()
         except ConnectionError as error:
-            raise TaskError(f"{source} names another model, which is not downloaded\n  {_CUSTOM_MODEL_HINT}") from error
+            raise TaskError(
+                f"{source} refers to another model, which geartrain does not download\n  {_CUSTOM_MODEL_HINT}"
+            ) from error
         except Exception as error:  # every configuration class has its own checks and exception types
             raise TaskError(
                 f"{source} is not a valid {_FILE_LABEL_IN_ERRORS}: {' '.join(str(error).split())[:300]}"

@@ -118,7 +118,7 @@ def _zoo_preset(config: Config, source: str) -> ModelPreset | None:
     try:
         return PRESET_BUILDERS_BY_MODEL_TYPE[kind](config, source)
     except KeyError as error:
-        raise TaskError(f"{source}: a {kind} configuration gives {error.args[0]}, and this one does not") from None
+        raise TaskError(f"{source}: a {kind} configuration needs {error.args[0]}, which is missing") from None
 
 
 def _has_other_values(config: Config, **expected: Any) -> bool:

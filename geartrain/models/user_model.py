@@ -63,7 +63,7 @@ def as_model(value: Any, name: str) -> Model:
         return value
     inputs = getattr(value, "example_input_array", None)
     if not isinstance(value, nn.Module) or inputs is None:
-        raise TaskError(f"{name} gives {type(value).__name__}; a model is {_EXPECTED_MODEL_HINT}")
+        raise TaskError(f"{name} returned {type(value).__name__}; expected {_EXPECTED_MODEL_HINT}")
     return Model(module=value, inputs=[inputs] if isinstance(inputs, Tensor) else list(inputs), loss=_mean_loss)
 
 

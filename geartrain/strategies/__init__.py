@@ -100,7 +100,7 @@ _STRATEGY_SUMMARIES = {
     ),
     "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
     "data_parallel.abs_sgd_adaptive_batch": (
-        "fast workers compute more samples while the previous gradients are summed; one round late"
+        "fast workers compute more samples while the previous gradients are summed; applied one round late"
     ),
     "data_parallel.adascale": "all-reduce, with a learning rate scaled by how much the larger batch really helps",
     "data_parallel.dear_decoupled_all_reduce": (
@@ -125,11 +125,9 @@ _STRATEGY_SUMMARIES = {
     ),
     "decentralized.adpsgd": "asynchronous gossip: pairs of workers average their models in the background",
     "decentralized.streaming_data": (
-        "data that arrive faster than they can be used; gradients averaged by all-reduce or gossip"
+        "streaming data that arrives faster than it can be processed; gradients averaged by all-reduce or gossip"
     ),
-    "decentralized.pc_asgd_stale_gossip": (
-        "gossip that does not wait: late models of neighbours are predicted or left out"
-    ),
+    "decentralized.pc_asgd_stale_gossip": ("non-blocking gossip: stale models of neighbours are predicted or dropped"),
     "servers.async_sgd": "asynchronous parameter server: gradients are applied as they arrive",
     "servers.dpsgd_hybrid_hogwild": (
         "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server"
@@ -254,7 +252,7 @@ def from_table(table: Mapping[str, Any]) -> Strategy:
     options = dict(table)
     name = options.pop("name", None)
     if not isinstance(name, str):
-        raise StrategyError(f'a strategy\'s table needs its name, like name = "synchronous"; it has {sorted(table)}')
+        raise StrategyError(f'a strategy table needs a name, like name = "synchronous"; got the keys {sorted(table)}')
     return build_strategy(_lookup_strategy_class(name), options)
 
 
@@ -266,9 +264,7 @@ def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy
     try:
         if "strategy" in table:
             for key in sorted(table.keys() - _PlanFile.__optional_keys__):
-                raise UnknownNameError(
-                    "key beside a plan's [strategy]", key, _PlanFile.__optional_keys__ - {"strategy"}
-                )
+                raise UnknownNameError("top-level key of a plan file", key, _PlanFile.__optional_keys__ - {"strategy"})
             table = table["strategy"]
         return from_table({**table, **options})
     except (StrategyError, UnknownNameError) as error:
@@ -287,7 +283,8 @@ def _load_user_strategy(path: Path, text: str) -> Strategy:
     strategy_class = load_user_class(path, class_name, Strategy, "strategy", StrategyError)
     if strategy_class.name in (*STRATEGY_REGISTRY, "ddp"):
         raise StrategyError(
-            f"{class_name} of {str(path)!r} is called {strategy_class.name!r}, as one of geartrain's own; rename it"
+            f"{class_name} in {str(path)!r} has the name {strategy_class.name!r}, "
+            "which a built-in strategy already uses; rename it"
         )
     # Other processes have not imported the file, so unpickling must load the class from it again.
     copyreg.pickle(strategy_class, functools.partial(_pickle_strategy_as_string, f"{path.resolve()}:{class_name}"))

@@ -47,7 +47,7 @@ class StoppingTargets:
 
     def __post_init__(self) -> None:
         if self.evaluate_every < 0:
-            raise ConfigurationError(f"evaluations every {self.evaluate_every} steps cannot be; give 1 or more")
+            raise ConfigurationError(f"the evaluation interval must be at least 1 step, got {self.evaluate_every}")
 
     @property
     def eval_interval(self) -> int:

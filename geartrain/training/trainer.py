@@ -108,8 +108,8 @@ class Trainer:
         if self.task.sync_batch_norm:
             check_sync_batch_norm(self.strategy)
         if self.steps < 1:
-            raise TaskError(f"{self.steps} steps train nothing; take at least 1")
-        for label, number in (("seed", seed), ("seed of the order of the data", self.seed)):
+            raise TaskError(f"steps must be at least 1, got {self.steps}")
+        for label, number in (("seed", seed), ("data order seed", self.seed)):
             check_int_range(label, number, minimum=0, maximum=MAX_SEED)
         if self.checkpoints and self.checkpoints.resume:
             services = self.strategy.roles(num_workers).services
@@ -132,7 +132,7 @@ class Trainer:
             "task": self.task_label or self.task.name,
             "batch": self.batch,
             "seed": seed,
-            "order of the data": self.seed,
+            "data order": self.seed,
         }
 
     def __call__(self, ctx: Context, worker: Worker | None = None) -> dict[str, Any]:
@@ -322,7 +322,7 @@ class _WorkerLoop:
         if result.loss is not None and not math.isfinite(result.loss):
             raise NonFiniteLossError(
                 f"the loss of worker {ctx.rank} became {result.loss} in step {step} ({self._trainer.strategy}).\n"
-                "  lower the learning rate, look at the samples of that step, or start from another seed",
+                "  lower the learning rate, check the samples of that step, or try another seed",
                 rank=ctx.rank,
                 step=step,
             )

@@ -60,7 +60,7 @@ def test_loader_without_uneven_split_support_raises():
             return Bare()
 
     main = Trainer(strategy=parse("synchronous"), task=Own(), steps=1, batch=6, worker_speeds=(1.0, 1.0, 1.0))
-    with pytest.raises(TaskError, match="can only be split into equal shares"):
+    with pytest.raises(TaskError, match="can only be split into equal local batches"):
         SimulatedEngine().run(main, SLOW, workers=3)
 
 

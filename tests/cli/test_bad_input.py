@@ -43,7 +43,7 @@ def run_cli(capsys, *args):
             "models of task 'digits' with gradients need at least",
         ),
         (["predict", "--workload", "gpt2:seq_len=99999999999"], "is too large"),
-        (["predict", "--workload", "gpt2:seq_len=999999999"], "would be larger than any memory"),
+        (["predict", "--workload", "gpt2:seq_len=999999999"], "is too large to allocate"),
         (
             ["sweep", "--workload", "alexnet", "--vary", "ranks=1..100000000"],
             "--vary ranks: 100000000: give an integer",
@@ -60,10 +60,10 @@ def run_cli(capsys, *args):
             ],
             "999 values of links.latency and 25 values of links.bandwidth are 24,975 points",
         ),
-        ([*PREDICT, "--strategies", "parameter_server:servers=1e20"], "servers='1e20' does not fit"),
+        ([*PREDICT, "--strategies", "parameter_server:servers=1e20"], "servers='1e20' is invalid"),
         ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], "servers=1000000000 is too large"),
-        ([*PREDICT, "--strategies", "adascale:scale=inf"], "scale='inf' does not fit; give a number"),
-        ([*PREDICT, "--compute", "roofline:efficiency=nan"], "'roofline' knows 'efficiency=NUMBER'"),
+        ([*PREDICT, "--strategies", "adascale:scale=inf"], "scale='inf' is invalid; expected a number"),
+        ([*PREDICT, "--compute", "roofline:efficiency=nan"], "'roofline' accepts only 'efficiency=NUMBER'"),
         (["simulate", "--ranks", "100000", __file__], "100,000 ranks need 100,000 threads"),
         (["run", "--ranks", "100000", __file__], "100,000 ranks need 600,000 threads"),
         (["run", "--max-restarts", "-1", __file__], "--max-restarts -1: give an integer"),
@@ -135,7 +135,7 @@ def test_non_numeric_metric_is_reported(value, capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    def evaluate(self, model): return {value}\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
     assert code == 1 and json.loads(out)[0]["steps"] >= 1
-    assert "the metric of task 'failing' returned" in err and "return numbers by name" in err
+    assert "the metric of task 'failing' returned" in err and "return a dict of numbers" in err
 
 
 STRATEGY = """

@@ -57,7 +57,7 @@ def test_a_preset_is_shown_without_origins(capsys):
         (["--engine", "simulated"], "needs the cluster to build"),
         (["--cluster", "local"], "the real engine measures this machine"),
         (["--ranks", "0"], "give at least 1"),
-        (["--sizes", "4"], "bare number"),
+        (["--sizes", "4"], "has no unit"),
         (["--sizes", "0 B"], "no bandwidth"),
         (["--out", "found.txt"], r"ends in \.toml"),
         ([*OFFICE[1:], "--ranks", "7"], "use at most 6 workers"),

@@ -91,7 +91,7 @@ def test_workload_list_shows_parameter_count(capsys):
         ([*BASE, "--batch", "5000"], "a global batch of 5000 cannot be split"),
         ([*BASE, "--out", "/proc/none"], "cannot write to the output folder"),
         ([*BASE, "--checkpoint-every", "5"], "needs a folder to write to"),
-        ([*BASE, "--evaluate-every", "-1"], "every -1 steps"),
+        ([*BASE, "--evaluate-every", "-1"], "at least 1 step, got -1"),
         ([*BASE, "--charge-evaluation"], "--charge-evaluation has no effect"),
         ([*BASE, "--jobs", "0"], "--jobs 0: give at least 1"),
         ([*BASE, "--engine", "real", "--jobs", "2"], "--jobs is for simulated runs"),

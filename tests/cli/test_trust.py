@@ -29,10 +29,10 @@ def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
     loader._load_module.cache_clear()  # as in another process
     assert run("--resume", folder) == 2
     error = unwrapped(capfd.readouterr().err)
-    assert "mine.py would be run because a file that was read names it" in error and "Traceback" not in error
+    assert "mine.py; review it, and pass --trust" in error and "Traceback" not in error
     assert mine.with_suffix(".log").read_text() == "ran "
     assert run("--resume", folder, "--trust") == 0
-    assert "runs " in unwrapped(capfd.readouterr().err)
+    assert "running " in unwrapped(capfd.readouterr().err)
     assert mine.with_suffix(".log").read_text() == "ran ran "
 
 
@@ -47,4 +47,4 @@ def test_resume_requires_trust_to_download_a_model(tmp_path, capfd, monkeypatch)
     (tmp_path / "grid.json").write_bytes(checksummed_json(grid))
     for flags in ((), ("--trust",), ("--task", task)):
         assert run("--resume", tmp_path, *flags) == 2
-        assert ("reached the Hub" if flags else "add --trust") in unwrapped(capfd.readouterr().err)
+        assert ("reached the Hub" if flags else "pass --trust") in unwrapped(capfd.readouterr().err)

@@ -133,5 +133,5 @@ def test_missed_threshold_exits_with_code_1(capsys, files):
     assert validate("--quick", "--only", "emulated", "--files", files, "--details") == 1
     captured = capsys.readouterr()
     assert "tiny: share of trustworthy cells, at least 0.5: 0   MISSED" in captured.out
-    assert "host-bound: bytes take" in captured.out
+    assert "host-bound: the transfer takes" in captured.out
     assert captured.out.startswith("4 accuracy targets missed")

@@ -14,7 +14,7 @@ from geartrain.common.input_files import read_json, read_text, read_toml, record
         (b"\xff\xfe", r"not UTF-8 text: .* at byte 0"),
         (b"a = ", "is not valid TOML"),
         (b"a = " + b"[" * 5000, "nested too deeply|is not valid TOML"),
-        (b"#" * (2**22 + 1), "such a file has at most 4,194,304"),
+        (b"#" * (2**22 + 1), "more than the limit of 4,194,304"),
     ],
 )
 def test_invalid_toml_raises(content, words, tmp_path):

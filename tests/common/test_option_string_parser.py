@@ -12,7 +12,7 @@ def test_key_value_pairs_are_parsed():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"), [("a", "'a' in"), ("a=", "write key=value"), ("a=1,a=2", "'a' is given twice")]
+    ("text", "words"), [("a", "'a' in"), ("a=", "expected key=value"), ("a=1,a=2", "'a' is given twice")]
 )
 def test_malformed_pairs_raise(text, words):
     with pytest.raises(TaskError, match=words):

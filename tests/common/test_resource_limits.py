@@ -31,7 +31,7 @@ def test_too_many_ranks_raise(count, simulated, words, monkeypatch):
     monkeypatch.setattr(resource_limits, "_thread_limits", lambda: iter([8000]))
     monkeypatch.setattr(resource_limits, "available_memory_bytes", lambda: None)
     check_can_start_ranks(1000, simulated=simulated)
-    with pytest.raises(ConfigurationError, match=f"{words}, and this machine starts 8,000"):
+    with pytest.raises(ConfigurationError, match=f"{words}, and this machine allows 8,000"):
         check_can_start_ranks(count, simulated=simulated)
 
 

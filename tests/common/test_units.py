@@ -70,7 +70,7 @@ def test_number_without_unit_raises(bare):
     with pytest.raises(UnitError) as caught:
         units.parse_bandwidth(bare)
     assert str(caught.value) == (
-        f'{bare!r} is a bare number: which unit? Write a rate as text with a unit, like "25 Gbit/s"; case matters.'
+        f'{bare!r} has no unit. Write a rate as a string with a unit, like "25 Gbit/s"; case matters.'
     )
 
 
@@ -93,7 +93,7 @@ def test_unknown_unit_suggests_closest(parse, text, nearest):
         parse(text)
     assert f"{text!r} has the unknown unit {text.split()[1]!r}. Nearest: " in str(caught.value)
     assert nearest in str(caught.value)
-    assert "as text with a unit, like" in str(caught.value)
+    assert "as a string with a unit, like" in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -184,5 +184,5 @@ def test_formatting_negative_or_nonfinite_raises(value):
 
 @pytest.mark.parametrize("value", [1.5, 2**63])
 def test_formatting_fractional_or_huge_size_raises(value):
-    with pytest.raises(UnitError, match="must be whole and below"):
+    with pytest.raises(UnitError, match="must be an integer below"):
         units.format_exact(value, "size")

@@ -174,7 +174,7 @@ def test_unsupported_resize_raises(tmp_path):
     ("changes", "words"),
     [
         ({"batch": 6}, "batch 12, here 6"),
-        ({"seed": 1}, "order of the data 0, here 1"),
+        ({"seed": 1}, "data order 0, here 1"),
         ({"strategy": parse("peer_to_peer")}, "strategy 'synchronous', here 'peer_to_peer'"),
     ],
 )

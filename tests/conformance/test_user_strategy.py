@@ -86,11 +86,11 @@ def test_invalid_user_strategy_raises(star, tmp_path):
     path = star.removesuffix(":Star")
     with pytest.raises(UnknownNameError, match=r"'Sta'.*did you mean 'Star'"):
         parse(f"{path}:Sta")
-    with pytest.raises(StrategyError, match="there is no file"):
+    with pytest.raises(StrategyError, match="does not exist"):
         parse(f"{tmp_path}/none.py:Star")
     taken = tmp_path / "taken.py"
     taken.write_text(
         "from geartrain.strategies.data_parallel.single_process import Single\n\n\nclass Mine(Single):\n    pass\n"
     )
-    with pytest.raises(StrategyError, match="'single', as one of geartrain's own"):
+    with pytest.raises(StrategyError, match="'single', which a built-in strategy already uses"):
         parse(f"{taken}:Mine")

@@ -102,7 +102,7 @@ def test_returning_worker_receives_peer_state(text):
 
 
 def test_repeated_failures_before_checkpoint_raise():
-    with pytest.raises(RankFailed, match="times again with step 0"):
+    with pytest.raises(RankFailed, match="times from step 0"):
         run("synchronous", InjectedFault(every=time_into_run("synchronous", 0.05), node="all", action="dies for 1 us"))
 
 

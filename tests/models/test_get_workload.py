@@ -105,7 +105,7 @@ def test_workload_string_splits_into_name_and_options():
             ConfigurationError,
             "'seq_len' is given twice in 'gpt2:seq_len=8,seq_len=9'",
         ),
-        ("gpt2:seq_len=", ConfigurationError, "'seq_len=' in 'gpt2:seq_len=' is not an option"),
+        ("gpt2:seq_len=", ConfigurationError, "'seq_len=' in 'gpt2:seq_len=' is not a valid option"),
         ("gpt2:seq_len=-1", ConfigurationError, "gpt2: seq_len=-1 is too small; give 1 or more"),
         (
             "gpt2:seq_lne=8",
@@ -118,13 +118,13 @@ def test_workload_string_splits_into_name_and_options():
             UnknownNameError,
             "no attention of workload 'gpt2' is called 'fuse'; did you mean 'fused'",
         ),
-        ("dlrm:skew=much", ConfigurationError, "dlrm: skew='much' does not fit; give a number"),
+        ("dlrm:skew=much", ConfigurationError, "dlrm: skew='much' is invalid; expected a number"),
         (
             "alexnet:activation_checkpoint=blocks",
             ConfigurationError,
             "alexnet:activation_checkpoint=blocks has no blocks to checkpoint",
         ),
-        ("absent.py:f", TaskError, "there is no file 'absent.py' to take the model 'f' from"),
+        ("absent.py:f", TaskError, "cannot load the model 'f': the file 'absent.py' does not exist"),
         ("hf:absent.json", TaskError, "cannot read configuration 'absent.json'"),
     ],
 )
@@ -137,7 +137,7 @@ def test_invalid_workload_string_raises(text, error, says, workdir):
 def test_numeric_options_are_type_checked():
     defaults = {"skew": 0.0, "lookups": 3}
     assert resolve_model_options("x", {"skew": 1}, defaults) == {"skew": 1, "lookups": 3}
-    with pytest.raises(ConfigurationError, match="lookups=True does not fit"):
+    with pytest.raises(ConfigurationError, match="lookups=True is invalid"):
         resolve_model_options("x", {"lookups": True}, defaults)
 
 
@@ -204,7 +204,7 @@ def test_nonstandard_llama_is_built_by_transformers(workdir):
 def test_incomplete_hf_config_raises(workdir):
     file = config_file(workdir, "gpt2")
     file.write_text(file.read_text().replace('"n_head": 2, ', ""))
-    with pytest.raises(TaskError, match="a gpt2 configuration gives n_head, and this one does not"):
+    with pytest.raises(TaskError, match="a gpt2 configuration needs n_head, which is missing"):
         hf_workload(str(file))
     file.write_text("[1]")
     with pytest.raises(TaskError, match="is not a valid Hugging Face configuration: expected an object"):
@@ -234,9 +234,9 @@ def test_user_model_file_is_traced(own):
     ("text", "error", "says"),
     [
         ("own.py:built", UnknownNameError, "no function in 'own.py' is called 'built'; did you mean 'build'"),
-        ("own.py:nothing", TaskError, "own.py:nothing gives int; a model is a geartrain.Model("),
+        ("own.py:nothing", TaskError, "own.py:nothing returned int; expected a geartrain.Model("),
         ("own.py:build:wide=3", TaskError, "own.py:build cannot be called with wide=3"),
-        ("own.py:branches", TaskError, 'own.py:24: "if x.sum() > 0:" decides by the values of a tensor'),
+        ("own.py:branches", TaskError, 'own.py:24: "if x.sum() > 0:" branches on the values of a tensor'),
     ],
 )
 def test_invalid_user_model_raises(own, text, error, says):

@@ -45,9 +45,9 @@ def load(tmp_path, monkeypatch):
         ({**QWEN2, "_attn_implementation_internal": {"": "a/b"}}, "_attn_implementation_internal"),
         ({**QWEN2, "experts_implementation": "a/b"}, "experts_implementation"),
         ({"model_type": "llava", "text_config": {**QWEN2, "attn_implementation": "a/b"}}, "text_config.attn_"),
-        ({"model_type": "dpt", "backbone": "somebody/model"}, "not downloaded"),
+        ({"model_type": "dpt", "backbone": "somebody/model"}, "does not download"),
         ({"model_type": "timm_wrapper", "architecture": "hf-hub:somebody/model"}, "timm would load"),
-        ({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}, "Python code of its own"),
+        ({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}, "custom Python code"),
     ],
 )
 def test_references_to_code_and_other_models_are_rejected(load, config, message):

@@ -76,7 +76,7 @@ def test_multimodal_config_is_traced_as_its_language_model(write_config):
 
 
 def test_speech_model_is_rejected_rather_than_traced_without_its_encoder(write_config):
-    with pytest.raises(TaskError, match="'input_features' takes neither text nor pictures"):
+    with pytest.raises(TaskError, match="'input_features', but only text and images are supported"):
         get_workload(write_config("whisper"))
 
 

@@ -57,13 +57,13 @@ def test_an_installed_package_adds_a_strategy_and_a_task(install):
     [
         ("half_sum", "no_such_module:HalfSum", "No module named 'no_such_module'"),
         ("half_sum", "geartrain_add_on:Line", "not a subclass of Strategy"),
-        ("halves", "geartrain_add_on:HalfSum", "its class has the name 'half_sum'"),
-        ("diloco", "geartrain.strategies.local.diloco:DiLoCo", "another one of this name"),
+        ("halves", "geartrain_add_on:HalfSum", "its class is named 'half_sum'"),
+        ("diloco", "geartrain.strategies.local.diloco:DiLoCo", "the name is already taken"),
     ],
 )
 def test_broken_plugin_is_skipped_with_warning(install, name, value, reason):
     install({"geartrain.strategies": {name: value}})
-    with pytest.warns(UserWarning, match=f"{name!r} of geartrain-add-on .* is left out: .*{reason}"):
+    with pytest.warns(UserWarning, match=f"{name!r} of geartrain-add-on .* was skipped: .*{reason}"):
         assert len(STRATEGY_REGISTRY) == len(STRATEGY_REGISTRY.builtin)
     with pytest.raises(UnknownNameError):
         parse("half_sum")

@@ -105,7 +105,7 @@ def test_bare_option_belongs_to_preceding_strategy():
         ("synchronos", UnknownNameError, ["no strategy is called 'synchronos'", "did you mean 'synchronous'"]),
         ("", UnknownNameError, ["no strategy"]),
         ("synchronous:overlp=true", UnknownNameError, ["no key of strategy 'synchronous'", "did you mean 'overlap'"]),
-        ("synchronous:bucket_size=25", StrategyError, ["bucket_size='25'", "which unit?"]),
+        ("synchronous:bucket_size=25", StrategyError, ["bucket_size='25'", "has no unit"]),
         ("synchronous:bucket_size=25 apples", StrategyError, ["unknown unit 'apples'"]),
         ("synchronous:bucket_size=0B", StrategyError, ["too small", "1 or more"]),
         ("synchronous:overlap=maybe", StrategyError, ["overlap='maybe'", "true or false"]),
@@ -113,7 +113,7 @@ def test_bare_option_belongs_to_preceding_strategy():
         ("synchronous:exchange=star", StrategyError, ["exchange='star'", "native or ring"]),
         ("parameter_server:servers=two", StrategyError, ["servers='two'", "an integer"]),
         ("parameter_server:servers=0", StrategyError, ["servers=0 is too small"]),
-        ("adascale:scale=nan", StrategyError, ["scale='nan'", "give a number"]),
+        ("adascale:scale=nan", StrategyError, ["scale='nan'", "expected a number"]),
         (f"gear:gears={2**40}", StrategyError, ["is too large; give"]),
         ("parameter_server:servers=2,servers=3", StrategyError, ["'servers' is given twice"]),
         ("parameter_server:servers", StrategyError, ["'servers' in", "key=value"]),
@@ -135,9 +135,9 @@ def test_from_table_builds_and_validates_strategy():
     table = {"name": "synchronous", "overlap": False, "bucket_size": "1 MiB"}
     assert from_table(table) == Synchronous(overlap=False, bucket_size=2**20)
     assert from_table({"name": "synchronous", "bucket_size": "none"}) == Synchronous(bucket_size=None)
-    with pytest.raises(StrategyError, match="needs its name"):
+    with pytest.raises(StrategyError, match="needs a name"):
         from_table({"overlap": False})
-    with pytest.raises(StrategyError, match="bare number"):
+    with pytest.raises(StrategyError, match="has no unit"):
         from_table({"name": "synchronous", "bucket_size": 25})
 
 
@@ -160,8 +160,8 @@ def test_toml_path_parses_as_strategy(workdir):
         ("name = ", "plan.toml is not valid TOML"),
         ('name = "synchronous"\noverlp = true', "plan.toml describes no strategy.*did you mean 'overlap'"),
         ('name = "synchronos"', "plan.toml describes no strategy.*did you mean 'synchronous'"),
-        ('cluster = "local"', "plan.toml describes no strategy.*needs its name"),
-        ('rank = 2\n[strategy]\nname = "single"', "no key beside a plan's .strategy. .*did you mean 'ranks'"),
+        ('cluster = "local"', "plan.toml describes no strategy.*needs a name"),
+        ('rank = 2\n[strategy]\nname = "single"', "no top-level key of a plan file .*did you mean 'ranks'"),
     ],
 )
 def test_invalid_files_raise(workdir, text, words):

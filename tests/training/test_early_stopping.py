@@ -135,5 +135,5 @@ def test_metric_target_respects_lower_is_better():
 def test_metric_target_without_metric_raises():
     with pytest.raises(TaskError, match="'curve' has no metric"):
         run("single", StoppingTargets(metric=0.5, evaluate_every=1), workers=1, task=CurveFitTask(), batch=8)
-    with pytest.raises(ConfigurationError, match="every -1 steps"):
+    with pytest.raises(ConfigurationError, match="at least 1 step, got -1"):
         StoppingTargets(evaluate_every=-1)

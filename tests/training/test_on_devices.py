@@ -42,4 +42,4 @@ def test_compare_runs_strategies_with_and_without_servers(device):
     words = ["compare", "--engine", "real", "--task", "digits", "--ranks", "2", "--steps", "5", "--json"]
     text, told = torchrun_two_ranks(device, "-m", "geartrain", *words, "--strategies", strategies)
     assert [run["strategy"] for run in json.loads(text) if run["final_loss"] > 0] == strategies.split(",")
-    assert ("CUDA device of its own" in told) == (device == "cuda")
+    assert ("its own CUDA device" in told) == (device == "cuda")

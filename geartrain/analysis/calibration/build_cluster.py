@@ -133,22 +133,18 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
     measured = _rounded_measurements_for_file(data)
     measured_fields = measured.model_dump(exclude_none=True)
     timing_origin = (
-        f"measured: {data.describe_conditions()}, {data.host_infos[0].backend}; "
-        "median of the repeats, of the slowest rank of each"
+        f"measured: {data.describe_conditions()}, {data.host_infos[0].backend}; slowest rank, median over repeats"
     )
     texts = {
-        "ranks": "given: by whoever started them",
+        "ranks": "given: by the launcher",
         "tiny_all_reduce": f"{timing_origin}; an all-reduce of {TINY_ALL_REDUCE_BYTES} bytes",
-        "reduction_bandwidth": (
-            f"measured: {data.describe_conditions()}; the slowest rank's; one fp32 tensor added to another"
-        ),
+        "reduction_bandwidth": (f"measured: {data.describe_conditions()}; slowest rank; addition of two fp32 tensors"),
         "pairs": f"measured: {_describe_measured_rank_pairs(data)}",
         "collectives": f"{timing_origin}; `min_time` is the minimum",
-        "curves": f"{timing_origin}; all-reduces of sizes that double, three pieces fitted to them",
+        "curves": f"{timing_origin}; all-reduces of doubling sizes, fitted with three segments",
         "contention": f"measured: {data.describe_conditions()}; "
-        "products and copies of all ranks at once, against one alone; "
-        f"all-reduces "
-        "beside products",
+        "matmuls and copies on all ranks at once, relative to one rank; "
+        "all-reduces overlapped with matmuls",
     }
     origins.update({f"measured.{key}": text for key, text in texts.items() if measured_fields.get(key)})
     return Cluster(
@@ -203,7 +199,7 @@ def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], di
         )
         machines = data.num_ranks // data.ranks_per_node
         origins[f"{prefix}.count"] = (
-            f"default: as many as a run needs; {machines} measured, all alike"
+            f"default: as many as a run needs; {machines} measured, all identical"
             if any_number
             else f"given: as many as were measured, {len(ranks)}"
         )
@@ -229,7 +225,7 @@ def _devices_per_node_provenance(data: CalibrationData) -> str:
     if data.ranks_per_node > 1:
         return f"measured: {data.ranks_per_node} ranks on each of {hosts} machines"
     shared = hosts < data.num_ranks
-    return "default: each rank is written as a machine of its own" + (f"; they share {hosts}" if shared else "")
+    return "default: each rank is written as a separate machine" + (f"; they share {hosts}" if shared else "")
 
 
 def _ranks_have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
@@ -271,7 +267,7 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
     for name in flops:
         was_measured = name in first.flops
         origins[f"flops.{name}"] = (
-            f"measured: {conditions}; product of square matrices" if was_measured else _nominal_value_provenance(data)
+            f"measured: {conditions}; matmul of square matrices" if was_measured else _nominal_value_provenance(data)
         )
     memory, origins["memory"] = _device_memory_and_provenance(data, first, ranks[0], nominal)
     device = Device(
@@ -302,7 +298,7 @@ def _device_memory_and_provenance(
             host_info.memory // host_info.cores,
             f"given: by the operating system; a share of one of {host_info.cores} cores",
         )
-    return 8 * 2**30, "default: 8 GiB, as the system does not tell"
+    return 8 * 2**30, "default: 8 GiB, as the system does not report it"
 
 
 # --- links ---
@@ -315,13 +311,16 @@ def _describe_measured_rank_pairs(data: CalibrationData) -> str:
     num_pairs, links = data.num_ranks * (data.num_ranks - 1), data.links.values()
     coverage = f"all {num_pairs} ordered pairs"
     if len(data.links) < num_pairs:
-        coverage = f"{len(data.links)} of {num_pairs} ordered pairs, each rank with its neighbours and half way round"
+        coverage = (
+            f"{len(data.links)} of {num_pairs} ordered pairs, "
+            "each rank with its neighbours and the opposite rank of the ring"
+        )
     rate, latency = (
         statistics.median(s) for s in zip(*((w.bandwidth_spread, w.latency_spread) for w in links), strict=True)
     )
     return (
         f"{data.describe_conditions()}; {coverage}, one at a time; "
-        f"median over least {rate:.1%} in rates, {latency:.1%} in latencies"
+        f"the median exceeds the minimum by {rate:.1%} for bandwidth, {latency:.1%} for latency"
     )
 
 
@@ -329,13 +328,13 @@ def _topology_provenance(data: CalibrationData, topology: Star | Matrix | object
     """Yield (cluster file key, note on how its value was obtained) for every network parameter."""
     pairs = _describe_measured_rank_pairs(data)
     rate = f"measured: {pairs}; payload of large messages, so the link has no mtu"
-    latency = f"measured: {pairs}; half of the least ping-pong, both ways alike"
+    latency = f"measured: {pairs}; half of the fastest round trip, same in both directions"
     if isinstance(topology, Matrix):
         yield from (("topology.bandwidth", rate), ("topology.latency", latency))
         return
     assert isinstance(topology, Star)
     if data.topology_fit is None:
-        default_origin = "default: as in preset local; one rank has nothing to measure between"
+        default_origin = "default: as in preset local; a single rank has no links to measure"
         yield from (("topology.link.bandwidth", default_origin), ("topology.link.latency", default_origin))
     else:
         yield from (("topology.link.bandwidth", rate), ("topology.link.latency", latency))
@@ -343,7 +342,7 @@ def _topology_provenance(data: CalibrationData, topology: Star | Matrix | object
         yield from (("topology.intra_node.bandwidth", rate), ("topology.intra_node.latency", latency))
         yield (
             "topology.link_per",
-            f"measured: {data.describe_conditions()}; two ranks of a machine sending at once, against one alone",
+            f"measured: {data.describe_conditions()}; two ranks of a machine sending at once, relative to one rank",
         )
     else:
         yield "topology.link_per", "default: a machine has one device"

@@ -87,7 +87,7 @@ def measure_device_profile(
         fits, errors = _fit_matmul_time_models(timer.time_samples(_matmul_and_conv_samples(effort)))
     with stage("other kernels"):
         curves, curve_errors = _fit_time_curves(timer.time_samples(_benchmark_kernels_at_all_sizes(effort)))
-    with stage("overheads of the host"):
+    with stage("host overheads"):
         overheads = measure_overheads(num_threads=threads, device=device, clock=clock)
     origin = f"measured: {datetime.date.today().isoformat()}, torch {torch.__version__}, {threads} thread(s)"
     return DeviceProfile(
@@ -95,7 +95,7 @@ def measure_device_profile(
         host=f"{platform.machine()}, {platform.system()}",
         date=datetime.date.today().isoformat(),
         num_threads=threads,
-        source=f"kernels of each class alone, torch {torch.__version__}, {threads} thread(s){timer.skipped_ops_note}",
+        source=f"isolated kernels by class, torch {torch.__version__}, {threads} thread(s){timer.skipped_ops_note}",
         device=_build_device(device, fits, curves, overheads),
         queued=device.type != "cpu",
         curves=curves,
@@ -194,7 +194,7 @@ def _build_device(
         memory=properties.total_memory if properties else psutil.virtual_memory().total,
         memory_bandwidth=nbytes / seconds,
         launch_overhead=overheads.between + overheads.launch,
-        source=f"kernels of each class alone, torch {torch.__version__}",
+        source=f"isolated kernels by class, torch {torch.__version__}",
     )
 
 

@@ -112,10 +112,10 @@ def measure_operations(
                 continue
             op_costs[call.cost.key] = call.cost
             samples.setdefault(call.cost.key, []).extend([statistics.median(durations) + faults * fault] * times)
-    skipped_note = f"; could not be run by themselves: {', '.join(sorted(failed))}" if failed else ""
+    skipped_note = f"; could not be run in isolation: {', '.join(sorted(failed))}" if failed else ""
     return host_timing_table(
         num_threads=num_threads,
-        description=f"single operations, each alone, median of {repeats}{skipped_note}",
+        description=f"each operation in isolation, median of {repeats}{skipped_note}",
         entries={
             key: TimingEntry(statistics.fmean(samples[key]), work.flop, work.nbytes) for key, work in op_costs.items()
         },

@@ -59,8 +59,8 @@ def measure_op_timing_table(
         TaskError: If `batch_sizes` is empty or `repeats` is below 1.
     """
     if repeats < 1 or not batch_sizes:
-        raise TaskError(f"give at least one batch size and one repeat, not {list(batch_sizes)} and {repeats}")
-    check_models_fit_in_ram(task, 1, "take a smaller model, or another compute model than 'measured'")
+        raise TaskError(f"expected at least one batch size and one repeat, got {list(batch_sizes)} and {repeats}")
+    check_models_fit_in_ram(task, 1, "use a smaller model, or a compute model other than 'measured'")
     entries: dict[OpSignature, TimingEntry] = {}
     with use_num_threads(1):
         for batch in batch_sizes:

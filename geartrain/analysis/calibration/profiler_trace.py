@@ -124,7 +124,7 @@ def _read_trace_text(path: Path) -> str:
     """Return the text of a trace file, decompressed if necessary, after checking that it can be parsed in memory."""
 
     def check_size(nbytes: int) -> None:
-        check_memory(_PARSED_BYTES_PER_FILE_BYTE * nbytes, f"reading {str(path)!r}", "take a trace of fewer steps")
+        check_memory(_PARSED_BYTES_PER_FILE_BYTE * nbytes, f"reading {str(path)!r}", "record a trace of fewer steps")
 
     check_size(path.stat().st_size if path.is_file() else 0)
     content = read_bytes(path, _FILE_DESCRIPTION, ConfigurationError, MAX_TRACE_BYTES)

@@ -77,7 +77,7 @@ def profile_from_trace(path: Path, *, device: Device, name: str) -> DeviceProfil
     timed = [op for op in trace.operations if _memory_traffic(op) and (op.kernel_durations or not trace.kernel_time)]
     if not timed:
         raise ConfigurationError(
-            f"{str(path)!r} has no operations with shapes; take the trace with profile(..., record_shapes=True)"
+            f"{str(path)!r} has no operations with shapes; record the trace with profile(..., record_shapes=True)"
         )
     fits, curves, errors = _fit_kernel_time_models(timed, queued)
     origin = f"measured: trace {path.name}, {len(timed)} operations"

@@ -148,7 +148,7 @@ def _choose_framework_profile(run: RunSettings, assumptions: list[str]) -> str:
         name = resolve_framework_name(run.framework or "eager")
     except UnknownNameError:
         name = _guess_similar_framework(run)
-        assumptions.append(f"no profile of the framework {run.framework!r}: assumed that it is like {name}")
+        assumptions.append(f"no profile of the framework {run.framework!r}: assumed {name}")
     if run.framework is None:
         assumptions.append("framework is empty: assumed eager PyTorch")
     if name == "megatron" and run.attention == "explicit":
@@ -217,7 +217,7 @@ def _microbatch_options(run: RunSettings, dp: int, assumptions: list[str]) -> di
     if run.pp > 1 and run.vp > 1:
         if count % run.pp == 0:
             return {"num_microbatches": count, "schedule": "interleaved", "virtual_stages": run.vp}
-        assumptions.append("the number of micro-batches is no multiple of pp: predicted without virtual stages")
+        assumptions.append("the number of micro-batches is not a multiple of pp: predicted without virtual stages")
     return {"num_microbatches": count}
 
 

@@ -38,7 +38,7 @@ def speedup(workers: int, max_workers: int = 20, reached: float = 11.42) -> floa
     """
     if not 1 < reached <= max_workers:
         raise ConfigurationError(
-            f"a speed-up of {reached!r} with {max_workers} workers is none; give one from 1 to {max_workers}"
+            f"the speed-up must be above 1 and at most the number of workers ({max_workers}), got {reached!r}"
         )
     service = find_root(lambda service: _queueing_speedup(max_workers, service) - reached, 0.0, 1.0, "service time")
     return _queueing_speedup(workers, service)

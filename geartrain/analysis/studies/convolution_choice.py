@@ -76,7 +76,9 @@ def fft_workspace_ratio(*, workload: str, samples: int, layer: int) -> float:
         choice.memory for choice in applicable_algorithms(conv, K80_DEVICE, DEFAULT_COMPUTE) if choice.name == "fft"
     ]
     if not workspaces:
-        raise ConfigurationError(f"convolution {layer} of {workload} has a stride, and no FFT here")
+        raise ConfigurationError(
+            f"convolution {layer} of {workload} is strided, which the FFT algorithm does not support"
+        )
     return workspaces[0] / output_bytes
 
 

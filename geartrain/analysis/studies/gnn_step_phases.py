@@ -81,7 +81,7 @@ def measure_step_phases(
     By default, this simulates the paper's server.
     """
     if steps < 1:
-        raise ConfigurationError(f"steps={steps} measures nothing; give at least 1")
+        raise ConfigurationError(f"steps must be at least 1, got {steps}")
     trainer = Trainer(
         strategy=strategy or NeighborSampling(),
         task=task,

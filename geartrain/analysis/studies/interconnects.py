@@ -134,10 +134,10 @@ def bus_bandwidth(
     server = get_machine(machine_name)
     devices = tuple(range(ranks) if members is None else members)
     if ranks < 2 or len(devices) != ranks:
-        raise ConfigurationError(f"a collective has two members or more, not {ranks} of {len(devices)} devices")
+        raise ConfigurationError(f"a collective needs at least 2 ranks, got {ranks} of {len(devices)} devices")
     if ranks > server.devices:
         if not server.network_bandwidth or ranks % server.devices:
-            raise ConfigurationError(f"{ranks} devices are not whole nodes of a {machine_name} that are joined")
+            raise ConfigurationError(f"{ranks} devices do not fill whole, networked {machine_name} nodes")
         return reached * min(_intra_node_bandwidth(server, tuple(range(server.devices))), server.network_bandwidth)
     return reached * _intra_node_bandwidth(server, devices)
 

@@ -83,8 +83,8 @@ def fewest_servers(*, workload: str, workers: int, bandwidth: float, compute: fl
         if seconds <= compute * (1 + _REL_TOL):
             return float(servers)
     raise ConfigurationError(
-        f"{workload} on {workers} workers is bound by the network: a server for each of them is not enough to hide "
-        f"communication behind {compute:g} s; take a larger batch, or compress"
+        f"{workload} on {workers} workers is network-bound: even one server per worker cannot hide communication "
+        f"behind {compute:g} s of compute; use a larger batch, or compress the gradients"
     )
 
 

@@ -59,7 +59,7 @@ def unreliable_measurement_reason(outcome: CaseOutcome, trust: MeasurementReliab
         reasons.append("unknown network")
     elif outcome.bandwidth_term < trust.factor * outcome.small_collective:
         ratio = outcome.bandwidth_term / outcome.small_collective
-        reasons.append(f"bytes take {ratio:.1f} times a collective of 4-byte messages")
+        reasons.append(f"the transfer takes only {ratio:.1f} times as long as a 4-byte collective")
     if outcome.host_busy is None or outcome.host_busy >= trust.host_busy:
         busy = "unknown" if outcome.host_busy is None else f"{outcome.host_busy:.0%}"
         reasons.append(f"host busy {busy}")
@@ -146,7 +146,7 @@ def _check_accuracy_of_case_grid(
         ),
         ThresholdCheck(
             grid,
-            "strategies in another order, none",
+            "no strategies ranked in the wrong order",
             len(pairs) if errors else None,
             bool(errors) and not pairs,
             "; ".join(pairs),

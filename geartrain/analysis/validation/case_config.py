@@ -173,7 +173,7 @@ def list_cases(file: ValidationConfig, engine: str, quick: bool) -> list[Validat
     all_cases = [case for grid in grids for case in _expand_grid_into_cases(file, grid)]
     for name, count in Counter(case.name for case in all_cases).items():
         if count > 1:
-            raise ConfigurationError(f"the grids hold {name!r} twice; leave one of them")
+            raise ConfigurationError(f"the grids contain {name!r} twice; remove one of them")
     return all_cases
 
 
@@ -181,7 +181,7 @@ def _expand_grid_into_cases(file: ValidationConfig, grid: ValidationGridOptions)
     task_options = {options.task: options for options in file.task}
     for task in grid.tasks:
         if task not in task_options:
-            raise ConfigurationError(f"grid {grid.name!r} asks for task {task!r}, which has no [[task]] of its own")
+            raise ConfigurationError(f"grid {grid.name!r} uses task {task!r}, which has no [[task]] table")
         for cluster in _build_clusters(file, grid, task_options[task]):
             for workers in grid.workers:
                 for strategy in _parse_strategies(grid.strategies):
@@ -216,7 +216,7 @@ def _build_clusters(file: ValidationConfig, grid: ValidationGridOptions, task: T
         flops={"fp32": task.flops},
         memory=16 << 30,
         memory_bandwidth=task.memory_bandwidth,
-        source="chosen: slow enough that sleeping is longer than this host's numerics",
+        source="chosen: slow enough that the modeled time exceeds this host's compute time",
     )
     try:
         return [

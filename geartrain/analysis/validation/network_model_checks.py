@@ -98,7 +98,7 @@ def check_network(quick: bool) -> ValidationSection:
     results = [
         _check_random_flows(_large_tree_topology(rng), rng, flows) for flows in ((150,) if quick else (150, 300, 600))
     ]
-    rows.append(_result_row("two levels, 128 nodes", "fair at every change", results))
+    rows.append(_result_row("two levels, 128 nodes", "max-min fair after every change", results))
     missed = [row for row in rows if not row[-1]]
     return ValidationSection(
         title="The network model alone: random flows on random topologies",
@@ -258,8 +258,8 @@ def _check_random_flows(scenario: RandomTopology, rng: random.Random, num_flows:
 
 _CHECKS: Mapping[str, Callable[[RandomTopology, random.Random], tuple[int, float]]] = {
     "no link shared: analytical model": _check_disjoint_flows,
-    "one link decides: analytical model": _check_shared_bottleneck,
-    "fair at every change": _check_max_min_fairness,
+    "one bottleneck: analytical model": _check_shared_bottleneck,
+    "max-min fair after every change": _check_max_min_fairness,
 }
 
 

@@ -145,7 +145,9 @@ def memory(**setup: Any) -> float:
     """
     nbytes = estimate_step(parse_setup(setup)).memory
     if nbytes is None:
-        raise ConfigurationError("memory is what analytical models say; leave `simulate` out of the figure's setting")
+        raise ConfigurationError(
+            "memory is only available from analytical models; remove `simulate` from the figure's setting"
+        )
     return float(nbytes)
 
 
@@ -277,7 +279,7 @@ def parse_setup(values: Mapping[str, Any]) -> ExperimentSetup:
     known = [field.name for field in fields(ExperimentSetup)]
     for key in values:
         if key not in known:
-            raise UnknownNameError("key of a setting", key, known)
+            raise UnknownNameError("setting key", key, known)
     missing = [name for name in known[:5] if name not in values]
     if missing:
         raise ConfigurationError(f"a setting needs {', '.join(known[:5])}; missing: {', '.join(missing)}")
@@ -316,11 +318,11 @@ def synthetic_workload(table: Mapping[str, Any]) -> Workload:
     """
     for key in table:
         if key not in _WORKLOAD_KEYS:
-            raise UnknownNameError("key of a workload", key, _WORKLOAD_KEYS)
+            raise UnknownNameError("workload key", key, _WORKLOAD_KEYS)
     numel, tensors = table.get("parameters"), table.get("tensors", 1)
     if not (isinstance(numel, int) and isinstance(tensors, int) and 1 <= tensors <= numel):
         raise ConfigurationError(
-            f"a workload has integers of parameters and tensors, at least one each, not {numel!r} and {tensors!r}"
+            f"a workload needs positive integer numbers of parameters and tensors, got {numel!r} and {tensors!r}"
         )
     forward = parse_flop(table.get("forward", "0 FLOP"))
     backward = parse_flop(table["backward"]) if "backward" in table else 2 * forward
@@ -395,7 +397,7 @@ def _traffic_per_step(record: RunRecord, steps: int) -> list[Traffic]:
 
 def _traffic_metric(setup: Mapping[str, Any], of: str, attribute: str) -> float:
     if of not in get_args(TrafficScope):
-        raise UnknownNameError("part of the traffic", of, get_args(TrafficScope))
+        raise UnknownNameError("traffic scope", of, get_args(TrafficScope))
     step = estimate_step(parse_setup(setup))
     values = [float(getattr(traffic, attribute)) for traffic in step.traffic_by_rank]
     if of == "worker":

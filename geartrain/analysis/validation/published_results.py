@@ -67,7 +67,8 @@ def _parse_quantity(value: Any) -> float:
         except UnitError:
             continue
     raise ValueError(
-        f'{value!r} is not a figure; give a number, or text with a unit like "38 ms", "25 Gbit/s" or "98 MB"'
+        f'{value!r} is not a valid figure; expected a number, or a string with a unit like "38 ms", '
+        '"25 Gbit/s" or "98 MB"'
     )
 
 
@@ -75,7 +76,8 @@ def _check_function_path(value: str) -> str:
     module, separator, function = value.partition(":")
     if not (separator and function.isidentifier() and all(part.isidentifier() for part in module.split("."))):
         raise ValueError(
-            f'{value!r} names no function; write it like "geartrain.analysis.validation.predicted_metrics:speedup"'
+            f"{value!r} is not a function name; expected one like "
+            '"geartrain.analysis.validation.predicted_metrics:speedup"'
         )
     return value
 
@@ -119,16 +121,14 @@ class PublishedResult(FrozenSpec):
         if self.kind == "equal" and self.tolerance is None:
             raise ValueError('needs a tolerance, like tolerance = 0.10, or kind = "at_least" or "at_most"')
         if self.kind == "equal" and self.published == 0:
-            raise ValueError("an error relative to 0 means nothing; give a figure that is not 0, or a bound")
+            raise ValueError("a relative error is undefined for a figure of 0; give a nonzero figure, or a bound")
         if self.kind == "equal" and self.other_bound is not None:
-            raise ValueError(
-                'only a bound has another side; leave out other_bound, or give kind = "at_least" or "at_most"'
-            )
+            raise ValueError('other_bound applies only to bounds; remove it, or set kind = "at_least" or "at_most"')
         if self.kind != "equal" and self.other_bound is None and self.published <= 0:
-            raise ValueError("a bound of 0 or less needs its other side too; give other_bound")
+            raise ValueError("a bound of 0 or less must be two-sided; give other_bound")
         low, high = self.accepted_range
         if low > high:
-            raise ValueError(f"its sides are the wrong way round: at least {low:g} and at most {high:g}")
+            raise ValueError(f"the lower bound {low:g} exceeds the upper bound {high:g}")
         return self
 
     @property
@@ -216,7 +216,7 @@ class PaperResults(FrozenSpec):
         names = [figure.name for figure in self.figure]
         duplicates = sorted({name for name in names if names.count(name) > 1})
         if duplicates:
-            raise ValueError(f"two figures are called {duplicates[0]!r}; give every figure a name of its own")
+            raise ValueError(f"two figures are named {duplicates[0]!r}; names must be unique")
         return self
 
 
@@ -286,7 +286,7 @@ def _summary_lines(rows: Sequence[list[TableValue]]) -> Iterator[str]:
             f"{results.count(HOLDS)} of {len(results)} {labels[kind]}" for kind, results in verdicts.items() if results
         ]
         if counts:
-            yield f"Predicted within their bars by {source}: {', '.join(counts)}."
+            yield f"Predicted within tolerance by {source}: {', '.join(counts)}."
 
 
 def _published_result_as_json(paper: PaperResults, figure: PublishedResult) -> dict[str, Any]:
@@ -306,9 +306,7 @@ def _load_papers(folder: Path) -> dict[str, PaperResults]:
             continue
         paper = _parse_paper_results(data, str(path))
         if paper.paper in papers:
-            raise ConfigurationError(
-                f"{path}: paper {paper.paper!r} has another file already; put the figures together"
-            )
+            raise ConfigurationError(f"{path}: paper {paper.paper!r} already has another file; merge the two files")
         papers[paper.paper] = paper
     return papers
 
@@ -379,10 +377,10 @@ def _format_validation_error(details: ErrorDetails) -> Iterator[str]:
             hint = f" (did you mean {suggestion!r}?)" if suggestion else ""
             yield f"{prefix}unknown key{hint}; known here: {', '.join(sorted(model.model_fields))}"
         case "missing":
-            yield f"{prefix}missing; this key must be given"
+            yield f"{prefix}missing; this key is required"
         case "value_error":
             yield f"{prefix}{details['ctx']['error']}"
         case "literal_error":
-            yield f"{prefix}{details['input']!r} is not known here; give one of {details['ctx']['expected']}"
+            yield f"{prefix}{details['input']!r} is not a valid choice; expected one of {details['ctx']['expected']}"
         case _:
             yield f"{prefix}{details['msg'][:1].lower() + details['msg'][1:]}; given: {details['input']!r}"

@@ -163,7 +163,7 @@ def engine_unavailable_section(engine: str) -> ValidationSection | None:
         title=f"Simulated against {engine}: error per phase",
         columns=TABLE_COLUMNS,
         rows=[],
-        notes=[f"not run, as nothing can be {engine} here: {reason}"],
+        notes=[f"not run, because the {engine} engine is unavailable here: {reason}"],
     )
 
 

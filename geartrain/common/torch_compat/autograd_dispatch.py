@@ -48,7 +48,7 @@ class DispatchMode(TorchDispatchMode):
     def hide(self) -> None:
         """Suspend this mode in the current thread until `show` is called. It must be the innermost mode."""
         popped = torch._C._pop_torch_dispatch_stack(None)
-        assert popped is self, "another mode was entered inside this one"
+        assert popped is self, "another dispatch mode was entered inside this one"
 
     def show(self) -> None:
         """Reactivate this dispatch mode in the current thread after `hide` suspended it."""

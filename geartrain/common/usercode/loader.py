@@ -64,7 +64,7 @@ def load_user_function(path: Path, name: str, description: str, error: type[Conf
 def import_user_file(path: Path, name: str, description: str, error: type[ConfigurationError]) -> ModuleType:
     """Import the user's file that defines `name`. See `load_user_class` for arguments and errors."""
     if not path.is_file():
-        raise error(f"there is no file {str(path)!r} to take the {description} {name!r} from")
+        raise error(f"cannot load the {description} {name!r}: the file {str(path)!r} does not exist")
     check_code_trusted(str(path), path)
     resolved_path = path.resolve()
     try:
@@ -72,8 +72,8 @@ def import_user_file(path: Path, name: str, description: str, error: type[Config
             module, imported_files = _load_module(resolved_path, file_content_hash(resolved_path))
     except SystemExit as exit_error:
         raise error(
-            f"{str(path)!r} cannot be imported: it exits with status {exit_error.code or 0}; what it does as a program "
-            'belongs under `if __name__ == "__main__":`'
+            f"{str(path)!r} cannot be imported: it exits with status {exit_error.code or 0}; "
+            'move its script code under `if __name__ == "__main__":`'
         ) from exit_error
     except Exception as problem:
         location = next(

@@ -72,7 +72,7 @@ def _find_runnable_module(name: str) -> ModuleSpec:
         if spec is not None and spec.submodule_search_locations is not None:
             spec = importlib.util.find_spec(f"{name}.__main__")
     except (ImportError, ValueError) as error:
-        raise ScriptError(f"there is no module {name!r} to run: {error}") from error
+        raise ScriptError(f"cannot find the module {name!r}: {error}") from error
     if spec is None or spec.loader is None:
-        raise ScriptError(f"there is no module {name!r} to run; a package needs a file __main__.py")
+        raise ScriptError(f"cannot find the module {name!r}; to be run, a package needs a __main__.py")
     return spec

@@ -163,7 +163,8 @@ def as_user_error(error: BaseException) -> TaskError | None:
         return None
     return TaskError(
         f"{format_source_location(user_locations[-1])}\n"
-        f"  raised {type(error).__name__}: {error}\n  correct it, and try again"
+        f"  raised {type(error).__name__}: {error}\n"
+        "  fix the error and try again"
     )
 
 

@@ -49,10 +49,8 @@ def check_code_trusted(description: str, file: Path | None = None) -> None:
     if file is not None and (policy.allowed_files is None or file.resolve() in policy.allowed_files):
         return
     if not policy.trust_all:
-        raise ConfigurationError(
-            f"{description} would be run because a file that was read names it; read it, and add --trust if it may"
-        )
-    policy.notify(f"runs {description}, which a file names")
+        raise ConfigurationError(f"an input file asks to run {description}; review it, and pass --trust to allow this")
+    policy.notify(f"running {description}, as an input file requests")
 
 
 def check_download_trusted(description: str) -> None:

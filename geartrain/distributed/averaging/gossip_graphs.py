@@ -226,18 +226,17 @@ def describe_mixing(graph: GossipGraphName, size: int) -> str:
     qualifier = "on average" if graph == "random_ring" else "at most"
     rounds = "1 step" if contraction < 1e-12 else f"{math.log(0.01) / math.log(contraction):.1f} steps"
     return (
-        f"spectral gap {graph_spectral_gap(graph=graph, ranks=size):.4g} "
-        f"for {size} learner(s) on {graph}: a step leaves {qualifier} "
-        f"{contraction:.4g} of the squared consensus distance, {rounds} a hundredth"
+        f"spectral gap {graph_spectral_gap(graph=graph, ranks=size):.4g} for {size} replica group(s) on {graph}: "
+        f"a step leaves {qualifier} {contraction:.4g} of the squared consensus distance; 1% remains after {rounds}"
     )
 
 
 def _check_graph_size(ranks: int) -> int:
     if ranks < 1:
-        raise StrategyError(f"a mixing graph of {ranks} workers cannot be; give 1 or more")
+        raise StrategyError(f"a mixing graph needs at least 1 worker, got {ranks}")
     if ranks > MAX_GRAPH_SIZE:
         raise StrategyError(
-            f"a mixing graph of {ranks:,} workers is too large to be looked at as a matrix; give {MAX_GRAPH_SIZE:,} or "
-            "fewer, or hierarchical=true, which joins the workers of a node"
+            f"a mixing graph of {ranks:,} workers is too large for a dense matrix; "
+            f"use {MAX_GRAPH_SIZE:,} or fewer, or hierarchical=true, which groups the workers of a node"
         )
     return ranks

@@ -41,7 +41,7 @@ class AlgorithmTimings:
     def at_nearest_size(self, kind: str, nbytes: int) -> Mapping[str, float]:
         """Return seconds by algorithm at the measured size nearest to `nbytes` on a log scale."""
         if kind not in self.seconds:
-            raise UnknownNameError("collective that was measured", kind, self.seconds)
+            raise UnknownNameError("measured collective", kind, self.seconds)
         measured = self.seconds[kind]
         return measured[min(measured, key=lambda size: abs(math.log(size / max(1, nbytes))))]
 

@@ -59,11 +59,11 @@ def get_collective(kind: str, name: str, nodes: Sequence[int] = ()) -> Collectiv
         'ring_all_reduce'
     """
     if kind not in ALGORITHMS:
-        raise UnknownNameError("collective of our own", kind, ALGORITHMS)
+        raise UnknownNameError("point-to-point collective", kind, ALGORITHMS)
     if name == NATIVE_ALGORITHM_NAME:
         return _BACKEND_COLLECTIVES[kind]
     if name not in ALGORITHMS[kind]:
-        raise UnknownNameError(f"algorithm of {kind} of our own", name, [NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind]])
+        raise UnknownNameError(f"point-to-point {kind} algorithm", name, [NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind]])
     function = ALGORITHMS[kind][name]
     return partial(function, nodes=tuple(nodes)) if name == "hierarchical" else function
 

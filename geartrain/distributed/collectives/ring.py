@@ -112,5 +112,5 @@ def _check_chunk_shape(tensor: Tensor, chunk: Tensor, name: str, rank: int, nume
     if tensor.shape != chunk.shape:
         raise ValueError(
             f"`{name}` of rank {rank} has shape {tuple(tensor.shape)}, but its chunk of {numel} elements is "
-            f"{tuple(chunk.shape)}; the first chunks have one element more where it does not divide"
+            f"{tuple(chunk.shape)}; if the size is not divisible, the first chunks have one extra element"
         )

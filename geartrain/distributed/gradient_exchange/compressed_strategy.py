@@ -74,20 +74,20 @@ EXCHANGES: dict[str, Exchange] = {exchange.name: exchange for exchange in (AllRe
 """The communication patterns for summing compressed gradients, by name."""
 
 _PAYLOAD_DESCRIPTIONS: dict[PayloadAggregation, str] = {
-    "sum": "numbers that add up",
-    "gather": "packed numbers that do not add up",
-    "pairs": "(value, place) pairs that do not add up element by element",
+    "sum": "values that can be summed",
+    "gather": "packed values that cannot be summed",
+    "pairs": "(value, index) pairs that cannot be summed elementwise",
 }
 _EXCHANGE_DESCRIPTIONS = {
-    "all_reduce": "adds up what workers send",
-    "gather_sum": "hands everybody's payload to everybody",
+    "all_reduce": "sums the payloads",
+    "gather_sum": "all-gathers the payloads",
     "gtopk_tree": "merges (value, place) pairs",
 }
 # Codecs whose compression error is smaller than their input, so the residual stays bounded.
 _ERROR_FEEDBACK_CODECS = ("fp16", "bf16", "top_k", "random_k", "scaled_sign")
 _ERROR_FEEDBACK_UNSUPPORTED_REASONS = {
     "none": "leaves nothing out",
-    "sign": "sends votes without a size, from which nothing can be subtracted",
+    "sign": "sends only signs, so the compression error is undefined",
 }
 
 
@@ -119,22 +119,24 @@ class CompressionConfig:
             raise IncompatibleComponents(
                 f"{exchange.name} {_EXCHANGE_DESCRIPTIONS[exchange.name]}, "
                 f"but {codec.name} sends {_PAYLOAD_DESCRIPTIONS[codec.aggregation]}.\n"
-                f"  given:  {strategy}\n"
-                f"  fits:   exchange={' or '.join(exchanges)};   or codec={', '.join(codecs)}"
+                f"  got: {strategy}\n"
+                f"  use: exchange={' or '.join(exchanges)}; or codec={', '.join(codecs)}"
             )
         if self.feedback == "error_feedback" and codec.name not in _ERROR_FEEDBACK_CODECS:
             reason = _ERROR_FEEDBACK_UNSUPPORTED_REASONS.get(
-                codec.name, "may be off by more than the gradient itself, so that errors would grow"
+                codec.name, "can have an error larger than the gradient, so the residual would grow"
             )
             raise IncompatibleComponents(
-                f"error feedback needs a codec that leaves a part of the gradient out, but {codec.name} {reason}.\n"
-                f"  given:  {strategy}\n"
-                f"  fits:   codec={', '.join(_ERROR_FEEDBACK_CODECS)};   or no error feedback"
+                f"error feedback needs a codec whose error is smaller than the gradient, but {codec.name} {reason}.\n"
+                f"  got: {strategy}\n"
+                f"  use: codec={', '.join(_ERROR_FEEDBACK_CODECS)}; or no error feedback"
             )
         if self.feedback == "momentum_correction" and codec.aggregation != "pairs":
             raise IncompatibleComponents(
-                f"momentum correction clears the momentum of what was sent, but {codec.name} does not say which "
-                f"elements these are.\n  given:  {strategy}\n  fits:   codec=top_k;   or no momentum correction"
+                "momentum correction clears the momentum of the elements that were sent, "
+                f"but {codec.name} does not select elements.\n"
+                f"  got: {strategy}\n"
+                "  use: codec=top_k; or no momentum correction"
             )
 
     def check_workers(self, num_workers: int) -> None:
@@ -142,8 +144,8 @@ class CompressionConfig:
         max_workers = self.codec.max_workers
         if max_workers is not None and num_workers > max_workers:
             raise StrategyError(
-                f"{self.codec.name} sums its payloads in a byte, "
-                f"which holds {max_workers} workers, not {num_workers}.\n"
+                f"{self.codec.name} sums its payloads in one byte, which supports at most {max_workers} workers; "
+                f"got {num_workers}.\n"
                 f"  use at most {max_workers} workers, or codec=terngrad with exchange=gather_sum"
             )
 
@@ -178,9 +180,9 @@ def _extract_optimizer_momentum(optimizer: Optimizer, cleanup: ExitStack) -> flo
     plain = all(not group.get("nesterov") and not group.get("dampening") for group in optimizer.param_groups)
     if not isinstance(optimizer, SGD) or len(momenta) != 1 or not plain or not 0 < min(momenta) < 1:
         raise IncompatibleComponents(
-            "momentum correction applies the optimizer's momentum before compression, and this optimizer "
-            f"({type(optimizer).__name__}) has none that can be moved there.\n"
-            "  fits:   torch.optim.SGD with one momentum in (0, 1), without nesterov and dampening;   or error_feedback"
+            "momentum correction applies the optimizer's momentum before compression, "
+            f"which is not possible with this optimizer ({type(optimizer).__name__}).\n"
+            "  use: torch.optim.SGD with one momentum in (0, 1), without nesterov and dampening; or error_feedback"
         )
     for group in optimizer.param_groups:
         cleanup.callback(group.update, momentum=group["momentum"])

@@ -108,9 +108,9 @@ class DeferredUpdateReducer(ABC):
     def _stale_parameter_message(self, parameter: nn.Parameter) -> str:
         name = next(name for name, own in self._model.named_parameters() if own is parameter)
         return (
-            f"{name} was used in forward while its update was pending: the module that owns it did not run, and in the "
-            "first step it was not used at all.\n"
-            "  let the module that owns a parameter run where the parameter is used, or use synchronous"
+            f"{name} was used in forward while its update was pending: "
+            "the module that owns it did not run, and in the first step it was not used at all.\n"
+            "  call the module that owns the parameter wherever the parameter is used, or use synchronous"
         )
 
     def flush(self) -> None:

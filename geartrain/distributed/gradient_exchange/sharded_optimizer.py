@@ -58,7 +58,7 @@ def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> Buck
     if len(kinds) != 1:
         description = ", ".join(sorted(f"{dtype} on {device}" for dtype, device in kinds)) or "no trainable parameter"
         raise StrategyError(
-            f"sharded updates need trainable parameters of one data type on one device; the model has {description}.\n"
+            f"sharded updates need trainable parameters of one dtype on one device; the model has {description}.\n"
             "  use synchronous, which keeps a bucket for each"
         )
     sizes = shard_sizes([parameter.numel() for parameter in parameters], num_shards, mode)

@@ -51,8 +51,8 @@ class PeriodicSchedule(SyncSchedule):
     def __post_init__(self) -> None:
         if self.period < 1 or self.start < 0 or not 0 <= self.delay <= self.period:
             raise StrategyError(
-                f"{self} cannot be: the period is 1 or more, the start 0 or more, and the delay from 0 to the period, "
-                "as one exchange is in flight at most"
+                f"{self} is invalid: expected period >= 1, start >= 0 and 0 <= delay <= period, "
+                "since at most one exchange is in flight"
             )
 
     def should_start(self, step: int, signal: float | None = None) -> bool:

@@ -87,17 +87,16 @@ class AsyncServerConfig:
         grads_per_update, bound = self.grads_per_update, self.max_staleness
         if grads_per_update > num_workers:
             raise StrategyError(
-                f"{strategy.name}: grads_per_update={grads_per_update} "
-                f"waits for more gradients than {num_workers} worker(s) "
-                f"have under "
-                f"way.\n  use grads_per_update={num_workers} or less, or grads_per_update=none for all"
+                f"{strategy.name}: grads_per_update={grads_per_update} waits for more gradients than {num_workers} "
+                "worker(s) can have in flight.\n"
+                f"  use grads_per_update={num_workers} or less, or grads_per_update=none for all"
             )
         if self.on_stale == "block" and bound is not None and grads_per_update * (bound + 1) < num_workers:
             min_staleness = -(-num_workers // grads_per_update) - 1
             raise StrategyError(
-                f"{strategy}: the first gradients of {num_workers} workers, "
-                f"{grads_per_update} in an update, are up to {min_staleness} "
-                f"updates old, so no waiting keeps a bound of {bound}.\n"
+                f"{strategy}: with {num_workers} workers and {grads_per_update} gradient(s) per update, "
+                f"the first gradients are up to {min_staleness} updates old, "
+                f"so blocking cannot enforce a staleness bound of {bound}.\n"
                 f"  use max_staleness={min_staleness}, or on_stale=drop"
             )
         return self

@@ -112,9 +112,9 @@ def _server_memory(config: AsyncServerConfig, workload: Workload, workers: int, 
 def _cost_notes(config: AsyncServerConfig, workers: int) -> tuple[str, ...]:
     notes = []
     if 1 < config.grads_per_update < workers:
-        notes.append("an estimate: who meets whom in an update depends on the workers' speeds")
+        notes.append("approximate: which gradients share an update depends on the workers' speeds")
     if config.max_staleness is not None and config.on_stale == "block":
-        notes.append("without what workers wait to keep the bound on staleness")
+        notes.append("excludes the time that workers block to enforce the staleness bound")
     return tuple(notes)
 
 

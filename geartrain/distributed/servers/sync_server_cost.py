@@ -48,11 +48,13 @@ def sync_server_step_cost(
     memory = [_server_memory(partition, server, workload, workers) for server in servers]
     end, server_time, comm_time = _push_update_pull_times(partition, workload, placement, compute, compute_model)
     exposed = end - compute.forward_backward - server_time
-    notes = [f"largest shard {max(sizes)} of {sum(sizes)} bytes; the servers' updates are wait"]
+    notes = [f"largest shard {max(sizes)} of {sum(sizes)} bytes; server updates count as wait time"]
     if partition.overlap:
-        notes.append("overlapped pushes: an estimate, in which a link carries one part after another")
+        notes.append("overlapped pushes: approximate, assuming that a link sends one chunk at a time")
     if partition.num_racks > 1:
-        notes.append("several racks: an estimate, in which sums and new values do not hold each other up")
+        notes.append(
+            "several racks: approximate, assuming that gradient sums and updated parameters do not delay each other"
+        )
     return Cost(
         compute=compute.forward_backward,
         exposed_communication=exposed,

@@ -60,9 +60,9 @@ def _interface_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tu
     for index, machine in enumerate(machines):
         if machine.requested_interface and machine.requested_interface not in machine.interfaces:
             available = ", ".join(f"{name} ({address})" for name, address in machine.interfaces.items())
-            reason = f"it has none of that name with an address, but {available}"
+            reason = f"no interface with that name has an address; available: {available}"
         elif index in misconfigured:
-            reason = f"no other machine reaches {machine.address} there, and {machine.default} leads to the others"
+            reason = f"no other machine can reach {machine.address} on it; they can on {machine.default}"
         else:
             continue
         yield (
@@ -88,10 +88,10 @@ def _port_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tuple[i
         names = "no other machine" if index in isolated else ", ".join(machines[source].name for source in sources)
         first, last = machine.ports
         yield (
-            f"{machine.name}: blocked port: "
-            f"{names} {'can' if index in isolated else 'cannot'} connect to {machine.address} "
-            f"({unreachable[sources[0], index]}).\n"
-            f"  gloo and NCCL listen on free ports, here {first} to {last}: let the firewall open them between machines"
+            f"{machine.name}: blocked port: {names} {'can' if index in isolated else 'cannot'} connect to "
+            f"{machine.address} ({unreachable[sources[0], index]}).\n"
+            f"  gloo and NCCL listen on free ports, here {first} to {last}: "
+            "allow them between the machines in the firewall"
         )
 
 
@@ -100,16 +100,15 @@ def _bandwidth_problems(machines: Sequence[MachineInfo], bandwidths: Mapping[tup
     measured = {pair: bandwidth for pair, bandwidth in bandwidths.items() if bandwidth > 0}
     median = statistics.median_high(measured.values()) if measured else 0.0
     slow = {pair: bandwidth for pair, bandwidth in measured.items() if bandwidth < _SLOW_LINK_FRACTION * median}
-    others = f"between other machines at {format_bandwidth(median)}"
+    others = f"compared with {format_bandwidth(median)} between other machines"
     for end, direction in enumerate(("what it sends", "what is sent to it")):
         for index, machine in enumerate(machines):
             pairs = [pair for pair in measured if pair[end] == index]
             if len(pairs) > 1 and all(pair in slow for pair in pairs):
                 fastest = max(slow.pop(pair) for pair in pairs)
                 yield (
-                    f"{machine.name}: slow link: "
-                    f"{direction} arrives at {format_bandwidth(fastest)} at most, {others}.\n"
-                    "  see which speed its NIC and its port of the switch have agreed on"
+                    f"{machine.name}: slow link: {direction} reaches at most {format_bandwidth(fastest)}, {others}.\n"
+                    "  check the link speed that its NIC and switch port negotiated"
                 )
     for (source, target), bandwidth in slow.items():
         yield f"{machines[source].name} to {machines[target].name}: slow link: {format_bandwidth(bandwidth)}, {others}"
@@ -131,9 +130,9 @@ def _clock_problems(machines: Sequence[MachineInfo]) -> Iterator[str]:
         if abs(machine.clock_offset) > _MAX_CLOCK_SKEW:
             direction = "ahead of" if machine.clock_offset > 0 else "behind"
             yield (
-                f"{machine.name}: its clock is {format_time(abs(machine.clock_offset))} "
-                f"{direction} that of {machines[0].name}.\n"
-                "  let NTP set both, or times in logs and of files do not fit together"
+                f"{machine.name}: its clock is {format_time(abs(machine.clock_offset))} {direction} that of "
+                f"{machines[0].name}.\n"
+                "  synchronize both with NTP, or the timestamps of logs and files will be inconsistent"
             )
 
 

@@ -173,9 +173,9 @@ def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -
     if (cluster.overrides.nodes or slowed) and compute is None:
         field_name = "overrides.nodes" if cluster.overrides.nodes else "events"
         raise ConfigurationError(
-            f"cluster {cluster.name!r} says how fast its devices compute ({field_name}), but computing is left to this "
-            "host, which cannot be slowed down so; "
-            f"give a compute model (--compute roofline), or leave the {field_name} out"
+            f"cluster {cluster.name!r} sets the compute speed of its devices ({field_name}), "
+            "but computation runs at the speed of this host; "
+            f"pass a compute model (--compute roofline), or remove {field_name}"
         )
 
 

@@ -48,5 +48,7 @@ def _time_round_trip(client: socket.socket, server: socket.socket) -> float:
         server.sendto(payload, sender)
         client.recv(16)
     except TimeoutError:
-        raise ConfigurationError("no message arrives in the emulated network; a firewall may forbid it") from None
+        raise ConfigurationError(
+            "no message arrived over the emulated network; a firewall may be blocking it"
+        ) from None
     return time.perf_counter() - start_time

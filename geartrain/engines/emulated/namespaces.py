@@ -41,9 +41,9 @@ def unshare_netns() -> Privilege:
         call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWNET)
     except OSError as error:
         raise ConfigurationError(
-            f"this system lets neither this user make a network namespace nor a user namespace for it: {error}\n"
-            "  run as root, or let users make namespaces: sysctl user.max_user_namespaces, and on some systems "
-            "kernel.unprivileged_userns_clone or kernel.apparmor_restrict_unprivileged_userns"
+            f"this user may create neither a network namespace nor a user namespace: {error}\n"
+            "  run as root, or allow unprivileged namespaces: sysctl user.max_user_namespaces, "
+            "and on some systems kernel.unprivileged_userns_clone or kernel.apparmor_restrict_unprivileged_userns"
         ) from error
     # Map the user and group to themselves. Root without capabilities cannot be mapped: ranks then see a different ID,
     # but their files still belong to the same user.

@@ -171,10 +171,10 @@ class EmulatedNetwork:
             for path in (*edge.uplink_paths, *edge.downlink_paths):
                 if edge.latency > 0 and math.isfinite(path.bandwidth) and path.bandwidth > MAX_RELAY_BANDWIDTH:
                     raise ConfigurationError(
-                        f"link {path.link} has a delay and carries {format_bandwidth(path.bandwidth)}; "
-                        "without netem in the kernel "
-                        f"a relay makes delays, and it carries {format_bandwidth(MAX_RELAY_BANDWIDTH)} at most.\n"
-                        "  load sch_netem, take a slower cluster, or one without delays"
+                        f"link {path.link} has a delay and a bandwidth of {format_bandwidth(path.bandwidth)}; "
+                        "without netem in the kernel, delays are added by a relay that supports at most "
+                        f"{format_bandwidth(MAX_RELAY_BANDWIDTH)}.\n"
+                        "  load sch_netem, or use a cluster that is slower or has no delays"
                     )
         return "relay"
 
@@ -335,10 +335,10 @@ def _check_measured_delay(source: str, target: str, requested: float, measured: 
         <= requested * _MAX_DELAY_RATIO + _DELAY_TOLERANCE_SECONDS
     ):
         raise ConfigurationError(
-            f"from {source} to {target} a message shall take {format_time(requested)}, but the quickest of "
-            f"{measured.num_samples} took {format_time(measured.minimum)}; "
+            f"the latency from {source} to {target} should be {format_time(requested)}, but the fastest of "
+            f"{measured.num_samples} messages took {format_time(measured.minimum)}; "
             "the delay cannot be emulated accurately on this host now.\n"
-            "  try again when the host is less busy, or take a cluster without delays"
+            "  try again when the host is less busy, or use a cluster without delays"
         )
 
 

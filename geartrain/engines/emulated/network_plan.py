@@ -175,8 +175,9 @@ def _check_topology(topology: SwitchedTopology) -> None:
         )
     if topology.intra_node_pair_bandwidth is not None:
         raise ConfigurationError(
-            "`intra_node_pair_bandwidth` cannot be emulated: the devices of a machine meet at a switch.\n"
-            "  leave it out, or give the bandwidth of a pair as that of `intra_node`; the simulated engine supports it"
+            "`intra_node_pair_bandwidth` cannot be emulated: "
+            "the devices of a machine are connected through a switch.\n"
+            "  remove it, or set the bandwidth of `intra_node` to that of a pair; the simulated engine supports it"
         )
 
 
@@ -289,11 +290,10 @@ class _LinkBuilder:
 def _rate_limited_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> RateLimitedPath:
     if not MIN_BANDWIDTH <= link.capacity <= MAX_BANDWIDTH:
         raise ConfigurationError(
-            f"link {link.name} carries {format_bandwidth(link.capacity)} of payload; "
-            "the emulated engine builds links of "
-            f"{format_bandwidth(MIN_BANDWIDTH)} to {format_bandwidth(MAX_BANDWIDTH)}, "
-            "which one machine carries and keeps apart.\n"
-            "  take a slower cluster, or scale bandwidths and compute together; the simulated engine has no such limit"
+            f"link {link.name} has a payload bandwidth of {format_bandwidth(link.capacity)}, "
+            f"but the emulated engine supports only {format_bandwidth(MIN_BANDWIDTH)} to "
+            f"{format_bandwidth(MAX_BANDWIDTH)}.\n"
+            "  use a slower cluster, or scale bandwidths and compute together; the simulated engine has no such limit"
         )
     return RateLimitedPath(
         link.name, link.capacity * (mtu + ETHERNET_HEADER_BYTES) / (mtu - TCP_IP_HEADER_BYTES), link.latency, nodes
@@ -305,7 +305,7 @@ def _mtu(link_spec: LinkSpec, field_name: str) -> int:
         return DEFAULT_MTU
     if not MIN_MTU <= link_spec.mtu <= MAX_MTU:
         raise ConfigurationError(
-            f"{field_name} has an mtu of {format_size(link_spec.mtu)}; the emulated engine sends real packets, of "
-            f"{MIN_MTU} to {MAX_MTU} B"
+            f"{field_name} has an mtu of {format_size(link_spec.mtu)}, "
+            f"but the emulated engine sends real packets and supports only {MIN_MTU} to {MAX_MTU} B"
         )
     return link_spec.mtu

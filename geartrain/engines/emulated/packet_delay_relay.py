@@ -47,7 +47,7 @@ def open_tap_device(name: str) -> int:
     except OSError as error:
         raise ConfigurationError(
             f"the cluster has delays, this kernel has no netem, and /dev/net/tun cannot be opened: {error}\n"
-            "  load sch_netem, allow this user to open /dev/net/tun, or take a cluster without delays"
+            "  load sch_netem, allow this user to open /dev/net/tun, or use a cluster without delays"
         ) from error
     try:
         flags = _IFF_TAP | _NO_PACKET_INFO | _VNET_HEADER

@@ -54,8 +54,8 @@ def check_start_method(placement: Placement, start: StartMethod) -> None:
     """Raise `ConfigurationError` if torchrun is requested with more than one rank per node."""
     if start == "torchrun" and len(set(placement.nodes)) < placement.num_ranks:
         raise ConfigurationError(
-            "with start='torchrun' every rank has a node of its own: the devices of a node have namespaces of their "
-            "own here, which one torchrun cannot live in at once; use start='fork', or nodes with one device"
+            "start='torchrun' needs one rank per node, because each emulated device has its own network namespace and "
+            "one torchrun cannot span several; use start='fork', or nodes with one device"
         )
 
 

@@ -101,7 +101,7 @@ class Supervisor:
                 ).run()
             case StopChildrenRequest():
                 return None
-        raise TypeError(f"the supervisor does not know {request!r}")
+        raise TypeError(f"unknown supervisor request {request!r}")
 
     def _get_network(self, plan: NetworkPlan) -> EmulatedNetwork:
         network = self._networks.pop(plan, None)

@@ -151,7 +151,9 @@ class SupervisorClient:
             reply = self._control.recv()
         except (EOFError, OSError) as error:
             self.close()
-            raise ConfigurationError("the process that holds the emulated network has ended; start again") from error
+            raise ConfigurationError(
+                "the supervisor process of the emulated network has exited; restart the run"
+            ) from error
         if isinstance(reply, ErrorReply):
             raise reply.error
         return reply

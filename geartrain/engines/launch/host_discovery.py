@@ -122,7 +122,7 @@ class LaunchTopology:
 
     def _describe_devices(self) -> str:
         if self.all_on_cuda:
-            return "each has a CUDA device of its own"
+            return "each has its own CUDA device"
         if not any(info.devices for info in self.host_infos):
             return "no CUDA device is visible, so all compute on the CPU"
         machine = self.machine_by_rank[self.cuda_index_by_rank.index(None)]
@@ -131,9 +131,8 @@ class LaunchTopology:
         ]
         visible = len({device for info in local_peers for device in info.devices})
         return (
-            f"the {len(local_peers)} of {local_peers[0].name} see {visible} "
-            "CUDA device(s) together, so all compute on the CPU; start "
-            "as many processes on each machine as it has devices"
+            f"the {len(local_peers)} processes on {local_peers[0].name} see only {visible} CUDA device(s), "
+            "so all compute on the CPU; start one process per device on each machine"
         )
 
 
@@ -211,8 +210,8 @@ def _wait_for_host_info(store: Any, env: LaunchEnv, rank: int) -> Any:
         store.wait([f"{_HOST_INFO_KEY}/{rank}"])
     except RuntimeError as error:
         raise ConfigurationError(
-            f"process {rank} of {env.size} did not come; its own output, or its launcher's, may say why.\n"
-            f"  it has to reach {env.address}, port {env.port}, from its machine"
+            f"process {rank} of {env.size} did not join; its output, or its launcher's, may say why.\n"
+            f"  its machine must be able to reach {env.address}, port {env.port}"
         ) from error
     return asdict(read_store_value(store, f"{_HOST_INFO_KEY}/{rank}", HostInfo))
 
@@ -225,10 +224,10 @@ def _connection_error_message(env: LaunchEnv, error: Exception) -> str:
             "  set MASTER_ADDR to a name or address of this machine, and MASTER_PORT to a free port, for all processes"
         )
     return (
-        f"process {env.rank} of {env.size}, on {socket.gethostname()}, cannot reach the first one at "
-        f"{where}: {_first_line(error)}\n"
-        "  see that the first process runs, that its name means the same address on all machines, and that no firewall "
-        "closes the port; MASTER_ADDR and MASTER_PORT choose another"
+        f"process {env.rank} of {env.size}, on {socket.gethostname()}, cannot reach the first one at {where}: "
+        f"{_first_line(error)}\n"
+        "  check that the first process is running, that its host name resolves to the same address on all machines, "
+        "and that no firewall blocks the port; or change MASTER_ADDR and MASTER_PORT"
     )
 
 

@@ -147,8 +147,7 @@ def _parse_launch_env(names: _LauncherEnvVarNames, environ: Mapping[str, str]) -
     if not 0 <= rank < size:
         raise ConfigurationError(
             f"{names.launcher} says that this is process {rank} of {size} ({names.rank}={rank}, "
-            f"{names.world_size}={size}); "
-            "ranks go from 0 to the size less 1"
+            f"{names.world_size}={size}); expected a rank from 0 to the world size - 1"
         )
     if names.launcher == "Kubernetes" and local_rank is None:
         local_rank, local_size = 0, 1  # a pod is a machine of its own, with one process in it
@@ -162,8 +161,8 @@ def _parse_launch_env(names: _LauncherEnvVarNames, environ: Mapping[str, str]) -
     if not address:
         if local_size != size:
             raise ConfigurationError(
-                f"{names.launcher} started {size} processes and does not say where the first one is: set MASTER_ADDR "
-                "for all of them to the name or address of its machine"
+                f"{names.launcher} started {size} processes, but MASTER_ADDR is not set: "
+                "set MASTER_ADDR for all of them to the host name or address of the first one"
                 + (", as in mpirun -x MASTER_ADDR=$(hostname)" if names.launcher.startswith("mpirun") else "")
             )
         address = "127.0.0.1"
@@ -183,7 +182,7 @@ def _int_from_env(environ: Mapping[str, str], name: str) -> int | None:
     if not text:
         return None
     if not (text.isascii() and text.isdigit()):
-        raise ConfigurationError(f"{name}={text!r} is no number; the launcher sets it, or leave it unset")
+        raise ConfigurationError(f"{name}={text!r} is not an integer; let the launcher set it, or leave it unset")
     return int(text)
 
 

@@ -181,7 +181,7 @@ class RankProcess:
             data = cloudpickle.dumps(report)
         except Exception as error:
             raise TypeError(
-                f"what `main(ctx)` returned on rank {self.rank}, a {type(result).__name__}, cannot be pickled; "
+                f"the {type(result).__name__} that `main(ctx)` returned on rank {self.rank} cannot be pickled; "
                 f"return plain values and tensors ({error})"
             ) from error
         self._write_exit_report(data)
@@ -302,7 +302,7 @@ def _safe_str(error: BaseException) -> str:
     try:
         return str(error)
     except Exception as problem:  # A user-defined __str__ may raise.
-        return f"(its text cannot be made: {type(problem).__name__})"
+        return f"(its message cannot be formatted: {type(problem).__name__})"
 
 
 def _exception_chain(error: BaseException | None) -> list[BaseException]:

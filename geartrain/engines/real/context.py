@@ -80,7 +80,7 @@ class RealQueue(Queue):
         self._ctx.recorder.wait_for_device()
         with self._ctx.changed:
             if not self._items and not self._ctx.wait_until(lambda: bool(self._items), deadline, "queue"):
-                raise TimeoutError(f"nothing came into the queue by t = {deadline:.3f} s")
+                raise TimeoutError(f"the queue was still empty at t = {deadline:.3f} s")
             return self._items.popleft()
 
     def ready(self) -> bool:
@@ -124,7 +124,9 @@ class RealBackgroundTask(BackgroundTask):
 
 
 def _raise_store_unavailable(name: str) -> Any:
-    raise ConfigurationError("a script's own loop has no store for control logs and datagrams; only a `Trainer` does")
+    raise ConfigurationError(
+        "control logs and datagrams need a `Trainer`; they are not available in a script's own loop"
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -256,7 +258,7 @@ class RealContext(Context):
             return
         mark = next((mark for mark in reversed(steps) if mark.step == step and mark.end < 0), None)
         if mark is None:
-            raise ValueError(f"step {step} ends without having begun; mark its begin first")
+            raise ValueError(f"step {step} was ended before it began; mark its beginning first")
         self.recorder.set_timestamp(mark, "end")
         mark.values.update(values, **(hooks.end_step() if hooks is not None else {}))
 

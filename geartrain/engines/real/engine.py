@@ -122,7 +122,8 @@ class RealEngine(Engine):
         """Return each rank's CUDA index, or None for the CPU, according to the requested device type."""
         if self.device == "cuda" and None in available[:workers]:
             raise ConfigurationError(
-                f'{workers} workers need a CUDA device each, and there are fewer; use fewer workers, or device="cpu"'
+                f"{workers} workers need one CUDA device each, but fewer are available; "
+                'use fewer workers, or device="cpu"'
             )
         return (None,) * len(available) if self.device == "cpu" else available
 
@@ -176,7 +177,7 @@ def launch_script(
     main = MainModule(str(script), tuple(args), module)
     main.check()
     if ranks < 1:
-        raise ConfigurationError(f"{ranks} ranks cannot run a script; give a number of ranks of at least 1")
+        raise ConfigurationError(f"the number of ranks must be at least 1, got {ranks}")
     check_int_range("max_restarts", max_restarts, minimum=0)
     leader = current_coordinator()
     kwargs = launch_kwargs(

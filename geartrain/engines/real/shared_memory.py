@@ -29,7 +29,9 @@ def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like
         local_ranks: Ranks on this node, including `rank`.
     """
     if like.device.type != "cpu":
-        raise StrategyError(f"processes share memory of the host, and this model is on {like.device}; train it on cpu")
+        raise StrategyError(
+            f"shared memory needs a model on the CPU, but this model is on {like.device}; train it on cpu"
+        )
     if rank == local_ranks[0]:
         path = _allocate_file(max(1, like.nbytes))
         store.set(f"file-{rank}", path)
@@ -37,8 +39,8 @@ def create_shared_tensor(store: Any, rank: int, local_ranks: Sequence[int], like
         path = store.get(f"file-{local_ranks[0]}").decode(errors="replace")
     if not _is_shared_file(Path(path)):
         raise RunError(
-            f"rank {rank} does not find the memory that rank {local_ranks[0]} has made for their machine.\n"
-            "  the cluster says that both are on one machine; say where they are"
+            f"rank {rank} cannot find the shared memory that rank {local_ranks[0]} created.\n"
+            "  the cluster places both on one machine; make it match the real placement"
         )
     memory = torch.from_file(path, shared=True, size=max(1, like.numel()), dtype=like.dtype)
     store.set(f"opened-{rank}", "")
@@ -71,8 +73,8 @@ def _allocate_file(nbytes: int) -> str:
     except OSError as error:
         Path(path).unlink()
         raise RunError(
-            f"no {nbytes} bytes are left in {Path(path).parent} for the memory that workers of a machine share "
-            f"({error.strerror}); a container may be allowed more, as with `docker run --shm-size`"
+            f"cannot allocate {nbytes} bytes of shared memory in {Path(path).parent} ({error.strerror}); "
+            "in a container, raise the limit, e.g. with `docker run --shm-size`"
         ) from error
     finally:
         os.close(descriptor)

@@ -138,7 +138,9 @@ def _default_device() -> torch.device:
 
 def _new_process_group(name: str, ranks: Sequence[int]) -> Any:
     if list(ranks) != sorted(ranks):
-        raise ConfigurationError(f"a group of a script's ranks is in ascending order; {tuple(ranks)} is not")
+        raise ConfigurationError(
+            f"the ranks of a script's process group must be in ascending order, got {tuple(ranks)}"
+        )
     group = dist.new_group(list(ranks))
     return None if group is dist.GroupMember.NON_GROUP_MEMBER else group
 

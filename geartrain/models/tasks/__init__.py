@@ -108,7 +108,7 @@ def _parse_task_options(name: str, text: str) -> dict[str, Any]:
         try:
             values[key] = parse(value)
         except (KeyError, ValueError):
-            raise TaskError(f"{name}: {key}={value!r} does not fit; give {expected}") from None
+            raise TaskError(f"{name}: {key}={value!r} is invalid; expected {expected}") from None
         if parse is parse_int:
             check_int_range(f"{name}: {key}", values[key], minimum=0)
     return values
@@ -130,7 +130,7 @@ def _load_user_task(path: Path, name: str) -> Task:
         task = _call_task_factory(task, subject)
     if not isinstance(task, Task):
         raise TaskError(
-            f"{subject} gives a {type(task).__name__}; name a geartrain.Task or a function that returns one"
+            f"{subject} returned a {type(task).__name__}; expected a geartrain.Task or a function that returns one"
         )
     if task.name == Task.name:
         task = copy.copy(task)

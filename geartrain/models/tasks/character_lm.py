@@ -68,7 +68,7 @@ def _load_corpus() -> tuple[Tensor, Tensor]:
         parts[_is_held_out(name)].append(text)
     train, test = (np.frombuffer(b"".join(parts[held_out]), np.uint8).astype(np.int64) for held_out in (False, True))
     if min(len(train), len(test)) < _NUM_TEST_SEQUENCES * (_MODEL_SIZE.seq_len + 1):
-        raise TaskError(f"too little of the standard library's source text lies in {str(root)!r}: {size} bytes")
+        raise TaskError(f"{str(root)!r} contains too little standard library source code: {size} bytes")
     return torch.from_numpy(train), torch.from_numpy(test)
 
 

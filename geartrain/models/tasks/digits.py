@@ -59,7 +59,7 @@ class Digits(Task):
 
     def __post_init__(self) -> None:
         if self.hidden_size < 1:
-            raise TaskError(f"digits: hidden_size={self.hidden_size} is not a valid width; give 1 or more")
+            raise TaskError(f"digits: hidden_size must be at least 1, got {self.hidden_size}")
         super().__init__(
             model=lambda: _build_network(self.hidden_size),
             train_data=lambda: TensorDataset(*load_digit_splits()[:2]),

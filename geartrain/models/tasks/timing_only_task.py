@@ -71,7 +71,9 @@ class _SharedTimingModelState:
         kind = workload.gradient_dtype or workload.dtype
         dtype = _DTYPES.get(kind)
         if dtype is None:
-            raise TaskError(f"workload {workload.name!r} has type {kind}; known are {', '.join(_DTYPES)}")
+            raise TaskError(
+                f"workload {workload.name!r} has the unsupported dtype {kind}; expected one of {', '.join(_DTYPES)}"
+            )
         self.dtype = dtype
         self._group_costs: dict[int, tuple[_LayerGroupCosts, ...]] = {}
         self._forwards: dict[int, OpCostSequence] = {}
@@ -88,8 +90,8 @@ class _SharedTimingModelState:
         for p, (name, _) in zip(self.workload.parameters, model.named_parameters(), strict=True):
             if p.name != name:
                 raise TaskError(
-                    f"workload {self.workload.name!r} lists {p.name!r} where a module has {name!r}: "
-                    "give a module's own parameters before those of its parts"
+                    f"workload {self.workload.name!r} lists {p.name!r} where the module has {name!r}: "
+                    "list a module's own parameters before those of its submodules"
                 )
         self._checked = True
 
@@ -248,7 +250,7 @@ class TimingOnlyModel(nn.Module):
             parameter = parameters[position]
             if (parameter.grad is not None) is not states[position][1]:
                 raise TaskError(
-                    "a gradient came or went by another hand during backward, which a recorded walk cannot know;\n"
+                    "other code set or cleared a gradient during backward, so the recorded step cannot be replayed;\n"
                     "  use TimingOnlyTask(workload, recorded=False)"
                 )
             if parameter.grad is None:

@@ -29,9 +29,9 @@ def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Blo
     if unknown := [name for name in names if name not in submodules]:
         blocks = ", ".join(block_names(model)) or "none"
         raise TaskError(
-            f"split_points of task {task.name!r} names {unknown[0]!r}, and its model has no such submodule.\n"
+            f"split_points of task {task.name!r} names {unknown[0]!r}, but its model has no such submodule.\n"
             f"  its blocks: {blocks}\n"
-            "  give their names in order, or None to have them found"
+            "  give their names in order, or None to detect them automatically"
         )
     return _describe_blocks(task, model, names, inputs)
 
@@ -48,9 +48,9 @@ def _describe_blocks(task: Task, model: nn.Module, names: Sequence[str], inputs:
     blocks, depends_on_parameters = [], False
     for name, output in zip(names, _trace_sequential_outputs(task.name, model, names, inputs), strict=True):
         if output.dim() < 1 or len(output) != len(inputs):
-            raise TaskError(f"{task.name}: {name!r} hands on {tuple(output.shape)}; samples must come first")
+            raise TaskError(f"{task.name}: {name!r} returns shape {tuple(output.shape)}; expected the batch in dim 0")
         if name != names[-1] and not output.is_floating_point():
-            raise TaskError(f"{task.name}: {name!r} returns {output.dtype}: no gradient goes back")
+            raise TaskError(f"{task.name}: {name!r} returns {output.dtype}, which cannot have a gradient")
         depends_on_parameters |= any(True for _ in model.get_submodule(name).parameters())
         block = Block(
             modules=(name,),
@@ -72,8 +72,9 @@ def _trace_sequential_outputs(task: str, model: nn.Module, names: Sequence[str],
         flow = BlockDataflow(model, lambda: model(inputs), len(inputs), names)
     if flow.order != list(names) or not flow.is_chain(inputs, version):
         raise TaskError(
-            f"the cuts of task {task!r} are no chain: each module must run once, in this order, on what the one before "
-            "returned, the first on the inputs, and the model must return what the last did.\n"
-            f"  cuts: {', '.join(names)}"
+            f"the split points of task {task!r} do not form a chain: each module must run once, in this order, "
+            "on the output of the previous one (the first on the inputs), "
+            "and the model must return the output of the last.\n"
+            f"  split points: {', '.join(names)}"
         )
     return [flow.outputs[name] for name in names]

@@ -154,7 +154,9 @@ class _TrainingStepTracer:
 
     def _enter_backward(self, loss: Tensor) -> None:
         if loss.numel() != 1 or loss.grad_fn is None:
-            raise TaskError(f"a loss is one number that depends on trainable parameters, not {tuple(loss.shape)}")
+            raise TaskError(
+                f"the loss must be a scalar that depends on trainable parameters, got shape {tuple(loss.shape)}"
+            )
         self.in_backward = True
         self.memory.begin_backward()
         for node, record in self._graph.owners.items():
@@ -264,7 +266,8 @@ def trace_step(
     small, large = traces
     if [record.name for record in small] != [record.name for record in large]:
         raise TaskError(
-            f"{name}: the model runs other layers on {_TRACE_BATCH_SIZES[0]} samples than on {_TRACE_BATCH_SIZES[1]}"
+            f"{name}: the model runs different layers for batch sizes {_TRACE_BATCH_SIZES[0]} and "
+            f"{_TRACE_BATCH_SIZES[1]}"
         )
     parameters, kernels = _trainable_parameter_specs(module), KernelBuilder(_TRACE_BATCH_SIZES)
     layers = [

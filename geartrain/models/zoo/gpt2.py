@@ -155,7 +155,7 @@ def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int
 
 GPT3_PRESETS = {
     "gpt3-1.3b": _gpt3_preset(
-        "XL, with 16 heads of 128 for the 24 there, which do not fill the width", 2048, 24, 16, 1_315_723_264
+        "XL, with 16 heads of size 128, since the paper's 24 do not match the hidden size", 2048, 24, 16, 1_315_723_264
     ),
     "gpt3-6.7b": _gpt3_preset("6.7B", 4096, 32, 32, 6_658_404_352),
     "gpt3-175b": _gpt3_preset("175B", 12_288, 96, 96, 174_604_259_328),

@@ -54,26 +54,21 @@ def _user_source_line(error: Exception) -> tuple[str, str]:
 def _explain_failure(error: Exception, text: str) -> str:
     message = str(error)
     if "overflow" in message:
-        return (
-            f"a tensor of this step would be larger than any memory; give smaller options ({message.splitlines()[0]})"
-        )
+        return f"a tensor of this step is too large to allocate; use smaller sizes ({message.splitlines()[0]})"
     subject = f'"{text}" ' if text else "it "
     if any(part in message for part in _VALUE_ACCESS_ERRORS):
         if text.startswith(_BRANCH_KEYWORDS):
             return (
-                f"{subject}decides by the values of a tensor, and a traced step has shapes only; "
-                "use torch.where, or give the branch as an option"
+                f"{subject}branches on the values of a tensor, but tracing uses meta tensors; "
+                "use torch.where, or select the branch with an option"
             )
         return (
-            f"{subject}takes a number out of a tensor, and a traced step has shapes only; "
-            "keep it a tensor, or give the number as an option"
+            f"{subject}reads a number from a tensor, but tracing uses meta tensors; "
+            "keep it a tensor, or pass the number as an option"
         )
     if any(part in message for part in _DYNAMIC_SHAPE_ERRORS):
         return (
-            f"{subject}has a result whose size depends on the values of a tensor, and a traced step has shapes only; "
-            "use a mask of fixed size (torch.where, multiplication), or give the size as an option"
+            f"{subject}has a result whose size depends on the values of a tensor, but tracing uses meta tensors; "
+            "use a mask of fixed size (torch.where, multiplication), or pass the size as an option"
         )
-    return (
-        f"{subject}fails on a step of shapes alone: {type(error).__name__}: "
-        f"{message.splitlines()[0] if message else ''}"
-    )
+    return f"{subject}fails on meta tensors: {type(error).__name__}: {message.splitlines()[0] if message else ''}"

@@ -82,7 +82,7 @@ def _matrix_link_targets(cluster: NodeNameResolver, ref: int | str, num_nodes: i
     if separator:
         ends = [cluster.find(source), cluster.find(target)]
         if any(len(end) != 1 for end in ends) or ends[0] == ends[1]:
-            raise UnknownNameError("way between two machines", str(ref), ())
+            raise UnknownNameError("link between two machines", str(ref), ())
         name = ">".join(cluster.node_name(end.start) for end in ends)
         yield FaultTarget(name, (ends[0].start, ends[1].start), re.compile(re.escape(name)))
         return

@@ -36,7 +36,7 @@ def _quantity_parser(quantity: QuantityName, zero_means: str = "") -> QuantityPa
         number: float = value if bare and not strict else kind.parse(value)
         if not (math.isfinite(number) and number >= 0):
             raise UnitError(
-                f'{value!r} is not a valid {kind.name}; give a finite one, zero or more, like "{kind.example}".'
+                f'{value!r} is not a valid {kind.name}; expected a finite, non-negative value like "{kind.example}".'
             )
         kind.check_range(number, value)
         if zero_means and number == 0:

@@ -29,8 +29,8 @@ MEMBERSHIP_FAULTS: frozenset[FaultKind] = frozenset({"dies", "leaves", "joins"})
 """Fault kinds that change which nodes take part in the run."""
 
 _FAULT_SYNTAX_HINT = (
-    'write what happens to a `node` as "dies", "leaves", "joins" or "slows to 0.3", and to a `link` as "down", '
-    '"loses 1 %" or "bandwidth 200 Mbit/s"; a duration may follow, like "slows to 0.3 for 10 s"'
+    'expected "dies", "leaves", "joins" or "slows to 0.3" for a `node`, and "down", '
+    '"loses 1 %" or "bandwidth 200 Mbit/s" for a `link`; a duration may follow, like "slows to 0.3 for 10 s"'
 )
 _NUMBER_PATTERN = r"(\d+(?:\.\d*)?(?:[eE][+-]?\d{1,3})?|\.\d+)"
 _ACTION_PATTERNS: dict[FaultKind, re.Pattern[str]] = {
@@ -89,17 +89,17 @@ def _validate_action(action: FaultAction, text: str) -> FaultAction:
     """Check that a fault's values are in range, and convert a packet-loss percentage to a fraction."""
     kind, value = action.kind, action.value
     if action.duration == 0:
-        raise ValueError(f"{text!r} has no duration; give one above zero, or leave it out")
+        raise ValueError(f"{text!r} has a duration of zero; give a positive one, or leave it out")
     if kind == "joins" and not math.isinf(action.duration):
-        raise ValueError(f'{text!r}: a machine that joins stays; let it leave by an event of its own, like "leaves"')
+        raise ValueError(f'{text!r}: "joins" takes no duration; add a separate "leaves" event')
     if kind == "down" and math.isinf(action.duration):
-        raise ValueError(f'{text!r}: a link that stays down stops the run; say for how long, like "down for 5 s"')
+        raise ValueError(f'{text!r}: a link that stays down would stop the run; add a duration, like "down for 5 s"')
     if kind == "slows" and not 0 < value < 1:
-        raise ValueError(f"{text!r}: give a factor on the speed between 0 and 1, like 0.3")
+        raise ValueError(f"{text!r}: expected a speed factor between 0 and 1, like 0.3")
     if kind == "loses" and not 0 < value < 100:
-        raise ValueError(f"{text!r}: give a share of the packets above 0 % and below 100 %")
+        raise ValueError(f"{text!r}: expected a packet loss above 0 % and below 100 %")
     if kind == "bandwidth" and value == 0:
-        raise ValueError(f'{text!r}: a link that carries nothing is "down for" a time')
+        raise ValueError(f'{text!r}: the bandwidth must be positive; for an outage, write "down for 5 s"')
     return FaultAction(kind, value / 100, action.duration) if kind == "loses" else action
 
 
@@ -141,16 +141,16 @@ class InjectedFault(FrozenSpec):
     def _check_consistency(self) -> Self:
         problems = []
         if (self.at is None) == (self.every is None):
-            problems.append('say when: give either `at`, like "90 s", or `every`, like "20 min" on average')
+            problems.append('expected either `at`, like "90 s", or `every` (the mean interval), like "20 min"')
         if self.every == 0:
             problems.append("`every` must be above zero")
         if (self.node is None) == (self.link is None):
-            problems.append('say what it happens to: give either `node`, like "node-3", or `link`')
+            problems.append('expected either `node`, like "node-3", or `link` as the target')
         elif (self.action.kind in NODE_FAULTS) != (self.node is not None):
             given, other = ("node", "link") if self.node is not None else ("link", "node")
-            problems.append(f"{str(self.action)!r} happens to a `{other}`, and a `{given}` is given")
+            problems.append(f"{str(self.action)!r} applies to a `{other}`, but a `{given}` is given")
         if self.action.kind == "joins" and self.every is not None:
-            problems.append("a machine joins once: give `at` in place of `every`")
+            problems.append("a machine can join only once: use `at` instead of `every`")
         if problems:
             raise ValueError("\n".join(problems))
         return self

@@ -39,7 +39,7 @@ def _validate_provenance(text: str) -> str:
     suggestion = closest_name(word, PROVENANCE_PREFIXES)
     hint = f"; did you mean {suggestion!r}?" if suggestion else ""
     raise ValueError(
-        f"{text!r} is not an origin: it must begin with {', '.join(PROVENANCE_PREFIXES[:-1])} or "
+        f"{text!r} is not a valid origin: it must begin with {', '.join(PROVENANCE_PREFIXES[:-1])} or "
         f"{PROVENANCE_PREFIXES[-1]}{hint}"
     )
 

@@ -61,7 +61,7 @@ def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]
                 f"{', '.join(known)}"
             )
         case "missing":
-            yield f"{location}: missing; this key must be given"
+            yield f"{location}: missing; this key is required"
         case "union_tag_not_found":
             yield f"{location}.kind: missing; give one of {', '.join(kinds)}"
         case "union_tag_invalid":
@@ -70,7 +70,7 @@ def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]
                 f"{location}.kind: {tag!r} is not a topology{_did_you_mean(tag, kinds)}; give one of {', '.join(kinds)}"
             )
         case "literal_error":
-            yield f"{location}: {details['input']!r} is not known here; give one of {context['expected']}"
+            yield f"{location}: {details['input']!r} is not a valid choice; expected one of {context['expected']}"
         case "string_pattern_mismatch":
             yield f"{location}: {details['input']!r} is not a valid name; use letters, digits and `_.-`"
         case _:

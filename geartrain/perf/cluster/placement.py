@@ -88,17 +88,16 @@ class Placement:
         missing: Collection[int] = (),
     ) -> None:
         if num_workers < 1:
-            raise PlacementError(f"{num_workers} workers cannot train; give at least 1")
+            raise PlacementError(f"the number of workers must be at least 1, got {num_workers}")
         if num_workers + len(services) > MAX_RANKS:
             raise PlacementError(
-                f"{num_workers + len(services):,} workers and services are more than any supported cluster has; "
-                f"give {MAX_RANKS:,} or fewer"
+                f"{num_workers + len(services):,} workers and services exceed the limit of {MAX_RANKS:,} ranks"
             )
         slots, in_racks = _assign_devices_by_rack(cluster, num_workers, services)
         used = max(node for node, _ in slots + in_racks) + 1
         self.original_ranks = tuple(rank for rank, (node, _) in enumerate(slots) if node not in missing)
         if not self.original_ranks:
-            raise PlacementError("all machines of workers are gone, so training cannot continue")
+            raise PlacementError("all worker machines have failed or left, so training cannot continue")
         slots = [slots[rank] for rank in self.original_ranks]
         self.cluster, self.num_workers, self.services = cluster, len(slots), tuple(services)
         self.num_ranks = self.num_workers + len(self.services)
@@ -263,8 +262,8 @@ class Placement:
                 raise PlacementError(f"service {service.name!r} is {service.where!r} and must not name a `rack`")
             if service.colocated_with is not None and not 0 <= service.colocated_with < self.num_workers:
                 raise PlacementError(
-                    f"service {service.name!r} is placed beside worker {service.colocated_with}, but the workers are "
-                    f"0 to {self.num_workers - 1}"
+                    f"service {service.name!r} is colocated with worker {service.colocated_with}, "
+                    f"but the workers are 0 to {self.num_workers - 1}"
                 )
             if service.where == "switch" and isinstance(self.cluster.topology, Matrix):
                 raise PlacementError(
@@ -274,10 +273,11 @@ class Placement:
         available = self.cluster.num_nodes
         if available is not None and self.num_nodes > available:
             raise PlacementError(
-                f"{self.num_nodes - used} service(s) need nodes of their own, but cluster {self.cluster.name!r} has "
+                f"{self.num_nodes - used} service(s) need dedicated nodes, but cluster {self.cluster.name!r} has "
                 f"{available} node(s) and {self.num_workers} worker(s) use {used} of them: "
                 f"{self.num_nodes} are needed.\n"
-                "  use fewer workers, place the services beside workers (colocated), or take a larger cluster"
+                "  use fewer workers, colocate the services with workers (placement=colocated), "
+                "or use a larger cluster"
             )
 
 
@@ -319,13 +319,13 @@ def _allocate_devices(cluster: Cluster, first: int, count: int) -> list[_DeviceS
                 return slots[:count]
     if first:
         raise PlacementError(
-            f"{count} worker(s) or service(s) of a rack need nodes from number {first} on, but cluster "
-            f"{cluster.name!r} has {cluster.num_nodes} node(s).\n"
-            "  use fewer workers or racks, or take a larger cluster"
+            f"{count} worker(s) or service(s) of a rack need nodes starting at index {first}, "
+            f"but cluster {cluster.name!r} has {cluster.num_nodes} node(s).\n"
+            "  use fewer workers or racks, or a larger cluster"
         )
     raise PlacementError(
         f"{count} workers need {count} devices, but cluster {cluster.name!r} has {len(slots)}.\n"
-        f"  use at most {len(slots)} workers, or take a larger cluster"
+        f"  use at most {len(slots)} workers, or a larger cluster"
     )
 
 

@@ -160,7 +160,7 @@ class LinkSpec(FrozenSpec):
     @model_validator(mode="after")
     def _check_mtu(self) -> Self:
         if self.mtu is None and self.model_fields_set & {"header", "framing"}:
-            raise ValueError("`header` and `framing` count only with an `mtu`; add the mtu or leave them out")
+            raise ValueError("`header` and `framing` have no effect without `mtu`; add `mtu` or remove them")
         if self.mtu is not None and self.header >= self.mtu:
             raise ValueError(f"a header of {self.header} B leaves no payload in an mtu of {self.mtu} B")
         return self
@@ -212,8 +212,8 @@ class SwitchedTopology(FrozenSpec):
     def _check_consistency(self) -> Self:
         if self.nics is not None and self.link_per == "device":
             raise ValueError(
-                '`nics` and `link_per = "device"` both say how many links a node has; give `nics` for a node whose '
-                "collectives use all of them, `link_per` for devices that each send over their own alone"
+                '`nics` and `link_per = "device"` both set the number of links per node; '
+                "use `nics` if collectives use all links of a node, or `link_per` if each device uses only its own"
             )
         if self.intra_node_pair_bandwidth is not None and self.intra_node is None:
             raise ValueError(
@@ -250,7 +250,9 @@ class TwoLevelTopology(SwitchedTopology):
     @model_validator(mode="after")
     def _check_core_switch_options(self) -> Self:
         if self.nodes_per_switch is None and (self.oversubscription != 1 or self.core_latency != 0):
-            raise ValueError("`oversubscription` and `core_latency` need `nodes_per_switch`: one leaf has no uplink")
+            raise ValueError(
+                "`oversubscription` and `core_latency` need `nodes_per_switch`: a single leaf switch has no uplink"
+            )
         return self
 
 
@@ -277,7 +279,7 @@ class Matrix(FrozenSpec):
                 continue
             cells = ((i, j) for i in range(size) for j in range(size) if (table[i][j] is None) != (i == j))
             for i, j in cells:
-                means = 'the way of a node to itself; write "-"' if i == j else ZERO_BANDWIDTH_REASON
+                means = 'on the diagonal (a node to itself); write "-"' if i == j else ZERO_BANDWIDTH_REASON
                 problems.append(f"{key}[{i}][{j}] is {means}")
         if problems:
             raise ValueError("\n".join(problems))
@@ -458,9 +460,9 @@ def _node_group_errors(cluster: Cluster) -> Iterator[str]:
     names = [group.name for group in cluster.nodes]
     for i, group in enumerate(cluster.nodes):
         if group.name in names[:i] or group.name == "all":
-            yield f'nodes[{i}].name: {group.name!r} is taken; give every group a name of its own (and not "all")'
+            yield f'nodes[{i}].name: {group.name!r} is taken; group names must be unique and not "all"'
         if re.sub(r"-\d+$", "", group.name) in set(names) - {group.name}:
-            yield f"nodes[{i}].name: {group.name!r} reads like a node of another group; choose another name"
+            yield f"nodes[{i}].name: {group.name!r} looks like the name of a node of another group; choose another name"
         if group.count == "any" and i < len(names) - 1:
             yield f'nodes[{i}].count: only the last group may have "any" number of nodes; put it last'
 
@@ -476,8 +478,8 @@ def _topology_errors(cluster: Cluster) -> Iterator[str]:
         num_nics = topology.nics if isinstance(topology, SwitchedTopology) else None
         if num_nics is not None and group.devices_per_node % num_nics:
             yield (
-                f"topology.nics: {num_nics} NICs cannot serve the {group.devices_per_node} device(s) of a node of "
-                f"nodes[{i}] alike; give a number that divides them"
+                f"topology.nics: {num_nics} NICs cannot be divided evenly among the {group.devices_per_node} "
+                f"device(s) per node of nodes[{i}]; give a divisor of the device count"
             )
     if isinstance(topology, Matrix) and cluster.num_nodes != len(topology.bandwidth):
         have = 'any number of nodes (count = "any")' if cluster.num_nodes is None else f"{cluster.num_nodes} nodes"

@@ -261,7 +261,7 @@ def _build_matrix_topology(cluster: Cluster, topology: Matrix, names: list[str])
     def find(node_a: int, device_a: int, node_b: int, device_b: int) -> tuple[str, ...]:
         if SWITCH_NODE_INDEX in (node_a, node_b):
             raise PlacementError(
-                f"cluster {cluster.name!r} is a matrix of links and has no switch; give the service a node of its own"
+                f"cluster {cluster.name!r} is a matrix of links and has no switch; give the service a dedicated node"
             )
         return (f"{names[node_a]}>{names[node_b]}",)
 

@@ -24,7 +24,7 @@ def shard_sizes(nbytes: int, num_ranks: int, element_size: int = 1) -> tuple[int
     """Return each rank's shard size in bytes. Leftover elements go to the first ranks."""
     num_elements, rest = divmod(nbytes, element_size)
     if rest:
-        raise ValueError(f"{nbytes} bytes are not an integer of elements of {element_size} bytes")
+        raise ValueError(f"{nbytes} bytes is not a multiple of the element size, {element_size} bytes")
     base, extra = divmod(num_elements, num_ranks)
     return tuple((base + (rank < extra)) * element_size for rank in range(num_ranks))
 

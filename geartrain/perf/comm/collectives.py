@@ -168,7 +168,9 @@ def _build_plan(
         arguments = (
             f"{num_ranks} ranks, root {root}, {nbytes} bytes, elements of {element_size}, segments of {segment_size}"
         )
-        raise ValueError(f"a {kind} cannot have {arguments}; sizes are positive and the root is one of the ranks")
+        raise ValueError(
+            f"invalid arguments for {kind}: {arguments}; sizes must be positive and the root must be one of the ranks"
+        )
     if num_ranks == 1:
         cost = AlgorithmCost(0, 0, 0, (0,))
     else:

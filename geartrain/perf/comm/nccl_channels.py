@@ -76,7 +76,7 @@ def build_channel_pattern(kind: str, algorithm: str, nodes: tuple[int, ...], roo
         120
     """
     if algorithm not in CHANNEL_ALGORITHMS.get(kind, {}):
-        raise UnknownNameError(f"algorithm of {kind} over channels", algorithm, CHANNEL_ALGORITHMS.get(kind, ()))
+        raise UnknownNameError(f"multi-channel {kind} algorithm", algorithm, CHANNEL_ALGORITHMS.get(kind, ()))
     ranks_by_node: dict[int, list[int]] = {}
     for rank, node in enumerate(nodes):
         ranks_by_node.setdefault(node, []).append(rank)

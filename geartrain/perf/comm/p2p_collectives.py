@@ -151,9 +151,9 @@ def p2p_phases(
 
 def _check_algorithm(kind: str, algorithm: str) -> None:
     if kind not in P2P_ALGORITHMS:
-        raise UnknownNameError("collective of our own", kind, P2P_ALGORITHMS)
+        raise UnknownNameError("point-to-point collective", kind, P2P_ALGORITHMS)
     if algorithm not in P2P_ALGORITHMS[kind]:
-        raise UnknownNameError(f"algorithm of {kind} of our own", algorithm, P2P_ALGORITHMS[kind])
+        raise UnknownNameError(f"point-to-point {kind} algorithm", algorithm, P2P_ALGORITHMS[kind])
 
 
 def _hierarchical_traffic(nbytes: int, element_size: int, ranks: Hierarchy) -> tuple[Traffic, ...]:

@@ -183,9 +183,7 @@ class Roofline(ComputeModel):
 
     def __post_init__(self) -> None:
         if not 0 < self.efficiency <= 1:
-            raise ConfigurationError(
-                f"efficiency is a share of the peak, above 0 and at most 1, not {self.efficiency!r}"
-            )
+            raise ConfigurationError(f"efficiency must be a fraction of the peak in (0, 1], got {self.efficiency!r}")
 
     def __str__(self) -> str:
         return "roofline" if self.efficiency == 1 else f"roofline:efficiency={self.efficiency!r}"
@@ -296,7 +294,7 @@ class ConstantCompute(ComputeModel):
 
     def __post_init__(self) -> None:
         if not (math.isfinite(self.per_kernel) and self.per_kernel >= 0):
-            raise ConfigurationError(f"a kernel takes a finite time, zero or more, not {self.per_kernel!r}")
+            raise ConfigurationError(f"the time per kernel must be finite and non-negative, got {self.per_kernel!r}")
 
     def __str__(self) -> str:
         return f"constant:{format_exact(self.per_kernel, 'time')}"
@@ -349,7 +347,9 @@ class MeasuredCompute(ComputeModel):
         lines = [f"times measured on {table.host}, {table.date}, {table.num_threads} thread(s): {table.description}"]
         if counts:
             shown = ", ".join(f"{name} ({count})" for name, count in counts.most_common(5))
-            lines.append(f"not in the table, so estimated: {counts.total()} operations (one per shapes), {shown}")
+            lines.append(
+                f"not in the table, so estimated: {counts.total()} operations (counted once per input shape), {shown}"
+            )
         return tuple(lines)
 
 

@@ -127,13 +127,13 @@ class DeviceProfile:
     @classmethod
     def load(cls, path: str | Path) -> DeviceProfile:
         """Load a profile written by `save`. Raises `ConfigurationError` if it is missing or invalid."""
-        data = read_json(path, "profile of a device", ConfigurationError, MAX_TIMING_FILE_BYTES)
+        data = read_json(path, "device profile", ConfigurationError, MAX_TIMING_FILE_BYTES)
         record_input_file(path)
         return cls._from_json_data(data, repr(str(path)))
 
     @classmethod
     def _from_json_data(cls, data: Any, location: str) -> DeviceProfile:
-        parsed = validate_data(_ProfileFile, data, location, "profile of a device", ConfigurationError)
+        parsed = validate_data(_ProfileFile, data, location, "device profile", ConfigurationError)
         return cls(
             **{name: getattr(parsed, name) for name in _JSON_NATIVE_FIELDS},
             device=parsed.device,
@@ -148,7 +148,7 @@ def _validate_time_curve(points: tuple[tuple[float, float], ...]) -> tuple[tuple
     try:
         return KernelTimeCurve(points).points
     except ConfigurationError:
-        raise ValueError("expected [bytes, seconds] points above zero, both rising") from None
+        raise ValueError("expected [bytes, seconds] points that are positive and increasing in both values") from None
 
 
 @with_config(ConfigDict(extra="forbid"))

@@ -64,7 +64,9 @@ def lookup_seconds(
 
 def _validate_lookup(lookup: EmbeddingLookup) -> None:
     if lookup.rows < 1 or lookup.width < 1 or lookup.skew < 0:
-        raise ConfigurationError(f"a table has at least one row and one element, and a skew of zero or more: {lookup}")
+        raise ConfigurationError(
+            f"an embedding table needs at least one row and one column, and a non-negative skew, got {lookup}"
+        )
 
 
 def _row_access_probability(p: float, lookups: float) -> float:

@@ -33,8 +33,8 @@ class KernelTimeCurve:
         positive = bool(self.points) and min(*sizes, *times) > 0 and math.isfinite(max(*sizes, *times))
         if not positive or sorted(set(sizes)) != sizes or sorted(times) != times:
             raise ConfigurationError(
-                f"a curve needs (bytes, seconds) above zero, both rising, not {self.points!r}; sort the points and "
-                "give one for each size"
+                "a curve needs (bytes, seconds) points that are positive and increasing in both values, "
+                f"got {self.points!r}; sort the points and give one for each size"
             )
 
     def seconds(self, nbytes: float) -> float:
@@ -72,7 +72,8 @@ class MatmulTimeFit:
     def __post_init__(self) -> None:
         if not (self.rate > 0 and len(self.halves) == 3 and min(*self.halves, self.overhead) >= 0):
             raise ConfigurationError(
-                f"a product's fit has a rate above zero, three extents and an overhead of zero or more, not {self!r}"
+                "a matmul fit needs a positive rate, three non-negative sizes and a non-negative overhead, "
+                f"got {self!r}"
             )
 
     def seconds(self, m: float, n: float, k: float, count: float = 1) -> float:

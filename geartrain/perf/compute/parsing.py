@@ -42,7 +42,9 @@ def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -
         return MeasuredCompute(TimingTable.load(rest), path=rest)
     if text == "measured":
         if measure is None:
-            raise ConfigurationError("'measured' needs a task to run; give 'table:FILE' with times measured before")
+            raise ConfigurationError(
+                "'measured' needs a task to run; use 'table:FILE' for times that were measured earlier"
+            )
         return MeasuredCompute(measure())
     known = [
         "fitted",
@@ -65,4 +67,4 @@ def _parse_efficiency(text: str) -> float:
 
 
 def _raise_invalid_option(text: str) -> NoReturn:
-    raise ConfigurationError(f"'roofline' knows 'efficiency=NUMBER', like efficiency=0.5, not {text!r}")
+    raise ConfigurationError(f"'roofline' accepts only 'efficiency=NUMBER', like efficiency=0.5; got {text!r}")

@@ -263,7 +263,9 @@ def _check_layout_applies_to_model(model: PartitionedModel) -> None:
             "give another tp, or sequence_parallel=false"
         )
     if any(plan.activation_offload for plan in plans) and not any(split.offloads_input for split in splits):
-        raise StrategyError(f"{name} has no checkpointed layers whose inputs could move; leave out activation_offload")
+        raise StrategyError(
+            f"{name} has no checkpointed layers whose inputs could be offloaded; leave out activation_offload"
+        )
     if any(plan.context for plan in plans) and not any(split.cp > 1 for split in splits):
         raise StrategyError(
             f"context parallelism needs fused attention, which {name} lacks; give attention=fused or cp=1"

@@ -29,7 +29,7 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
         (2, 2, 1)
     """
     if count > len(work):
-        raise StrategyError(f"a model of {len(work)} part(s) cannot be cut into {count} pieces")
+        raise StrategyError(f"cannot split a model of {len(work)} block(s) into {count} chunks")
     prefix = np.array([0.0, *accumulate(work)])
     spans = np.where(np.tri(len(prefix), dtype=bool), np.inf, prefix - prefix[:, None])  # [start, stop]
     largest = spans[0]

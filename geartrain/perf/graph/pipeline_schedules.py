@@ -83,11 +83,11 @@ class ScheduleTable:
                 ScheduleOp(kind, p, m) for kind in _OP_KINDS for p in chunks for m in range(self.num_microbatches)
             }
             if wrong := sorted(expected.symmetric_difference(row)):
-                raise StrategyError(f"stage {stage} must compute each of its blocks once; look at {_format_ops(wrong)}")
-            if len(row) != len(expected):
                 raise StrategyError(
-                    f"stage {stage} computes a block twice: {len(row)} blocks, {len(expected)} expected"
+                    f"stage {stage} must run each of its forward and backward passes once; check {_format_ops(wrong)}"
                 )
+            if len(row) != len(expected):
+                raise StrategyError(f"stage {stage} runs a pass twice: got {len(row)} passes, expected {len(expected)}")
         self._check_no_deadlock()
 
     def _check_no_deadlock(self) -> None:
@@ -110,7 +110,7 @@ class ScheduleTable:
             for stage, (row, cursor) in enumerate(zip(self.ops_by_stage, cursors, strict=True))
             if cursor < len(row)
         ]:
-            raise StrategyError("this order of blocks cannot be run, every stage waits: " + "; ".join(stuck))
+            raise StrategyError("this pipeline schedule deadlocks: " + "; ".join(stuck))
 
 
 _OP_KINDS: tuple[Literal["F", "B"], ...] = ("F", "B")
@@ -128,7 +128,7 @@ def parse_schedule(text: str, num_microbatches: int) -> ScheduleTable:
     rows = []
     for stage, word in enumerate(words):
         if not re.fullmatch(r"(?:[FB][0-9]*)+", word):
-            raise StrategyError(f"{word!r} is not an order of blocks; write F and B with counts, like F2BFB")
+            raise StrategyError(f"{word!r} is not a valid schedule order; expected F and B with counts, like F2BFB")
         kinds = "".join(kind * int(count or 1) for kind, count in re.findall(r"([FB])([0-9]*)", word))
         counts = {"F": itertools.count(), "B": itertools.count()}
         rows.append(tuple(ScheduleOp("F" if kind == "F" else "B", stage, next(counts[kind])) for kind in kinds))
@@ -190,8 +190,9 @@ def interleaved(num_stages: int, chunks: int, num_microbatches: int) -> Schedule
     """
     if num_microbatches % num_stages:
         raise StrategyError(
-            f"an interleaved schedule takes micro-batches by as many as there are stages: {num_microbatches} is no "
-            f"multiple of {num_stages}.\n  give num_microbatches={num_stages * -(-num_microbatches // num_stages)}"
+            f"an interleaved schedule needs a multiple of {num_stages} micro-batches (the number of stages), "
+            f"got {num_microbatches}.\n"
+            f"  give num_microbatches={num_stages * -(-num_microbatches // num_stages)}"
         )
     rows = []
     for stage in range(num_stages):

@@ -183,7 +183,7 @@ def read_checksummed_json(
             f"{str(path)!r} is not a {description} of this version of geartrain: it has no checksum"
         )
     if checksum not in (None, _checksum(content)):
-        raise ConfigurationError(f"the {description} {str(path)!r} is damaged: it is not as it was written")
+        raise ConfigurationError(f"the {description} {str(path)!r} is damaged: its checksum does not match")
     return valid
 
 

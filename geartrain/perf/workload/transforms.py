@@ -41,9 +41,11 @@ def with_dtype(workload: Workload, dtype: str) -> Workload:
         ConfigurationError: If the workload is not in fp32.
     """
     if dtype not in DTYPES:
-        raise UnknownNameError("data type of a workload", dtype, DTYPES)
+        raise UnknownNameError("workload dtype", dtype, DTYPES)
     if workload.dtype != "fp32":
-        raise ConfigurationError(f"{workload.name} is in {workload.dtype} already; only one in fp32 can become {dtype}")
+        raise ConfigurationError(
+            f"{workload.name} is already in {workload.dtype}; only an fp32 workload can be converted to {dtype}"
+        )
     if dtype == "fp32":
         return workload
     workload = replace(workload, recipe=replace(workload.recipe, precision=dtype))
@@ -266,7 +268,8 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
         segments = _select_recompute_segments(segments, mode, workload.name)
     if not any(_enclosing_block_name(workload.layers[segment[0]].name) for segment in segments):
         raise ConfigurationError(
-            f"{workload.name} has no blocks to checkpoint: no module with a number in its name holds several layers"
+            f"{workload.name} has no blocks to checkpoint: "
+            "expected numbered submodules, like layers.0, that contain several layers"
         )
     layers = list(workload.layers)
     done, freed = 0, 0.0  # bytes per sample that the segments so far no longer hold

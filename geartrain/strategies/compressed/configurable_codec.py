@@ -97,13 +97,12 @@ class Compressed(CompressedStrategy):
             value = getattr(self, key)
             if value is not None and self.codec not in supported_codecs:
                 raise IncompatibleComponents(
-                    f"{key}={value} means nothing to codec={self.codec}.\n"
-                    f"  fits:   codec={' or '.join(supported_codecs)}"
+                    f"{key}={value} does not apply to codec={self.codec}.\n  use: codec={' or '.join(supported_codecs)}"
                 )
         if self.error_feedback and self.momentum_correction:
             raise IncompatibleComponents(
-                "momentum correction is error feedback already.\n"
-                "  fits:   momentum_correction=true with error_feedback=false, or the other way round"
+                "momentum correction already includes error feedback.\n"
+                "  use: momentum_correction=true or error_feedback=true, but not both"
             )
 
     @property

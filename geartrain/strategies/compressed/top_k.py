@@ -40,7 +40,7 @@ class TopK(CompressedStrategy):
 
     Costs, per worker and step: (W - 1) k (element_size + 4) bytes in W - 1 messages per bucket. With fp32 and density
     0.01, a payload is 2 % of the gradient size. A ring all-reduce sends 2 (W - 1)/W times the gradient size, so top-k
-    causes W % of its traffic. One copy of the gradients is stored, two with momentum correction. Selection reads each
+    sends W % as much. One copy of the gradients is stored, two with momentum correction. Selection reads each
     bucket several times.
 
         T = (W - 1) alpha + (W - 1) P/B,   P = k (element_size + 4)        by the cluster's all-gather
@@ -49,7 +49,7 @@ class TopK(CompressedStrategy):
 
     Use it with few workers on a slow network: its traffic grows with W, which `gtop_k` avoids. With small layers or a
     fast network, selecting the values takes longer than it saves. If the optimizer has momentum, values that are sent
-    late lack it; momentum correction solves that.
+    late get no momentum; momentum correction fixes that.
 
     Example:
         >>> str(TopK(density=0.001))

@@ -56,7 +56,7 @@ class ABSSGD(Strategy):
         microbatch_size: samples per micro-batch.
         min_microbatches: smallest number of micro-batches per worker and round.
         max_microbatches: largest number of micro-batches per worker and round; a worker that reaches it waits. none:
-            as many as hold twice the worker's share of the global batch, or of `target_batch` if that is larger.
+            enough for twice the worker's share of the global batch, or of `target_batch` if that is larger.
         target_batch: minimum number of samples per round, over all workers; none: no minimum. The workers exchange
             their counts until it is reached.
         lr_scale: multiplier of the task's learning rate, above 0. Gradients that are one step stale need about half the

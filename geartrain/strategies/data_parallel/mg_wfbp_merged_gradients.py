@@ -57,7 +57,7 @@ class MGWFBP(Strategy):
     run instead of taken from a table.
 
     Costs, per worker and step, for M bytes of gradients on W workers by a ring: 2 M (W - 1)/W bytes in 2 (W - 1)
-    messages per group. Once: two all-reduces of 8 bytes per tensor, and twelve to measure what a message costs.
+    messages per group. Once: two all-reduces of 8 bytes per tensor, and twelve to measure message times.
 
         T = max(t_f + t_b, end of the last group) + t_u
 

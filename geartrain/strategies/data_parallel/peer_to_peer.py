@@ -92,7 +92,7 @@ class PeerToPeer(Strategy):
     needs_dense_gradients = True
     requirements = Requirements()
     attach_unsupported_reason = (
-        "each worker updates a part of the model with an optimizer of its own; yours would step with all of it"
+        "each worker updates one shard of the model with its own optimizer, but yours would update all of it"
     )
     on_resize = "equal"
     search_space = {
@@ -214,8 +214,8 @@ class PeerToPeer(Strategy):
             return sum([cost_terms.transfer_time(placement, flows(1))] * (workers - 1))
         if workers > MAX_PAIRWISE_WORKERS:
             raise StrategyError(
-                f"{self}: {workers:,} workers send {workers * (workers - 1):,} messages, too many to be priced one by "
-                f"one; give {MAX_PAIRWISE_WORKERS:,} workers or fewer"
+                f"{self}: {workers:,} workers send {workers * (workers - 1):,} messages, "
+                f"too many to estimate individually; give {MAX_PAIRWISE_WORKERS:,} workers or fewer"
             )
         rounds = map(flows, range(1, workers))
         if sequential:

@@ -220,7 +220,7 @@ class DPSGD(Strategy):
     def _cost_notes(self) -> Sequence[str]:
         notes = []
         if self.graph == "random_ring":
-            notes.append("the time is that of the drawn order of step 0 where learners' links differ")
+            notes.append("if links differ, the time is for the random ring of step 0")
         if self.consensus_every:
             notes.append(f"the mean over {self.consensus_every} steps, of which one measures the consensus distance")
         return notes

@@ -65,7 +65,7 @@ class CoCoDSGD(ModelAveraging):
 
     Use it if an all-reduce takes no longer than a period: then it is completely hidden, and no progress is lost. A
     model can differ from the mean by up to 2 periods of steps, twice as many as with local SGD, so do not use it if
-    data differs much between workers. "proportional" splits the data itself and cannot be attached to your own loop.
+    data differs greatly between workers. "proportional" splits the data itself and cannot be attached to your own loop.
     Batch-norm statistics and the optimizer's state stay local to each worker. All workers must take the same number of
     steps.
 
@@ -101,8 +101,8 @@ class CoCoDSGD(ModelAveraging):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.sampling != "equal":
             raise StrategyError(
-                f"{self} decides how many samples a worker takes, and a loop takes its own.\n"
-                "  use sampling=equal, and tell the share of each worker with attach(..., batch_weight=...)"
+                f"{self} sets each worker's batch size, but a training loop loads its own data.\n"
+                "  use sampling=equal, and pass each worker's fraction of the batch with attach(..., batch_weight=...)"
             )
         return NoOpHooks() if ctx.num_workers == 1 else _CoCoDHooks(self, None, ctx, loop)
 

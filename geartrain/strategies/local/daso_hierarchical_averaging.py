@@ -71,7 +71,7 @@ class DASO(Strategy):
         local_skip: steps between two gradient all-reduces within a machine while no model average is in flight; 1:
             every step. Above 1, a machine's workers drift apart until the next broadcast overwrites all but one.
         warmup: number of initial steps that each end with a blocking model average; 4 epochs in the authors' code.
-        cooldown: step from which they do so again; 0: never. The last 4 epochs in the authors' code.
+        cooldown: step at which blocking averages start again; 0: never. The last 4 epochs in the authors' code.
         steps_per_epoch: number of steps after which period, delay and local_skip adapt to the loss; 0: they are fixed.
         max_period: the period that follows a period of 1; 8 in the authors' code.
         bucket_size: size at which a bucket of gradients is closed; none: one bucket for the whole model.

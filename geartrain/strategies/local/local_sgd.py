@@ -43,7 +43,7 @@ class LocalSGD(ModelAveraging):
         round = period * t_c + A,    t_c: compute time of a step, A: all-reduce time
 
     Use it if the network is slow compared with a step: it communicates `period` times less often. With a long period,
-    do not use it if data differs much between workers, because models drift apart. Batch-norm statistics and the
+    do not use it if data differs greatly between workers, because models drift apart. Batch-norm statistics and the
     optimizer's state stay local to each worker; after the last step, models are averaged once more. All workers must
     take the same number of steps: if a gradient scaler skips a step on one worker only, the run ends with an error.
 

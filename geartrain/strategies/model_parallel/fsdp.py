@@ -97,13 +97,13 @@ class FSDP(ParallelPreset):
         super().__post_init__()
         if self.dp_shard == 1:
             raise StrategyError(
-                f"{self.name}: dp_shard=1 shares nothing, and every worker has the whole model; use synchronous"
+                f"{self.name}: dp_shard=1 shards nothing, so every worker has the whole model; use synchronous"
             )
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         if 1 < num_workers == self.tp:
             raise StrategyError(
-                f"{self.name}: tp={self.tp} takes all {num_workers} workers, so nothing is left to shard; "
+                f"{self.name}: tp={self.tp} uses all {num_workers} workers, so nothing is left to shard; "
                 "use tensor_parallel, or more workers"
             )
         return {}

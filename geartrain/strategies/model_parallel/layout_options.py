@@ -100,7 +100,7 @@ def parse_overrides(text: str, default: BlockPlan) -> tuple[tuple[str, BlockPlan
 def _parse_block_override_value(key: str, text: str) -> Any:
     defaults = {field.name: field.default for field in fields(BlockPlan)}
     if key not in defaults:
-        raise UnknownNameError("field of an override", key, defaults)
+        raise UnknownNameError("override field", key, defaults)
     if isinstance(defaults[key], tuple):
         return parse_axes(text)
     if type(defaults[key]) is int:

@@ -45,7 +45,7 @@ class Megatron(ParallelPreset):
     Costs, per worker and block: 10 collectives on the hidden states for each micro-batch, and finally 6 bytes per
     parameter between DP replicas. Memory: 6 + 12 / dp bytes per parameter.
 
-    Use it for large transformers on nodes with fast links inside, or to see what a Megatron-LM run would take.
+    Use it for large transformers on nodes with fast links inside, or to predict a Megatron-LM run.
 
     Example:
         >>> str(Megatron(tp=8))
@@ -89,8 +89,8 @@ class Megatron(ParallelPreset):
         per_pass = self.data_shard(0, workers)[1] * self.microbatch_size
         if batch % per_pass and not self.num_microbatches:
             raise StrategyError(
-                f"megatron: a global batch of {batch} makes no whole micro-batches of {self.microbatch_size} sample(s) "
-                f"on each data-parallel rank; give a multiple of {per_pass}"
+                f"megatron: a global batch of {batch} does not divide into micro-batches of {self.microbatch_size} "
+                f"sample(s) on each data-parallel rank; give a multiple of {per_pass}"
             )
         resolved = replace(self, num_microbatches=self.num_microbatches or batch // per_pass)
         points = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model).split_points

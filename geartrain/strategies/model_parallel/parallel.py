@@ -73,7 +73,7 @@ class Parallel(Strategy):
     Differs from the paper: it takes unchanged models, and compares each split with the unsplit model before training.
 
     Args:
-        dp_replicate: number of replicas; 0: as many as the other degrees leave room for.
+        dp_replicate: number of replicas; 0: the workers divided by the other degrees.
         dp_shard: number of data-parallel ranks that share one copy of the training state; 0: all remaining ranks.
         tp: tensor-parallel degree.
         pp: number of pipeline stages.

@@ -35,11 +35,11 @@ class PaRO(LayoutSearch):
     next forward pass. HO-Ring overlaps four chunks of the backend's collectives instead of single ring steps.
 
     Args:
-        memory_limit: bytes of tensors per device; none: what the cluster's devices have room for.
+        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
         num_microbatches: micro-batches per step; none: search.
         param_dtype: dtype in which parameters are gathered and used; none: their own.
         reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: whose kernels the search assumes.
+        framework: the training framework whose kernels the search assumes.
         sharding: one letter each for parameters, gradients and optimizer state; none: the fastest that fits.
         group_size: workers per group; none: those of one node.
         collectives: global collectives are "flat", run within and across groups in turn ("two_level"), or do both at

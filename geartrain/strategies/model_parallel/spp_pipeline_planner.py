@@ -136,13 +136,12 @@ class SPP(UnevenPipelineStrategy):
         if (self.virtual_stages > 1) != (self.schedule == "interleaved"):
             raise StrategyError(
                 f"spp: virtual_stages={self.virtual_stages} with schedule={self.schedule}: "
-                f"an interleaved schedule has 2 or more "
-                "pieces per stage, the others have one"
+                "an interleaved schedule has 2 or more chunks per stage, the others have one"
             )
         if self.schedule == "interleaved" and self.pp == 1:
             raise StrategyError("spp: one stage has nothing to interleave; give pp=2 or more, or another schedule")
         if self.order is not None and self.schedule != "list":
-            raise StrategyError(f"spp: schedule={self.schedule} is an order of its own; leave out order={self.order}")
+            raise StrategyError(f"spp: schedule={self.schedule} defines its own order; leave out order={self.order}")
         if self.order is not None:
             self._check_schedule_order(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
         if self.plan is not None:
@@ -154,21 +153,22 @@ class SPP(UnevenPipelineStrategy):
         stages, chunks = len(plan.stages), len(plan.stages[0].blocks_per_chunk)
         if self.pp not in (None, stages) or chunks != self.virtual_stages:
             raise StrategyError(
-                f"spp: plan={plan} has {stages} stage(s) of {chunks} piece(s), unlike pp or virtual_stages"
+                f"spp: plan={plan} has {stages} stage(s) of {chunks} chunk(s), "
+                "which does not match pp or virtual_stages"
             )
         if not self.replicate and any(len(stage.ranks) > 1 for stage in plan.stages):
-            raise StrategyError(f"spp: plan={plan} has replicas, and replicate=false excludes them")
+            raise StrategyError(f"spp: plan={plan} has replicated stages, but replicate=false")
 
     def _check_schedule_order(self, ordered: int) -> None:
         planned = self.pp if self.plan is None else len(parse_plan(self.plan).stages)
         if planned not in (None, ordered):
             raise StrategyError(
-                f"spp: order={self.order} is of {ordered} stage(s), and there are {planned}; give as many orders"
+                f"spp: order={self.order} covers {ordered} stage(s), but there are {planned}; give one order per stage"
             )
 
     def roles(self, num_workers: int) -> Roles:
         if self.pp is not None and self.pp > num_workers:
-            raise StrategyError(f"{self.pp} stages need as many workers, not {num_workers}; give fewer stages")
+            raise StrategyError(f"{self.pp} stages need at least one worker each, got {num_workers}; use fewer stages")
         if self.schedule == "interleaved" and num_workers == 1:
             raise StrategyError("an interleaved pipeline needs 2 workers or more; with one use another schedule")
         return Roles()
@@ -197,8 +197,8 @@ class SPP(UnevenPipelineStrategy):
         self._check_splittable(workload, 2)
         if batch < self.num_microbatches:
             raise StrategyError(
-                f"a batch of {batch} cannot be cut into {self.num_microbatches} micro-batches; give fewer, "
-                f"or more samples"
+                f"a batch of {batch} cannot be split into {self.num_microbatches} micro-batches; "
+                "use fewer micro-batches or a larger batch"
             )
         return WorkloadStageCosts(as_block_chain(workload), place, batch, self.num_microbatches, model)
 
@@ -206,9 +206,9 @@ class SPP(UnevenPipelineStrategy):
         max_replicas, min_samples = max(len(stage.ranks) for stage in plan.stages), batch // self.num_microbatches
         if max_replicas > min_samples:
             raise StrategyError(
-                f"spp: plan={plan} divides a micro-batch among {max_replicas} workers, and the smallest of "
-                f"{self.num_microbatches} in a batch of {batch} has {min_samples} sample(s); "
-                f"give fewer num_microbatches or workers"
+                f"spp: plan={plan} splits a micro-batch among {max_replicas} workers, but the smallest of the "
+                f"{self.num_microbatches} micro-batches in a batch of {batch} has {min_samples} sample(s); "
+                "use fewer micro-batches or workers"
             )
 
     def _search_stage_plan(self, costs: WorkloadStageCosts) -> StagePlan:
@@ -234,7 +234,7 @@ class SPP(UnevenPipelineStrategy):
             except StrategyError as reason:  # another number of stages may still work
                 reasons.append(str(reason))
         if not plans:
-            raise StrategyError(f"spp finds no plan. {reasons[-1] if reasons else 'The model has too few parts.'}")
+            raise StrategyError(f"spp finds no plan. {reasons[-1] if reasons else 'The model has too few blocks.'}")
         pipelines = [candidate for candidate in plans if len(candidate[1].stages) > 1]
         if pipelines and self.virtual_stages == 1:
             plans.append(self._refine_split_points(costs, *min(pipelines, key=lambda candidate: candidate[0])))
@@ -342,8 +342,9 @@ def _plans_with_moved_boundary(plan: StagePlan, boundary: int) -> Iterator[Stage
 def _check_plan_fits(plan: StagePlan, num_blocks: int, num_workers: int) -> None:
     if plan.num_blocks != num_blocks or max(max(stage.ranks) for stage in plan.stages) >= num_workers:
         raise StrategyError(
-            f"spp: plan={plan} is for {plan.num_blocks} part(s) of a model; this one has {num_blocks}, and "
-            f"{num_workers} worker(s).\n  leave the plan out to have one made"
+            f"spp: plan={plan} is for a model of {plan.num_blocks} block(s), but this one has {num_blocks}, "
+            f"with {num_workers} worker(s).\n"
+            "  leave out plan to have one computed"
         )
 
 

@@ -123,7 +123,10 @@ class Stanza(UnevenPipelineStrategy):
         note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"
         if batch >= placement.num_workers and cost.step_time:
             speedup = Synchronous().cost(workload, placement, batch, compute_model).step_time / cost.step_time
-            note += f"; this {'pays' if speedup > 1 else 'does not pay'}: {speedup:.2f} times the speed of default ddp"
+            note += (
+                f"; this {'pays off' if speedup > 1 else 'does not pay off'}: "
+                f"{speedup:.2f} times the speed of default ddp"
+            )
         return replace(cost, notes=(note,))
 
     def _step_cost(self, costs: WorkloadStageCosts) -> Cost:

@@ -29,7 +29,7 @@ _UPDATE_COST_BY_OPTIMIZER = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17),
 
 @dataclass(frozen=True, kw_only=True)
 class APAM(AsyncServerStrategy):
-    """A master applies the workers' gradients one by one, by AMSGrad.
+    """A master applies the workers' gradients one at a time with AMSGrad.
 
         worker:   g <- gradient at its copy of x;  send g;  x <- the master's current x
         master:   on a gradient g, as update k:
@@ -100,8 +100,9 @@ class APAM(AsyncServerStrategy):
     def server_config(self, num_workers: int) -> AsyncServerConfig:
         if self.max_delay and num_workers != 1:
             raise StrategyError(
-                f"apam: max_delay={self.max_delay} draws the delays of one worker, and {num_workers} have delays of "
-                "their own.\n  use one worker, or max_delay=0"
+                f"apam: max_delay={self.max_delay} injects random delays and needs exactly one worker, "
+                f"got {num_workers}.\n"
+                "  use one worker, or max_delay=0"
             )
         return AsyncServerConfig(grads_per_update=1, blocking=True)
 

@@ -82,7 +82,7 @@ class AsyncSGD(AsyncServerStrategy):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.on_stale == "block" and self.max_staleness is None:
-            raise StrategyError("async_sgd: on_stale=block keeps a bound, and there is none; give max_staleness")
+            raise StrategyError("async_sgd: on_stale=block needs a staleness bound; give max_staleness")
 
     def server_config(self, num_workers: int) -> AsyncServerConfig:
         serving = AsyncServerConfig(

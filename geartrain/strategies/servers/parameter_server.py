@@ -71,14 +71,14 @@ class ParameterServer(SyncServerStrategy):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.chunk_size is not None and self.partition == "tensors":
-            raise StrategyError("parameter_server: chunk_size cuts through tensors, which needs partition=even")
+            raise StrategyError("parameter_server: chunk_size splits tensors, which needs partition=even")
 
     def roles(self, num_workers: int) -> Roles:
         if self.placement == "dedicated":
             return Roles((ServicePlacement("server"),) * self.servers)
         if self.servers > num_workers:
             raise StrategyError(
-                f"{self.servers} colocated servers need as many workers to live beside; there are {num_workers}.\n"
+                f"{self.servers} colocated servers need one worker each, but there are only {num_workers}.\n"
                 f"  use servers={num_workers}, or placement=dedicated"
             )
         return Roles(

@@ -45,7 +45,7 @@ class PBox(SyncServerStrategy):
 
         T >= max(M / B, N M / (nics B), 2 (R - 1)/R M / B_rack),   bandwidth B within racks and B_rack between them
 
-    Use it where a machine with several fast network cards can serve a rack, and racks share a slow network. Do not use
+    Use it where a machine with several fast NICs can serve a rack, and racks share a slow network. Do not use
     it with one ordinary machine as the server of many workers. It needs an element-wise optimizer (SGD, Adam, ...).
 
     Example:
@@ -74,7 +74,7 @@ class PBox(SyncServerStrategy):
         min_workers = self.racks * (self.nics if self.placement == "colocated" else 1)
         if num_workers < min_workers:
             raise StrategyError(
-                f"{self} needs {min_workers} workers, so that each rack has its own; there are {num_workers}.\n"
+                f"{self} needs at least {min_workers} workers, so that every rack has some; got {num_workers}.\n"
                 "  use fewer racks or nics"
             )
         servers = [(rack, nic) for rack in range(self.racks) for nic in range(self.nics)]

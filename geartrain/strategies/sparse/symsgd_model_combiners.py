@@ -38,7 +38,7 @@ class SymSGD(SparseLinearStrategy):
         combiner: "projected": an unbiased random estimate of J. "full": J itself, for few features. "identity": add
             the updates without a correction.
         projection_dim: columns of the random projection. The variance of the estimate is inversely proportional to it.
-        period: the most samples that a worker trains on before the results are combined. Default: estimated from the
+        period: maximum number of samples per worker before the results are combined. Default: estimated from the
             data and the learning rate, so that the errors of the combiner do not grow.
 
     Costs `projection_dim` times the arithmetic of SGD on top of it, on all workers but the first. The changed weights

@@ -82,19 +82,19 @@ class CheckpointMetadata:
         ]
         if mismatches:
             raise ConfigurationError(
-                f"the checkpoint {str(self.path)!r} is of another run: {'; '.join(mismatches)}.\n"
-                "  continue with the options that it was made with, or start a new one in another folder"
+                f"the checkpoint {str(self.path)!r} is from another run: {'; '.join(mismatches)}.\n"
+                "  resume with the options that it was saved with, or start a new run in another folder"
             )
         same_strategy = self.run.get("strategy") == run["strategy"]
         if same_strategy and num_workers != self.num_workers and strategy.on_resize == "refused":
             raise ConfigurationError(
-                f"the checkpoint {str(self.path)!r} was saved by {self.num_workers} worker(s), and {strategy.name} "
-                f"cannot resume from it with {num_workers}: its state belongs to each worker.\n"
-                f"  continue with {self.num_workers}"
+                f"the checkpoint {str(self.path)!r} was saved by {self.num_workers} worker(s), "
+                f"and {strategy.name} cannot resume from it with {num_workers}: its state is per worker.\n"
+                f"  resume with {self.num_workers} worker(s)"
             )
         if num_services != self.num_services:
             raise ConfigurationError(
-                f"the checkpoint {str(self.path)!r} has {self.num_services} service(s), and {num_services} would run"
+                f"the checkpoint {str(self.path)!r} has {self.num_services} service(s), but this run has {num_services}"
             )
 
     def verify_checksums(self, position: int | None = None) -> None:
@@ -107,8 +107,8 @@ class CheckpointMetadata:
         for name, checksum in self.state.items():
             if name.startswith(prefix) and file_checksum(self.path / name) != checksum:
                 raise ConfigurationError(
-                    f"the checkpoint {str(self.path)!r} is damaged: {name} is not as it was written\n"
-                    "  resume from the one before it"
+                    f"the checkpoint {str(self.path)!r} is damaged: the checksum of {name} does not match\n"
+                    "  resume from the previous checkpoint"
                 )
 
 
@@ -116,17 +116,17 @@ def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
     """Read a checkpoint's metadata. Raises `ConfigurationError` if it is missing or corrupt."""
     info, description = (
         read_checksummed_json(checkpoint / METADATA_FILE, "checkpoint"),
-        "checkpoint that can be resumed",
+        "resumable checkpoint",
     )
     if info.pop("format", None) != FORMAT_VERSION:
-        raise ConfigurationError(f"{str(checkpoint)!r} is not a {description}: it is of another version of geartrain")
+        raise ConfigurationError(
+            f"{str(checkpoint)!r} is not a {description}: it was written by another version of geartrain"
+        )
     metadata = validate_data(
         CheckpointMetadata, {**info, "path": checkpoint}, repr(str(checkpoint)), description, ConfigurationError
     )
     if len(metadata.ranks) != metadata.num_workers + metadata.num_services or metadata.num_workers < 1:
-        raise ConfigurationError(
-            f"{str(checkpoint)!r} is not a {description}: it contradicts itself on the number of ranks"
-        )
+        raise ConfigurationError(f"{str(checkpoint)!r} is not a {description}: its rank counts are inconsistent")
     return metadata
 
 
@@ -210,7 +210,7 @@ def merge_earlier_logs(record: RunRecord, metadata: CheckpointMetadata | None) -
     try:
         return merge_log_segments(segments, metadata.moment, record), () if problem is None else (problem,)
     except (AttributeError, TypeError, ValueError, LookupError) as error:
-        return record, (f"the log in {str(metadata.path.parent / LOG_DIR)!r} is damaged and was left out: {error}",)
+        return record, (f"the log in {str(metadata.path.parent / LOG_DIR)!r} is damaged and was skipped: {error}",)
 
 
 def read_saved_logs(metadata: CheckpointMetadata) -> Iterator[list[RankLog] | None]:
@@ -224,7 +224,7 @@ def read_saved_logs(metadata: CheckpointMetadata) -> Iterator[list[RankLog] | No
 
 def _read_log_segment(metadata: CheckpointMetadata, path: Path) -> LogSegment:
     if file_checksum(path) != metadata.log.get(path.name):
-        raise ValueError("it is not as it was written")
+        raise ValueError("its checksum does not match")
     return load_log_segment(path.read_bytes())
 
 
@@ -245,7 +245,7 @@ def _read_valid_log_segments(
                 rank_segments.append(_read_log_segment(metadata, path))
             except (OSError, ValueError):
                 return segments[::-1], (
-                    f"the log {str(path)!r} is damaged or gone: the first {step} steps are missing from times and bytes"
+                    f"the log {str(path)!r} is damaged or missing: times and byte counts omit the first {step} steps"
                 )
         segments.append(rank_segments)
     return segments[::-1], None

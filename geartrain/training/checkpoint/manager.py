@@ -82,7 +82,7 @@ class CheckpointConfig:
 
     def __post_init__(self) -> None:
         if self.every < 0:
-            raise ConfigurationError(f"a checkpoint every {self.every} steps cannot be; give 1 or more")
+            raise ConfigurationError(f"the checkpoint interval must be at least 1 step, got {self.every}")
         # Rank processes may have a different working directory.
         object.__setattr__(self, "folder", self.folder.absolute())
         object.__setattr__(self, "resume", self.resume.absolute() if self.resume else None)

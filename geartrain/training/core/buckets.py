@@ -237,7 +237,7 @@ class GradientBuckets:
         if gradient is None:
             view.fill_(-0.0)
         elif gradient.layout is not torch.strided:
-            raise RunError("a sparse gradient does not fit into a bucket; make the embedding with sparse=False")
+            raise RunError("sparse gradients cannot be bucketed; create the embedding with sparse=False")
         elif gradient.is_meta or gradient.requires_grad:
             copy_or_simulate_copy(view, gradient)
         else:

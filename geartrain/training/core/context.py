@@ -227,8 +227,9 @@ class Context(ABC):
         if math.prod(sizes) != self.num_workers or min(sizes, default=0) < 1:
             shape_text = " x ".join(f"{name} {size}" for name, size in dimensions)
             raise ConfigurationError(
-                f"a mesh of {shape_text or 'no dimensions'} has {math.prod(sizes) if sizes else 0} place(s) for "
-                f"{self.num_workers} worker(s); give sizes whose product is their number"
+                f"a mesh of {shape_text or 'no dimensions'} has {math.prod(sizes) if sizes else 0} rank(s), "
+                f"but there are {self.num_workers} worker(s); "
+                "the product of the sizes must equal the number of workers"
             )
         grid = torch.arange(self.num_workers, dtype=torch.int).view(sizes)
         groups = [self._group_along_dim(grid, dimension) for dimension in range(len(sizes))]

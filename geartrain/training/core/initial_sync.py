@@ -34,11 +34,11 @@ def check_same_configuration(strategy: str, loop: TrainingLoop, ctx: Context) ->
         "accumulate, skip_unused or whether there is a batch_weight": [
             f"{loop.num_microbatches} {loop.skip_unused} {isinstance(loop.batch_weight, BatchWeights)}"
         ],
-        "names, shapes, types or frozen parts of the model": [
+        "parameter names, shapes, dtypes or requires_grad": [
             *(f"{name} {tuple(p.shape)} {p.dtype} {p.requires_grad}" for name, p in loop.model.named_parameters()),
             *(f"{name} {tuple(b.shape)} {b.dtype}" for name, b in loop.model.named_buffers()),
         ],
-        "optimizer, its options or how far it has trained": _describe_optimizer(loop),
+        "optimizer, its options or its step count": _describe_optimizer(loop),
     }
     digests = [hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest() for lines in descriptions.values()]
     hashes = [int.from_bytes(digest, "little", signed=True) for digest in digests]
@@ -105,7 +105,7 @@ def check_same_weights(model: nn.Module, ctx: Context) -> None:
 
 def check_same_digest(digest: str, ctx: Context) -> None:
     """Raise `StrategyError` unless all workers pass the same hash of their initial weights. Call on all workers."""
-    coordination_log = ctx.control_plane.open_coordination_log("weights at the start")
+    coordination_log = ctx.control_plane.open_coordination_log("initial weights")
     coordination_log.post([ctx.rank, digest])
     digests_by_worker: dict[int, list[str]] = {worker: [] for worker in range(ctx.num_workers)}
     entries = coordination_log.read()
@@ -124,9 +124,8 @@ def check_same_digest(digest: str, ctx: Context) -> None:
     ]
     if mismatched_workers:
         raise StrategyError(
-            f"worker(s) {', '.join(map(str, mismatched_workers))} start "
-            "from different weights than worker 0, so averaging "
-            "them makes no sense.\n"
+            f"worker(s) {', '.join(map(str, mismatched_workers))} start from different weights than worker 0, "
+            "so their models cannot be averaged.\n"
             "  make the task's model depend on the seed only: draw its weights from the global random generators"
         )
 

@@ -244,7 +244,7 @@ class Strategy(ABC):
         All workers call this at the same point, with bitwise equal models. It is called for a user's loop only if
         `requirements.attachable` is set.
         """
-        raise StrategyError(f"{self.name} has neither an `attach` nor a `bind`, so it says nothing of how to train")
+        raise StrategyError(f"{self.name} defines neither `attach` nor `bind`; implement one of them")
 
     @property
     def has_layout_independent_state(self) -> bool:
@@ -302,7 +302,7 @@ class Strategy(ABC):
             states: The saved worker state dicts in rank order, each read from disk on access.
         """
         if self.on_resize == "refused":
-            raise StrategyError(f"{self.name} cannot continue with {num_workers} workers from a state of {len(states)}")
+            raise StrategyError(f"{self.name} cannot resume with {num_workers} workers from the state of {len(states)}")
         return states[0 if self.on_resize == "equal" else rank % len(states)]
 
 
@@ -331,7 +331,7 @@ def check_supports_meta(strategy: Strategy) -> None:
         )
     if strategy.requirements.data_dependent:
         raise StrategyError(
-            f"what {strategy.name} sends depends on the values of gradients, and here are only their shapes.\n"
+            f"the messages of {strategy.name} depend on gradient values, which a timing-only run lacks.\n"
             "  train with it: geartrain compare --task NAME"
         )
 
@@ -341,7 +341,7 @@ def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
     _, num_shards = strategy.data_shard(0, num_workers)
     if num_shards <= batch:
         return
-    replicas_note = "" if num_shards == num_workers else f", who hold {num_shards} copies of the model"
+    replicas_note = "" if num_shards == num_workers else f" in {num_shards} data-parallel replicas"
     raise TaskError(
         f"a global batch of {batch} cannot be split among {num_workers} workers{replicas_note}: "
         "each needs at least one "

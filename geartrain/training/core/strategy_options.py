@@ -77,7 +77,7 @@ class OptionType:
 
     def __str__(self) -> str:
         if self.is_size:
-            text = "a size in bytes, as text with its unit (like 25MiB)"
+            text = "a size with a unit (like 25MiB)"
         elif self.choices:
             text = " or ".join(str(choice) for choice in self.choices)
         else:
@@ -96,7 +96,7 @@ class OptionType:
         Options of other types than those listed for `type` are left to their owner to check.
         """
         if value is None:
-            return "" if self.optional else f"does not fit; give {self}"
+            return "" if self.optional else f"is invalid; expected {self}"
         if not self.choices and self.type not in (int, float, bool, str):
             return ""
         try:
@@ -114,11 +114,11 @@ class OptionType:
 
     def _format_validation_error(self, error_type: str, value: Any) -> str:
         if "_than" not in error_type:
-            return f"does not fit; give {self}"
+            return f"is invalid; expected {self}"
         if abs(value) > self.max_magnitude:
             return "is too large; give a smaller number"
         if math.isnan(value):
-            return "is not a finite number; give one"
+            return "is not a finite number"
         return f"is too {'small' if error_type.startswith('greater') else 'large'}; give {self.range}"
 
 
@@ -168,4 +168,4 @@ def validate_options(strategy: Any) -> None:
 
 def invalid_option_error(name: str, key: str, value: Any, option_type: OptionType) -> StrategyError:
     """Return the error for an invalid `value` of option `key` of strategy `name`."""
-    return StrategyError(f"{name}: {key}={value!r} does not fit; give {option_type}")
+    return StrategyError(f"{name}: {key}={value!r} is invalid; expected {option_type}")

@@ -182,9 +182,9 @@ class Batches(Protocol):
     def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
         """Split future global batches into shards of the given sizes instead of evenly."""
         raise TaskError(
-            "the batches of this task can only be split into equal shares.\n"
-            "  leave out --batch-split (and `batch_split` of the cluster file), or give them a method "
-            "set_local_batch_sizes(sizes)"
+            "the batches of this task can only be split into equal local batches.\n"
+            "  leave out --batch-split (and `batch_split` of the cluster file), "
+            "or give them a method set_local_batch_sizes(sizes)"
         )
 
     def state_dict(self) -> dict[str, Any]: ...

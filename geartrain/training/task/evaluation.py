@@ -30,7 +30,7 @@ def evaluate_metrics(task: Task, model: nn.Module) -> dict[str, float]:
     except (AttributeError, TypeError, ValueError) as error:
         raise RunError(
             f"the metric of task {task.name!r} returned {str(metrics)[:60]!r}\n"
-            '  return numbers by name, the main one first, like {"accuracy": 0.97}, or {} where there is none'
+            '  return a dict of numbers with the main metric first, like {"accuracy": 0.97}, or {} if there is none'
         ) from error
 
 

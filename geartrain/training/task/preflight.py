@@ -92,7 +92,7 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
     with _report_errors_for_task_argument("lr_scheduler"):
         scheduler = task.build_scheduler(optimizer)
     if scheduler is not None and scheduler.optimizer is not optimizer:
-        raise TaskError("lr_scheduler schedules another optimizer than the one it was given; use its argument")
+        raise TaskError("lr_scheduler does not schedule the optimizer it was given; use its argument")
 
 
 def _check_forward(task: Task, model: nn.Module, example: Batch) -> bool:

@@ -79,7 +79,7 @@ class ShardedBatches(Batches):
             data, num_samples = self._load_next_shard(), len(self._shard)
             self._next_batch += 1
         elif num_samples < 1:
-            raise TaskError(f"a worker takes at least one sample, not {num_samples}")
+            raise TaskError(f"a local batch needs at least one sample, got {num_samples}")
         else:
             positions = range(self._next_sample, self._next_sample + num_samples)
             with self._reader.isolated_rng(self._rank, f"sample {positions.start}"):
@@ -117,7 +117,7 @@ class ShardedBatches(Batches):
         if mismatches := [
             f"{key} {state.get(key)!r}, here {expected[key]!r}" for key in expected if state.get(key) != expected[key]
         ]:
-            raise TaskError(f"the saved position in the data is of another run: {'; '.join(mismatches)}")
+            raise TaskError(f"the saved data position is from another run: {'; '.join(mismatches)}")
         self._next_batch, self._prefetched = state["next_batch"], None
         self._next_sample = state["next_sample"] * state.get("num_workers", 1) // self._num_workers
 

@@ -87,8 +87,9 @@ def attach(
 
     if batch_weight is not None and not callable(batch_weight):
         raise StrategyError(
-            f"batch_weight is a function that gives this worker's share of a batch, and not {batch_weight!r}.\n"
-            "  leave it out where all batches have the same size, or write batch_weight=lambda: mine / all_of_them"
+            "batch_weight must be a function that returns this worker's fraction of the global batch, "
+            f"got {batch_weight!r}.\n"
+            "  omit it if all local batches have the same size, or pass batch_weight=lambda: local_size / global_size"
         )
 
     @contextmanager
@@ -116,8 +117,8 @@ def attach(
             optimizer_wrapper = dispatcher.register_hooks(step_hooks)
             if optimizer_wrapper is not None and user_optimizer is not loop.optimizer:
                 raise StrategyError(
-                    f"{strategy.name} decides itself when to step, and so does {type(user_optimizer).__name__}.\n"
-                    "  give attach the original optimizer without its wrapper, or use a strategy like synchronous"
+                    f"{strategy.name} and {type(user_optimizer).__name__} both control when the optimizer steps.\n"
+                    "  pass the unwrapped optimizer to attach, or use a strategy like synchronous"
                 )
             yield optimizer_wrapper or user_optimizer
             step_hooks.finish()
@@ -140,7 +141,7 @@ class _AttachContextManager(AbstractContextManager[Optimizer]):
 
     def __enter__(self) -> Optimizer:
         if self._entered:
-            raise StrategyError("this attach(...) block has been used already; call attach(...) again")
+            raise StrategyError("this attach(...) block was already used; call attach(...) again")
         self._entered = True
         return self._block.__enter__()
 
@@ -165,7 +166,7 @@ def _make_closed_hooks_raise(step_hooks: StepHooks) -> None:
     """
 
     def raise_closed(*args: object) -> NoReturn:
-        raise StrategyError("the attach block has ended; ask inside the block")
+        raise StrategyError("the attach block has ended; call this inside the block")
 
     for name in ("observe", "apply_pending_updates", "state_dict", "load_state_dict"):
         setattr(step_hooks, name, raise_closed)
@@ -181,5 +182,5 @@ def attached(optimizer: Optimizer) -> StepHooks:
     """
     loop = ATTACHED_LOOPS.find_loop(innermost_optimizer(optimizer))
     if loop is None:
-        raise StrategyError("this optimizer is not attached; ask inside the `with attach(...)` block")
+        raise StrategyError("this optimizer is not attached; call this inside the `with attach(...)` block")
     return loop.step_hooks

@@ -17,15 +17,15 @@ def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on
     """Raise `StrategyError` if the strategy, model and optimizer are incompatible. Does not communicate."""
     model, optimizer = loop.model, loop.optimizer
     if ctx.role != "worker":
-        raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers train a loop of their own")
+        raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
     if not strategy.requirements.attachable:
         raise StrategyError(_not_attachable_message(strategy, ctx.num_workers))
     if loop.num_microbatches < 1:
-        raise StrategyError(f"num_microbatches={loop.num_microbatches}: a step takes at least 1 backward")
+        raise StrategyError(f"num_microbatches must be at least 1, got {loop.num_microbatches}")
     if (num_microbatches := getattr(strategy, "num_microbatches", 1)) not in (1, loop.num_microbatches):
         raise StrategyError(
-            f"{strategy} takes {num_microbatches} passes a step, and the loop {loop.num_microbatches}; "
-            "leave `num_microbatches` to attach(num_microbatches=...)"
+            f"{strategy} has {num_microbatches} micro-batches per step, but the loop has {loop.num_microbatches}; "
+            "set `num_microbatches` only in attach(num_microbatches=...)"
         )
     if not on_shards:
         check_model_not_distributed(model)
@@ -37,9 +37,9 @@ def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on
     foreign_params = [p for group in optimizer.param_groups for p in group["params"] if id(p) not in model_param_ids]
     if foreign_params:
         raise StrategyError(
-            f"the optimizer trains {len(foreign_params)} parameter(s) "
-            "that are not the model's, so workers would train them "
-            "apart.\n  attach one module that holds all parts, or give each part an optimizer and attach it by itself"
+            f"the optimizer has {len(foreign_params)} parameter(s) that are not in the model and would not be "
+            "synchronized.\n"
+            "  attach one module that contains all of them, or attach each module separately with its own optimizer"
         )
     if any(obj in ATTACHED_LOOPS for obj in [optimizer, *parameters]):
         raise StrategyError("a strategy is already attached to this model or optimizer; leave its `with` block first")
@@ -49,10 +49,10 @@ def _not_attachable_message(strategy: Strategy, num_workers: int) -> str:
     """Return a message that explains why `strategy` cannot be attached and lists alternatives."""
     services = strategy.roles(num_workers).services
     reason = strategy.attach_unsupported_reason or (
-        f"it needs {len(services)} {services[0].name}(s), which keep the weights and take the steps, so the optimizer, "
-        "the schedulers and the clipping of your loop would have no effect"
+        f"it needs {len(services)} {services[0].name}(s), which store the weights and run the optimizer, "
+        "so the optimizer, the schedulers and the clipping of your loop would have no effect"
         if services
-        else "it makes the model and the optimizer itself, from a task"
+        else "it builds the model and the optimizer itself, from a task"
     )
     equivalent_strategies = [
         equivalence.reference

@@ -41,14 +41,14 @@ def is_parallel_wrapper(module: nn.Module) -> bool:
 
 def wrapped_after_attach_error(module: nn.Module) -> StrategyError:
     """Return the error for wrapping a model in DDP or FSDP while a strategy already synchronizes it."""
-    return _duplicate_grad_sync_error(f"{type(module).__name__} around a model that is attached")
+    return _duplicate_grad_sync_error(f"{type(module).__name__} around an attached model")
 
 
 def _duplicate_grad_sync_error(wrapper_description: str) -> StrategyError:
     return StrategyError(
-        f"{wrapper_description} exchanges gradients already, and the strategy would exchange them once more.\n"
-        "  give attach the plain model, and call that one in the loop too: leave out DistributedDataParallel, FSDP and "
-        "fully_shard; with Accelerate or Lightning Fabric, do not hand the model to prepare() or setup()\n"
+        f"{wrapper_description} already synchronizes gradients, so the strategy would do it twice.\n"
+        "  pass the unwrapped model to attach and call it in the loop: remove DistributedDataParallel, "
+        "FSDP and fully_shard; with Accelerate or Lightning Fabric, do not pass the model to prepare() or setup()\n"
         "  to run the strategy between sharded replicas, give fully_shard the mesh of one replica, like mesh['shard']"
     )
 
@@ -59,7 +59,7 @@ def check_optimizer_not_distributed(optimizer: Optimizer) -> None:
     if any(_holds_process_group(obj) for obj in objects):
         raise StrategyError(
             f"{type(optimizer).__name__} communicates with other ranks in step(), and so would the strategy.\n"
-            "  give attach a plain optimizer, such as the one that it is made of"
+            "  pass a plain optimizer to attach, such as the one that it wraps"
         )
 
 
@@ -73,14 +73,14 @@ def _parallel_wrapper_types() -> tuple[type, ...]:
 def _find_parallel_wrappers_in_model(model: nn.Module) -> Iterator[str]:
     wrappers = _parallel_wrapper_types()
     for name, module in model.named_modules():
-        location = f"in the model's part {name!r}" if name else "around the model"
+        location = f"in the submodule {name!r}" if name else "around the model"
         if isinstance(module, wrappers):
             yield f"{_wrapper_name(module, wrappers)} {location}"
         if managed_by_fsdp(module):
             yield f"FSDP {location}"
     for name, parameter in model.named_parameters():
         if is_dtensor(parameter):
-            yield f"PyTorch's DTensor, of which the parameter {name!r} is one,"
+            yield f"DTensor (the parameter {name!r})"
 
 
 def _wrapper_name(module: object, classes: tuple[type, ...]) -> str:

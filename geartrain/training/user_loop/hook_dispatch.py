@@ -115,8 +115,9 @@ class HookDispatcher:
         last = self._in_last_backward
         if last and id(parameter) not in self._params_without_grad:
             raise self._make_run_error(
-                "a parameter got a gradient twice in one backward: it is used inside of a re-entrant checkpoint and "
-                "elsewhere too.\n  use checkpoint(..., use_reentrant=False)"
+                "a parameter received two gradients in one backward: "
+                "it is used both inside and outside a reentrant checkpoint.\n"
+                "  use checkpoint(..., use_reentrant=False)"
             )
         self._params_without_grad.discard(id(parameter))
         self.step_hooks.on_grad_ready(parameter, last=last)
@@ -173,8 +174,9 @@ class HookDispatcher:
             self._sync_gradients()
         if self._manual_sync_detector.detect_manual_sync():
             raise self._make_run_error(
-                "the loop makes the gradients of all workers equal between backward and step, and the strategy would "
-                "exchange once more.\n  leave out the all-reduce of the gradients"
+                "the loop already all-reduces the gradients between backward and step, "
+                "so the strategy would do it twice.\n"
+                "  remove the loop's all-reduce"
             )
         if self._has_run_backward or has_closure:
             self.step_hooks.before_step()
@@ -191,8 +193,9 @@ class HookDispatcher:
         groups = self._loop.optimizer.param_groups
         if any(id(parameter) not in parameters for group in groups for parameter in group["params"]):
             raise self._make_run_error(
-                "the optimizer was given parameters inside the block that are not the model's, so workers would train "
-                "them apart.\n  leave the block and attach a module that holds them too"
+                "parameters that are not in the model were added to the optimizer inside the block, "
+                "and would not be synchronized.\n"
+                "  leave the block and attach a module that contains them"
             )
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -202,7 +205,7 @@ class HookDispatcher:
         if not self._optimizer_checked and num_collectives() != self._num_collectives:
             raise self._make_run_error(
                 f"{type(optimizer).__name__} communicates with other ranks in step(), and so does the strategy.\n"
-                "  give attach a plain optimizer"
+                "  pass a plain optimizer to attach"
             )
         self._optimizer_checked = self._has_run_backward
         self._leave_step()
@@ -221,8 +224,8 @@ class HookDispatcher:
         """Implement `step()` of the optimizer wrapper that `attach` yields when the strategy controls the step."""
         if not self._handles:
             raise self._make_run_error(
-                "the block of attach has ended, and this optimizer with it: its steps were the strategy's.\n"
-                "  continue inside the block, or, for this worker alone, with the optimizer that was given to attach"
+                "this optimizer cannot be used after its attach block has ended.\n"
+                "  continue inside the block, or use the original optimizer to train this worker alone"
             )
         loss = None
         if closure is not None:
@@ -239,9 +242,9 @@ class HookDispatcher:
         """Recompute this step's gradients by rerunning the closure passed to `optimizer.step()`."""
         if self._closure is None:
             raise self._make_run_error(
-                "the strategy computes the gradients of a step a second time, at other weights, and the loop does not "
-                "say how.\n  step with a closure: `optimizer.step(closure)`, where closure() clears the gradients, "
-                "computes the loss, calls backward() and returns the loss"
+                "the strategy recomputes the gradients of a step at other weights, which needs a closure.\n"
+                "  call `optimizer.step(closure)`, where closure() clears the gradients, computes the loss, "
+                "calls backward() and returns the loss"
             )
         self._is_recomputing = True
         try:
@@ -260,8 +263,8 @@ class HookDispatcher:
     def _reject_direct_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if not self._in_strategy_step:
             raise self._make_run_error(
-                "the loop steps with the optimizer that it gave to attach, but this strategy takes the steps itself.\n"
-                "  step with the one that attach gives back: `with geartrain.attach(...) as optimizer:`"
+                "the loop calls step() on the original optimizer, but this strategy controls the steps.\n"
+                "  use the optimizer that attach returns: `with geartrain.attach(...) as optimizer:`"
             )
 
     def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
@@ -272,8 +275,9 @@ class HookDispatcher:
         groups = self._loop.optimizer.param_groups
         if any(id(parameter) in other_param_ids for group in groups for parameter in group["params"]):
             raise self._make_run_error(
-                f"another optimizer than the attached one, a {type(optimizer).__name__}, steps the same parameters, of "
-                "which the strategy would not know.\n  step with the optimizer of the block, or attach the other one"
+                f"a second optimizer ({type(optimizer).__name__}) updates the attached parameters, "
+                "which bypasses the strategy.\n"
+                "  use the optimizer that attach returns, or attach the other one"
             )
 
 

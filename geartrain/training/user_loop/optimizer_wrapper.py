@@ -89,7 +89,7 @@ def innermost_optimizer(optimizer: Optimizer) -> Optimizer:
         if not isinstance(inner, Optimizer) or inner is current:
             raise StrategyError(
                 f"{type(optimizer).__name__} has no parameters, and its `optimizer` attribute is not an optimizer.\n"
-                "  give attach the plain optimizer"
+                "  pass the plain optimizer to attach"
             )
         current = inner
     innermost: Optimizer = current

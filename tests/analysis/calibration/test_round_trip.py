@@ -156,7 +156,7 @@ def test_asymmetric_latencies_are_averaged():
     found = calibrated(given, 2).cluster
     assert Placement(found, 2).route(0, 1).latency == pytest.approx(2e-3, rel=1e-6)
     assert Placement(found, 2).route(1, 0).latency == pytest.approx(2e-3, rel=1e-6)
-    assert "both ways alike" in found.origins["topology.link.latency"]
+    assert "same in both directions" in found.origins["topology.link.latency"]
 
 
 def test_many_ranks_sample_pairs_and_record_it():

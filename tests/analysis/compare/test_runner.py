@@ -144,7 +144,7 @@ def test_every_cell_has_a_folder(tmp_path):
         (
             {"clusters": (TWO_NODES,), "strategies": (FakeTimedStrategy(server=True),)},
             PlacementError,
-            "nodes of their own",
+            "need dedicated nodes",
         ),
     ],
 )

@@ -115,7 +115,7 @@ def test_json_has_every_key_and_plain_values():
     ("changed", "error", "text"),
     [
         ({"ranks": 4, "batch": 3}, TaskError, "cannot be split among 4 workers"),
-        ({"ranks": 0, "batch": 3}, PlacementError, "0 workers cannot train"),
+        ({"ranks": 0, "batch": 3}, PlacementError, "workers must be at least 1, got 0"),
         ({"strategy": "single"}, StrategyError, "trains in one process"),
         ({"strategy": "spp"}, StrategyError, "cannot split"),
         (

@@ -23,13 +23,13 @@ STRATEGIES = ("synchronous", "parameter_server", "peer_to_peer", "peer_to_peer:k
     [
         ({}, None),
         ({"bandwidth_term": 0.05}, None),
-        ({"bandwidth_term": 0.049}, "host-bound: bytes take 4.9 times a collective of 4-byte messages"),
+        ({"bandwidth_term": 0.049}, "host-bound: the transfer takes only 4.9 times as long as a 4-byte collective"),
         ({"host_busy": 0.79}, None),
         ({"host_busy": 0.8}, "host-bound: host busy 80%"),
         ({"host_busy": None}, "host-bound: host busy unknown"),
         (
             {"bandwidth_term": 0.01, "host_busy": 0.9},
-            "host-bound: bytes take 1.0 times a collective of 4-byte messages, host busy 90%",
+            "host-bound: the transfer takes only 1.0 times as long as a 4-byte collective, host busy 90%",
         ),
         ({"small_collective": None}, "host-bound: unknown network"),
         ({"failed": "a rank was lost"}, "failed"),
@@ -89,7 +89,7 @@ def test_thresholds_apply_only_to_trusted_cases():
         "share of trustworthy cells": (0.75, True),
         "median step-time error": (pytest.approx(0.04), True),
         "worst step-time error": (pytest.approx(0.1), True),
-        "strategies in another order": (0, True),
+        "no strategies ranked in the wrong order": (0, True),
         "cells that failed": (0, True),
     }
     assert rank_correlation([*good, bound]) == 1.0
@@ -101,14 +101,14 @@ def test_large_errors_and_failures_miss_thresholds():
     )
     assert found["median step-time error"] == (pytest.approx(1 / 11), False)
     assert found["worst step-time error"] == (pytest.approx(0.3), False)
-    assert found["strategies in another order"] == (1, False)
+    assert found["no strategies ranked in the wrong order"] == (1, False)
     assert found["cells that failed"] == (1, False)
 
 
 def test_no_trusted_cases_misses_thresholds():
     found = threshold_results(*cells((1.0, 1.0), (2.0, 2.0), host_busy=0.9))
     assert [met for _, met in found.values()] == [False, False, False, False, True]
-    assert found["median step-time error"][0] is None and found["strategies in another order"][0] is None
+    assert found["median step-time error"][0] is None and found["no strategies ranked in the wrong order"][0] is None
 
 
 def test_worst_case_and_misordered_pairs_are_named():

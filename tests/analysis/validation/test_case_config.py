@@ -79,7 +79,7 @@ def test_a_real_grid_runs_on_this_machine(file):
         (
             'tasks = ["digits:hidden_size=1536"]',
             'tasks = ["digits"]',
-            r"asks for task 'digits', which has no \[\[task\]\]",
+            r"uses task 'digits', which has no \[\[task\]\]",
         ),
         ('bandwidths = ["50 Mbit/s", "100 Mbit/s"]', "", "give the bandwidths"),
         ('engine = "real"', 'engine = "real"\nbandwidths = ["1 Gbit/s"]', "leave out its bandwidths"),

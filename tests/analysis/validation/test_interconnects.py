@@ -81,7 +81,7 @@ def test_invalid_machine_or_ranks_raise():
         bus_bandwidth(machine_name="dgx-1", ranks=8)
     with pytest.raises(ConfigurationError, match="12 devices"):
         bus_bandwidth(machine_name="p3", ranks=12)
-    with pytest.raises(ConfigurationError, match="16 devices are not"):
+    with pytest.raises(ConfigurationError, match="16 devices do not fill"):
         bus_bandwidth(machine_name="ac922", ranks=16)
-    with pytest.raises(ConfigurationError, match="two members"):
+    with pytest.raises(ConfigurationError, match="at least 2 ranks"):
         bus_bandwidth(machine_name="p3", ranks=2, members=(0, 1, 2))

@@ -48,7 +48,7 @@ def test_wrong_rates_are_detected(wrong, monkeypatch):
     assert section.missed > 0
     assert len(section.notes) == section.missed
     failed = {row[1] for row in section.rows if not row[-1]}
-    assert "fair at every change" in failed
+    assert "max-min fair after every change" in failed
     assert any(row[4] > 1e-4 for row in section.rows)
 
 

@@ -33,7 +33,7 @@ def test_simulated_server_count_matches_lemma_2(monkeypatch):
         assert round_time(servers=count, compute=0.4, **given) == pytest.approx(max(0.4, hand), rel=1e-6)
     for compute in (0.35, 0.5, 1.0):
         assert fewest_servers(compute=compute, **given) == scaling_bounds.min_servers(size, 3, 1e8, compute)
-    with pytest.raises(ConfigurationError, match="bound by the network"):
+    with pytest.raises(ConfigurationError, match="network-bound"):
         fewest_servers(compute=0.1, **given)
 
 

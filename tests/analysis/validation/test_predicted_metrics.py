@@ -126,7 +126,7 @@ def test_traffic_factor_and_bus_bandwidth_match_ring_formulas():
 @pytest.mark.parametrize(
     ("changes", "error", "words"),
     [
-        ({"rank": 4}, UnknownNameError, "no key of a setting is called 'rank'; did you mean 'ranks'"),
+        ({"rank": 4}, UnknownNameError, "no setting key is called 'rank'; did you mean 'ranks'"),
         ({"strategy": "synchronos"}, UnknownNameError, "did you mean 'synchronous'"),
         ({"workload": "resnet51"}, UnknownNameError, "did you mean 'resnet50'"),
         ({"strategy": "single"}, StrategyError, "one process"),
@@ -142,6 +142,6 @@ def test_missing_or_unknown_arguments_are_named():
         step_time(**RING)
     with pytest.raises(UnknownNameError, match="no scaling is called 'week'"):
         speedup(scaling="week", **SETUP)
-    with pytest.raises(UnknownNameError, match="part of the traffic"):
+    with pytest.raises(UnknownNameError, match="traffic scope"):
         bytes_per_step(of="server", **SETUP)
     assert not math.isnan(step_time(**SETUP))

@@ -148,7 +148,7 @@ def test_evidence_kinds_are_counted_separately(tmp_path):
     assert [row[EVIDENCE] for row in section.rows] == ["measured", "measured", "bound", "derived", "fitted"]
     assert {row[BY] for row in section.rows} == {"formula"}
     assert section.notes[1] == (
-        "Predicted within their bars by formulas for one paper: 1 of 2 measured figures, 1 of 1 bounds, "
+        "Predicted within tolerance by formulas for one paper: 1 of 2 measured figures, 1 of 1 bounds, "
         "1 of 1 analytical models, 1 of 1 fitted figures."
     )
 
@@ -197,20 +197,20 @@ def test_published_values_are_parsed_to_si_units(tmp_path, text, value):
     [
         ([figure(more="tolerence = 0.1")], r"figure\[0\].tolerence: unknown key \(did you mean 'tolerance'\?\); known"),
         ([figure(more="")], r"figure\[0\]: needs a tolerance"),
-        ([figure(more='kind = "about"')], r"figure\[0\].kind: 'about' is not known here"),
+        ([figure(more='kind = "about"')], r"figure\[0\].kind: 'about' is not a valid choice"),
         (
             [figure(published='"38"')],
-            r"figure\[0\].published: '38' is not a figure; give a number, or text with a unit",
+            r"figure\[0\].published: '38' is not a valid figure; expected a number, or a string with a unit",
         ),
-        ([figure(published="true")], r"figure\[0\].published: True is not a figure"),
-        ([figure(published="0")], "relative to 0"),
-        ([figure(), figure()], "two figures are called 'a'"),
+        ([figure(published="true")], r"figure\[0\].published: True is not a valid figure"),
+        ([figure(published="0")], "undefined for a figure of 0"),
+        ([figure(), figure()], "two figures are named 'a'"),
         ([figure().replace("location =", "# location =")], r"figure\[0\].location: missing"),
-        ([figure().replace(":seven", ".seven")], r"figure\[0\].predict: .* names no function"),
-        ([figure().replace('"read"', '"guessed"')], r"figure\[0\].origin: 'guessed' is not known here"),
-        ([figure(more="tolerance = 0.1\nother_bound = 8.0")], r"figure\[0\]: only a bound has another side"),
-        ([figure(more='kind = "at_least"\nother_bound = 6.0')], "wrong way round: at least 7 and at most 6"),
-        ([figure(published="-7.0", more='kind = "at_least"')], "needs its other side too"),
+        ([figure().replace(":seven", ".seven")], r"figure\[0\].predict: .* is not a function name"),
+        ([figure().replace('"read"', '"guessed"')], r"figure\[0\].origin: 'guessed' is not a valid choice"),
+        ([figure(more="tolerance = 0.1\nother_bound = 8.0")], r"figure\[0\]: other_bound applies only to bounds"),
+        ([figure(more='kind = "at_least"\nother_bound = 6.0')], "the lower bound 7 exceeds the upper bound 6"),
+        ([figure(published="-7.0", more='kind = "at_least"')], "must be two-sided"),
         ([], "figure: missing"),
         (["figure = []"], "figure: is empty"),
     ],
@@ -236,7 +236,7 @@ def test_only_selected_paper_files_are_read(tmp_path):
     with pytest.raises(UnknownNameError, match="did you mean 'two'"):
         check_published_results(tmp_path, ["twoo"])
     write(tmp_path, figure("c"), name="three.toml")
-    with pytest.raises(ConfigurationError, match="'one' has another file"):
+    with pytest.raises(ConfigurationError, match="'one' already has another file"):
         check_published_results(tmp_path)
     with pytest.raises(ConfigurationError, match="there is no folder"):
         check_published_results(tmp_path / "absent")

@@ -52,7 +52,7 @@ def test_file_on_command_line_may_run(mine, words):
 def test_file_not_on_command_line_is_blocked(mine, words):
     with allow_command_line_files(words, print):
         for read in (parse, get_task):
-            with pytest.raises(ConfigurationError, match=r"mine.py would be run because a file .* add --trust"):
+            with pytest.raises(ConfigurationError, match=r"asks to run .*mine.py; review it, and pass --trust"):
                 read("mine.py:Mine")
     assert not ran(mine)
 
@@ -65,7 +65,7 @@ def test_trusted_file_is_announced_before_running(mine):
 
     with allow_command_line_files([], tell), trust_data_files():
         parse("mine.py:Mine")
-    assert told == [("runs mine.py, which a file names", False)]
+    assert told == [("running mine.py, as an input file requests", False)]
     with trust_data_files(False), allow_command_line_files([], tell), pytest.raises(ConfigurationError):
         check_code_trusted("mine.py", mine)
 

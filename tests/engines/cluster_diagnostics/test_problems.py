@@ -52,7 +52,7 @@ def unreachable_pairs(*machines):
             with_changes(1, requested_interface="ib0"),
             {},
             UNIFORM_BANDWIDTHS,
-            ["node-1: wrong interface: GLOO_SOCKET_IFNAME=ib0, but it has none"],
+            ["node-1: wrong interface: GLOO_SOCKET_IFNAME=ib0, but no interface with that name"],
         ),
         (
             with_changes(1, requested_interface="eth1"),
@@ -78,13 +78,13 @@ def unreachable_pairs(*machines):
             MACHINES,
             {},
             {**UNIFORM_BANDWIDTHS, (0, 1): 1e6},
-            ["node-0 to node-1: slow link: 8 Mbit/s, between other machines at 10"],
+            ["node-0 to node-1: slow link: 8 Mbit/s, compared with 10"],
         ),
         (
             MACHINES,
             {},
             {**UNIFORM_BANDWIDTHS, (2, 0): 1e6, (2, 1): 2e6},
-            ["node-2: slow link: what it sends arrives at 16 Mbit/s"],
+            ["node-2: slow link: what it sends reaches at most 16 Mbit/s"],
         ),
         (
             with_changes(0, versions={"torch": "2.9.1"}),

@@ -129,7 +129,7 @@ def test_ranks_on_one_node_use_intra_node_links():
     record = run(
         engine_programs.send_to_server, 1, [ServicePlacement("server")], on=cluster(INTRA_NODE_TOPOLOGY, devices=2)
     )
-    assert "node-0.0.out" not in record.link_bytes, "the service has a node of its own"
+    assert "node-0.0.out" not in record.link_bytes, "the service has a dedicated node"
     record = run(programs.collectives, 2, on=cluster(INTRA_NODE_TOPOLOGY, devices=2))
     assert record.link_bytes["node-0.0.out"] > 0
     assert "node-0.up" not in record.link_bytes
@@ -212,12 +212,12 @@ def test_eight_nodes_start_quickly_on_cached_network():
         (
             {},
             cluster(STAR.topology, overrides=Overrides(nodes=(NodeOverride(node=0, speed=0.5),))),
-            "give a compute model",
+            "pass a compute model",
         ),
-        ({}, STAR.model_copy(update={"events": (event(0.5, 0, "slows to 0.1"),)}), r"\(events\).*give a compute model"),
+        ({}, STAR.model_copy(update={"events": (event(0.5, 0, "slows to 0.1"),)}), r"\(events\).*pass a compute model"),
         ({}, STAR.model_copy(update={"events": (event(0.5, 0, "dies"),)}), '"dies", which engine emulated does not'),
-        ({}, cluster(Star(link=LinkSpec(bandwidth="100 Gbit/s", latency="0 s"))), "builds links of"),
-        ({"start": "torchrun"}, cluster(INTRA_NODE_TOPOLOGY, devices=2), "a node of its own"),
+        ({}, cluster(Star(link=LinkSpec(bandwidth="100 Gbit/s", latency="0 s"))), "emulated engine supports only"),
+        ({"start": "torchrun"}, cluster(INTRA_NODE_TOPOLOGY, devices=2), "needs one rank per node"),
     ],
 )
 def test_unsupported_configuration_raises(options, on, says):

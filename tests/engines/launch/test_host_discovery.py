@@ -54,12 +54,13 @@ def make_topology(*devices, machines=("a", "a")):
         ),
         (
             make_topology(("x",), ("y",), machines=("a", "b")),
-            "2 processes on 2 machines, started by srun; each has a CUDA device of its own",
+            "2 processes on 2 machines, started by srun; each has its own CUDA device",
         ),
         (
             make_topology(("x",), ("x",)),
-            "2 processes on a, started by srun; the 2 of a see 1 CUDA device(s) together, so all compute on the CPU; "
-            "start as many processes on each machine as it has devices",
+            "2 processes on a, started by srun; the 2 processes on a see only 1 CUDA device(s), "
+            "so all compute on the CPU; "
+            "start one process per device on each machine",
         ),
     ],
 )

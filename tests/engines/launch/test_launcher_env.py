@@ -97,7 +97,7 @@ def test_standalone_process_has_no_launcher(environ):
     ("environ", "words"),
     [
         ({**TORCHRUN, "RANK": "8"}, "process 8 of 8"),
-        ({**TORCHRUN, "RANK": "one"}, "RANK='one' is no number"),
+        ({**TORCHRUN, "RANK": "one"}, "RANK='one' is not an integer"),
         ({**OPEN_MPI, "OMPI_COMM_WORLD_LOCAL_SIZE": "1"}, "set MASTER_ADDR"),
     ],
 )

@@ -34,7 +34,10 @@ def run(main, services: int = 1) -> None:
     ("how", "says"),
     [
         ("raise", r"rank 1 \(worker\) raised ValueError in step 3: a wrong value\n(.*\n)*.*programs.py"),
-        ("unprintable", r"rank 1 \(worker\) raised Unprintable in step 3: \(its text cannot be made: KeyError\)"),
+        (
+            "unprintable",
+            r"rank 1 \(worker\) raised Unprintable in step 3: \(its message cannot be formatted: KeyError\)",
+        ),
         ("lane", r"rank 1 \(worker\), background task 'helper', raised KeyError in step 3: 'in a lane'"),
         ("exit", r"rank 1 \(worker\) left early in step 3, with exit status 0"),
         ("os exit", r"rank 1 \(worker\) left early, by os._exit\(0\) in step 3"),

@@ -223,7 +223,7 @@ def test_256_ranks_match_analytical_model():
 
 def test_data_dependent_strategy_raises_on_meta_tensors(monkeypatch):
     monkeypatch.setattr(Synchronous, "requirements", Requirements(data_dependent=True))
-    with pytest.raises(StrategyError, match="synchronous sends depends on the values of gradients"):
+    with pytest.raises(StrategyError, match="synchronous depend on gradient values"):
         train("synchronous", STAR, 2, recorded=True)
     grid = ComparisonGrid(
         task=TimingOnlyTask(WORKLOAD),

@@ -81,7 +81,7 @@ def test_invalid_options_raise(tiny_model, text, tmp_path):
         f"model={tiny_model},text=missing.txt": "cannot read text file",
         f"model={tiny_model},text={text},seq_len=400": "has 450 tokens",
         f"model={tiny_model},text={text},seq_len=600": "give at most 512",
-        f"model={tiny_model},text={text},lr=fast": "give a number",
+        f"model={tiny_model},text={text},lr=fast": "expected a number",
     }
     for options, message in rejected.items():
         with pytest.raises(TaskError, match=message):

@@ -52,7 +52,7 @@ def test_user_task_loads_and_pickles(workdir):
     [
         ("own.py:Other", UnknownNameError, "Mine"),
         ("own.py:Needy", TaskError, "without arguments"),
-        ("nowhere.py:Mine", TaskError, "no file"),
+        ("nowhere.py:Mine", TaskError, "does not exist"),
     ],
 )
 def test_invalid_user_task_raises(name, error, words, workdir):
@@ -73,7 +73,7 @@ def test_task_options_are_parsed_from_name():
     [
         ("digits:hiden_size=3", UnknownNameError, "did you mean 'hidden_size'"),
         ("digits:hidden_size=wide", TaskError, "an integer"),
-        ("digits:hidden_size=0", TaskError, "1 or more"),
+        ("digits:hidden_size=0", TaskError, "at least 1, got 0"),
         ("digits:hidden", TaskError, "key=value"),
         ("digits:hidden_size=1,hidden_size=2", TaskError, "given twice"),
         ("packages-text:sparse=1", TaskError, "true or false"),

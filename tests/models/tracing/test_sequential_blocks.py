@@ -75,7 +75,7 @@ class Residual(nn.Module):
     ],
 )
 def test_incomplete_split_points_raise(cuts, model):
-    with pytest.raises(TaskError, match="are no chain"):
+    with pytest.raises(TaskError, match="do not form a chain"):
         task_workload(CustomSplitTask(cuts, model))
 
 

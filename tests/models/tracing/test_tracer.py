@@ -143,7 +143,7 @@ def test_optimizer_step_is_traced():
 
 
 def test_non_scalar_loss_raises():
-    with pytest.raises(TaskError, match="one number"):
+    with pytest.raises(TaskError, match="must be a scalar"):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda out: out, name="test", source="chosen")
 
 

@@ -68,18 +68,18 @@ def trace_error_reason(kind):
 @pytest.mark.parametrize("kind", [BranchesOnValues, NestedBranch])
 def test_data_dependent_branch_suggests_torch_where(kind):
     assert trace_error_reason(kind) == (
-        '"if x.sum() > 0:" decides by the values of a tensor, and a traced step has shapes only; '
-        "use torch.where, or give the branch as an option"
+        '"if x.sum() > 0:" branches on the values of a tensor, but tracing uses meta tensors; '
+        "use torch.where, or select the branch with an option"
     )
 
 
 @pytest.mark.parametrize(
     ("kind", "line", "reason"),
     [
-        (CallsItem, "factor = x.mean().item()", "takes a number out of a tensor"),
-        (ToNumpy, "return super().forward(torch.tensor(x.numpy() * 2))", "takes a number out of a tensor"),
+        (CallsItem, "factor = x.mean().item()", "reads a number from a tensor"),
+        (ToNumpy, "return super().forward(torch.tensor(x.numpy() * 2))", "reads a number from a tensor"),
         (BooleanIndexing, "positive = x[x > 0]", "has a result whose size depends on the values of a tensor"),
-        (ShapeMismatch, "return super().forward(x) @ x", "fails on a step of shapes alone: RuntimeError: "),
+        (ShapeMismatch, "return super().forward(x) @ x", "fails on meta tensors: RuntimeError: "),
     ],
 )
 def test_error_quotes_offending_line_and_reason(kind, line, reason):
@@ -94,12 +94,12 @@ def test_cpu_tensor_created_in_forward_is_traceable():
 
 
 def test_error_in_user_loss_names_its_line():
-    with pytest.raises(TaskError, match=r'test_trace_errors.py:\d+: ".*loss.*" takes a number out of a tensor'):
+    with pytest.raises(TaskError, match=r'test_trace_errors.py:\d+: ".*loss.*" reads a number from a tensor'):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda loss: float(loss.sum()), name="mine", source="-")
 
 
 def test_error_without_user_frame_names_the_model():
-    with pytest.raises(TaskError, match=r"^mine: it fails on a step of shapes alone: RuntimeError: "):
+    with pytest.raises(TaskError, match=r"^mine: it fails on meta tensors: RuntimeError: "):
         trace_workload(nn.Linear(4, 2), [torch.empty(1, 5)], lambda out: out.sum(), name="mine", source="-")
 
 

@@ -96,7 +96,7 @@ def test_cluster_file_accepts_device_file_path(tmp_path):
     with pytest.raises(ClusterError) as caught:
         load_device(file)
     assert str(caught.value).split("\n")[1:] == [
-        "  memory_bandwidth: missing; this key must be given",
+        "  memory_bandwidth: missing; this key is required",
         "  memry_bandwidth: unknown key (did you mean 'memory_bandwidth'?); "
         "known here: compute_capability, derating, efficiency_profile, flops, idle_power, launch_overhead, memory, "
         "memory_bandwidth, multiprocessors, name, power, source, sustained_fraction",
@@ -115,9 +115,9 @@ def test_unknown_device_suggests_closest_name():
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ('power = "300"', "nodes[0].power: '300' is a bare number: which unit?"),
+        ('power = "300"', "nodes[0].power: '300' has no unit."),
         ('price = "3 EUR/h"', "nodes[0].price: '3 EUR/h' has the unknown unit 'EUR/h'."),
-        ("price = 3", "nodes[0].price: 3 is a bare number: which unit?"),
+        ("price = 3", "nodes[0].price: 3 has no unit."),
     ],
 )
 def test_power_and_price_require_units(line, problem):

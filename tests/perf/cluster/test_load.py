@@ -141,10 +141,9 @@ def test_unknown_key_error_gives_path_and_suggestion():
 
 def test_bare_numbers_are_rejected_only_in_files():
     assert single_parse_error(VALID_TOML.replace('"50 us"', "50e-6")) == (
-        "topology.link.latency: 5e-05 is a bare number: which unit? "
-        'Write a time as text with a unit, like "50 us"; case matters.'
+        'topology.link.latency: 5e-05 has no unit. Write a time as a string with a unit, like "50 us"; case matters.'
     )
-    assert "topology.bandwidth[0][1]: 3 is a bare number" in single_parse_error(MATRIX.replace('"1 Gbit/s"', "3"))
+    assert "topology.bandwidth[0][1]: 3 has no unit" in single_parse_error(MATRIX.replace('"1 Gbit/s"', "3"))
     data = parse_cluster(VALID_TOML).model_dump()
     assert Cluster.model_validate(data) == parse_cluster(VALID_TOML)
 
@@ -153,7 +152,7 @@ def test_all_problems_are_listed():
     text = VALID_TOML.replace('"25 Gbit/s"', '"25 Gbps"').replace("count = 2", "count = 0").replace('name = "pair"', "")
     problems = parse_errors(text)
     assert [problem.split(":")[0] for problem in problems] == ["name", "nodes[0].count", "topology.link.bandwidth"]
-    assert problems[0] == "name: missing; this key must be given"
+    assert problems[0] == "name: missing; this key is required"
     assert problems[1].endswith(
         '0 is not a count; give an integer, 1 to 2,147,483,647, or "any" (as many as a run needs)'
     )
@@ -176,7 +175,11 @@ def test_all_problems_are_listed():
             "topology.kind: 'starr' is not a topology (did you mean 'star'?); give one of star, two_level",
         ),
         ('kind = "star"', "", "topology.kind: missing; give one of star, two_level, matrix"),
-        ("fp32 =", "fp23 =", "nodes[0].device.flops.fp23: 'fp23' is not known here; give one of 'fp64', 'fp32',"),
+        (
+            "fp32 =",
+            "fp23 =",
+            "nodes[0].device.flops.fp23: 'fp23' is not a valid choice; expected one of 'fp64', 'fp32',",
+        ),
         ('{ fp32 = "15.7 TFLOP/s" }', "{}", "nodes[0].device.flops: is empty; give at least one"),
         ('"pair"', '"my pair"', "name: 'my pair' is not a valid name; use letters, digits"),
         ("count = 2", "count = 2\ndevices_per_node = 0", "nodes[0].devices_per_node: input should be greater than 0"),
@@ -185,12 +188,16 @@ def test_all_problems_are_listed():
             "count = 2\ndevices_per_node = 4",
             "topology.intra_node: missing; nodes[0] has 4 devices per node",
         ),
-        ('"50 us"', '"50 us", header = "40 B"', "topology.link: `header` and `framing` count only with an `mtu`"),
+        ('"50 us"', '"50 us", header = "40 B"', "topology.link: `header` and `framing` have no effect without `mtu`"),
         ('"50 us"', '"50 us", mtu = "52 B"', "topology.link: a header of 52 B leaves no payload in an mtu of 52 B"),
         ('"star"', '"two_level"\noversubscription = 2.0', "topology: `oversubscription` and `core_latency` need"),
         ("count = 2", 'count = 2\nname = "all"', "nodes[0].name: 'all' is taken"),
-        ('"star"', '"star"\nnics = 2', "topology.nics: 2 NICs cannot serve the 1 device(s) of a node of nodes[0]"),
-        ('"star"', '"star"\nnics = 1\nlink_per = "device"', 'topology: `nics` and `link_per = "device"` both say'),
+        (
+            '"star"',
+            '"star"\nnics = 2',
+            "topology.nics: 2 NICs cannot be divided evenly among the 1 device(s) per node of nodes[0]",
+        ),
+        ('"star"', '"star"\nnics = 1\nlink_per = "device"', 'topology: `nics` and `link_per = "device"` both set'),
         (
             '"star"',
             '"star"\nintra_node_pair_bandwidth = "25 GB/s"',
@@ -210,7 +217,7 @@ def test_invalid_value_is_reported(old, new, problem):
         (
             '[["-", "1 Gbit/s"],',
             '[["1 bit/s", "1 Gbit/s"],',
-            "topology: bandwidth[0][0] is the way of a node to itself",
+            "topology: bandwidth[0][0] is on the diagonal",
         ),
         ('["4 ms", "-"]', '["4 ms"]', "topology: `latency` must be square and as large as `bandwidth` (2)"),
         (
@@ -235,7 +242,9 @@ def test_empty_or_misplaced_node_groups_are_reported():
     ) == ("nodes: is empty; give at least one")
     group = VALID_TOML[VALID_TOML.index("[[nodes") : VALID_TOML.index("[topology")]
     twice = VALID_TOML.replace(group, group + group.replace("count", 'name = "node-1"\ncount'))
-    assert single_parse_error(twice).startswith("nodes[1].name: 'node-1' reads like a node of another group")
+    assert single_parse_error(twice).startswith(
+        "nodes[1].name: 'node-1' looks like the name of a node of another group"
+    )
     any_first = VALID_TOML.replace(group, group.replace("2", '"any"', 1) + group.replace("count", 'name = "b"\ncount'))
     assert (
         single_parse_error(any_first)
@@ -261,7 +270,7 @@ def test_empty_or_misplaced_node_groups_are_reported():
         ('links]]\nnode = 0\nbandwidth = "0 B/s"', "overrides.links[0].bandwidth: '0 B/s' means an unreachable peer"),
         (
             "links]]\nnode = 0\ndirection = 'left'",
-            "overrides.links[0].direction: 'left' is not known here; give one of",
+            "overrides.links[0].direction: 'left' is not a valid choice; expected one of",
         ),
         ("nodes]]\nnode = 0\ndevice = 0", "overrides.nodes[0]: changes nothing; give at least one of speed, jitter"),
         ("links]]\nnode = 0\ndirection = 'up'", "overrides.links[0]: changes nothing; give at least one of bandwidth"),

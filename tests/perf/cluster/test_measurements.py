@@ -29,7 +29,7 @@ def test_origin_with_valid_prefix_round_trips(text):
 
 @pytest.mark.parametrize("text", ["", "chosen", "measuredly", "Measured: x", "from a data sheet, measured"])
 def test_origin_without_valid_prefix_raises(text):
-    with pytest.raises(ClusterError, match=r"is not an origin: it must begin with measured, given or default"):
+    with pytest.raises(ClusterError, match=r"is not a valid origin: it must begin with measured, given or default"):
         parse_cluster(with_origins(f'"topology.link.bandwidth" = "{text}"'))
 
 

@@ -74,7 +74,7 @@ def test_services_of_a_rack_share_a_machine_under_its_leaf():
 
 
 def test_invalid_rack_placement_raises():
-    with pytest.raises(PlacementError, match=r"need nodes from number 3 on, but cluster 'lab' has 3 node"):
+    with pytest.raises(PlacementError, match=r"need nodes starting at index 3, but cluster 'lab' has 3 node"):
         Placement(make_cluster(), 6, [ServicePlacement("server", rack=0)])
     with pytest.raises(PlacementError, match=r"number them from 0"):
         Placement(make_cluster(), 2, [ServicePlacement("server", rack=1)])
@@ -90,7 +90,7 @@ def test_too_few_devices_raises():
     with pytest.raises(PlacementError) as caught:
         Placement(make_cluster(), 7)
     assert str(caught.value) == (
-        "7 workers need 7 devices, but cluster 'lab' has 6.\n  use at most 6 workers, or take a larger cluster"
+        "7 workers need 7 devices, but cluster 'lab' has 6.\n  use at most 6 workers, or a larger cluster"
     )
 
 
@@ -98,8 +98,9 @@ def test_too_few_nodes_for_services_raises():
     with pytest.raises(PlacementError) as caught:
         Placement(make_cluster(), 4, [ServicePlacement("a"), ServicePlacement("b")])
     assert str(caught.value) == (
-        "2 service(s) need nodes of their own, but cluster 'lab' has 3 node(s) and 4 worker(s) use 2 of them: "
-        "4 are needed.\n  use fewer workers, place the services beside workers (colocated), or take a larger cluster"
+        "2 service(s) need dedicated nodes, but cluster 'lab' has 3 node(s) and 4 worker(s) use 2 of them: "
+        "4 are needed.\n  use fewer workers, colocate the services with workers (placement=colocated), "
+        "or use a larger cluster"
     )
 
 
@@ -112,7 +113,10 @@ def test_too_few_nodes_for_services_raises():
             "service 's' is 'dedicated' and must not have a worker in `colocated_with`",
         ),
         (ServicePlacement("s", "switch", rack=0), "service 's' is 'switch' and must not name a `rack`"),
-        (ServicePlacement("s", "colocated", colocated_with=2), "is placed beside worker 2, but the workers are 0 to 1"),
+        (
+            ServicePlacement("s", "colocated", colocated_with=2),
+            "is colocated with worker 2, but the workers are 0 to 1",
+        ),
     ],
 )
 def test_invalid_service_placement_raises(service, words):
@@ -132,7 +136,7 @@ def test_in_switch_service_on_matrix_topology_raises():
 
 
 def test_zero_workers_raises():
-    with pytest.raises(PlacementError, match="0 workers cannot train"):
+    with pytest.raises(PlacementError, match="workers must be at least 1, got 0"):
         Placement(make_cluster(), 0)
 
 

@@ -79,9 +79,9 @@ def test_compute_model_string_round_trips(text):
     [
         ("rofline", UnknownNameError, "did you mean 'roofline'"),
         ("constant", UnknownNameError, "constant:10 us"),
-        ("constant:10", UnitError, "bare number"),
+        ("constant:10", UnitError, "has no unit"),
         ("roofline:efficency=1", ConfigurationError, "efficiency=0.5"),
-        ("roofline:efficiency=2", ConfigurationError, "at most 1"),
+        ("roofline:efficiency=2", ConfigurationError, "must be a fraction of the peak"),
         ("measured", ConfigurationError, "table:FILE"),
         ("table:nowhere.json", ConfigurationError, "nowhere.json"),
     ],

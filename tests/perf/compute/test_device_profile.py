@@ -57,12 +57,12 @@ def test_profile_round_trips_exactly(workdir):
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": "geartrain profile 1"}'])
 def test_invalid_profile_file_raises(text, workdir):
     (workdir / "mine.json").write_text(text)
-    with pytest.raises(ConfigurationError, match="not a valid profile of a device"):
+    with pytest.raises(ConfigurationError, match="not a valid device profile"):
         parse_compute("profile:mine.json")
 
 
 def test_missing_profile_raises():
-    with pytest.raises(ConfigurationError, match="cannot read profile of a device"):
+    with pytest.raises(ConfigurationError, match="cannot read device profile"):
         load_profile("nowhere/mine.json")
     with pytest.raises(UnknownNameError, match="profile"):
         load_profile("no-such-device")

@@ -79,7 +79,7 @@ def test_curve_interpolates_in_log_log_space():
 
 @pytest.mark.parametrize("points", [(), ((1.0, 2.0), (1.0, 3.0)), ((1.0, 2.0), (2.0, 1.0)), ((0.0, 1.0),)])
 def test_invalid_curve_points_raise(points):
-    with pytest.raises(ConfigurationError, match="both rising"):
+    with pytest.raises(ConfigurationError, match="increasing in both values"):
         KernelTimeCurve(points)
 
 
@@ -89,7 +89,7 @@ def test_matmul_fit_reaches_half_rate_at_half_saturation_size():
     assert fit.seconds(8e9, 5, 3) == pytest.approx(2 * 8e9 * 5 * 3 / 1000, rel=1e-6)
     assert fit.seconds(8, 5, 3, count=7) == pytest.approx(0.5 + 7 * 2 * 8 * 5 * 3 / 500)
     assert fit.seconds(0, 5, 3) == 0.5
-    with pytest.raises(ConfigurationError, match="rate above zero"):
+    with pytest.raises(ConfigurationError, match="positive rate"):
         MatmulTimeFit(rate=0.0, halves=(0.0, 0.0, 0.0), overhead=0.0)
 
 

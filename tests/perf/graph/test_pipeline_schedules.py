@@ -60,11 +60,13 @@ def test_pipeline_bubbles_match_formulas():
 
 def test_missing_or_misplaced_op_raises():
     rows = gpipe(2, 2).ops_by_stage
-    with pytest.raises(StrategyError, match=r"stage 1 must compute each of its blocks once; look at B1\.1"):
+    with pytest.raises(
+        StrategyError, match=r"stage 1 must run each of its forward and backward passes once; check B1\.1"
+    ):
         ScheduleTable((rows[0], rows[1][:-1]), 2, 2).check()
-    with pytest.raises(StrategyError, match="stage 0 computes a block twice"):
+    with pytest.raises(StrategyError, match="stage 0 runs a pass twice"):
         ScheduleTable((rows[0] + rows[0][:1], rows[1]), 2, 2).check()
-    with pytest.raises(StrategyError, match=r"look at F1\.0"):
+    with pytest.raises(StrategyError, match=r"check F1\.0"):
         ScheduleTable(((*rows[0], ScheduleOp("F", 1, 0)), rows[1]), 2, 2).check()
 
 
@@ -74,7 +76,7 @@ def test_deadlocking_schedule_raises():
     stuck = ScheduleTable((tuple(forward), tuple(last)), 2, 2)
     with pytest.raises(StrategyError, match=r"at B0\.0, which needs B1\.0; stage 1 at F1\.1, which needs F0\.1"):
         stuck.check()
-    with pytest.raises(StrategyError, match="cannot be run"):
+    with pytest.raises(StrategyError, match="schedule deadlocks"):
         time_schedule(stuck, uniform_times(2))
 
 
@@ -87,5 +89,5 @@ def test_interleaved_requires_microbatches_divisible_by_stages():
 def test_compact_string_round_trips(stages):
     table = list_schedule(uniform_times(stages), 5).schedule_table
     assert parse_schedule(table.compact_string, 5) == table
-    with pytest.raises(StrategyError, match="is not an order of blocks"):
+    with pytest.raises(StrategyError, match="is not a valid schedule order"):
         parse_schedule("F2X", 2)

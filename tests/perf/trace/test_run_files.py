@@ -64,7 +64,7 @@ def test_non_finite_values_are_written_as_null(tmp_path):
 
 def test_output_path_blocked_by_file_raises(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(TaskError, match=r"cannot write .*file.*\n  give --out a folder"):
+    with pytest.raises(TaskError, match=r"cannot write .*file.*\n  set --out to a writable folder"):
         RunFolder(tmp_path / "file")
     with pytest.raises(TaskError, match="cannot write"):
         RunFolder(tmp_path / "file" / "below")

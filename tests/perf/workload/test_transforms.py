@@ -104,9 +104,9 @@ def test_tf32_applies_only_to_matmuls():
 def test_invalid_dtype_conversion_raises():
     plain = traced(nn.Linear(4, 2), torch.empty(1, 4))
     assert with_dtype(plain, "fp32") is plain
-    with pytest.raises(UnknownNameError, match="no data type of a workload is called 'bf61'; did you mean 'bf16'"):
+    with pytest.raises(UnknownNameError, match="no workload dtype is called 'bf61'; did you mean 'bf16'"):
         with_dtype(plain, "bf61")
-    with pytest.raises(ConfigurationError, match="is in bf16 already; only one in fp32 can become fp16"):
+    with pytest.raises(ConfigurationError, match="is already in bf16; only an fp32 workload can be converted to fp16"):
         with_dtype(with_dtype(plain, "bf16"), "fp16")
 
 

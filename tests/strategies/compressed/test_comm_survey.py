@@ -409,18 +409,18 @@ def test_memory_estimate_includes_residuals():
     [
         (
             "compressed:codec=top_k",
-            "exchange=gather_sum or gtopk_tree;   or codec=none, fp16, bf16, random_k, terngrad_",
+            "exchange=gather_sum or gtopk_tree; or codec=none, fp16, bf16, random_k, terngrad_",
         ),
-        ("compressed:codec=qsgd,exchange=gtopk_tree", "exchange=gather_sum;   or codec=top_k"),
+        ("compressed:codec=qsgd,exchange=gtopk_tree", "exchange=gather_sum; or codec=top_k"),
         ("compressed:codec=none,error_feedback=true", "leaves nothing out"),
-        ("compressed:codec=sign,exchange=gather_sum,error_feedback=true", "votes without a size.*\n.*\n.*scaled_sign"),
-        ("compressed:codec=terngrad_shared,error_feedback=true", "errors would grow"),
-        ("compressed:codec=fp16,momentum_correction=true", "fits:   codec=top_k"),
-        ("compressed:codec=fp16,density=0.1", "fits:   codec=top_k or random_k"),
-        ("compressed:codec=fp16,levels=3", "fits:   codec=qsgd"),
+        ("compressed:codec=sign,exchange=gather_sum,error_feedback=true", "sends only signs.*\n.*\n.*scaled_sign"),
+        ("compressed:codec=terngrad_shared,error_feedback=true", "residual would grow"),
+        ("compressed:codec=fp16,momentum_correction=true", "use: codec=top_k"),
+        ("compressed:codec=fp16,density=0.1", "use: codec=top_k or random_k"),
+        ("compressed:codec=fp16,levels=3", "use: codec=qsgd"),
         (
             "compressed:codec=top_k,exchange=gather_sum,error_feedback=true,momentum_correction=true",
-            "is error feedback already",
+            "already includes error feedback",
         ),
     ],
 )

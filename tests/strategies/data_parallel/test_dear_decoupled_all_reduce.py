@@ -336,7 +336,7 @@ def test_cost_model_matches_simulation_of_real_task(text):
 def test_measured_exchange_picks_faster_implementation():
     task, workers = Deep(), 3
     expected = cost("dear:exchange=measured", workers, task, 6)
-    assert any("ring for 0 group(s)" in note for note in expected.notes)
+    assert any("ring for 0 bucket(s)" in note for note in expected.notes)
     record = run(SIMULATED, StepRunner(parse("dear:exchange=measured"), task, 3, 6), workers)
     assert sent_per_step(record, 3, 1) == list(expected.sent)
     assert record.logs[0].steps[0].begin > 0  # timed before the first step
@@ -467,8 +467,8 @@ def test_no_hook_is_left_on_a_module():
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("dear:modules_per_bucket=2,bucket_size=1MB", "give modules_per_bucket alone"),
-        ("dear:modules_per_bucket=2,tune=true", "give modules_per_bucket alone"),
+        ("dear:modules_per_bucket=2,bucket_size=1MB", "give either modules_per_bucket"),
+        ("dear:modules_per_bucket=2,tune=true", "give either modules_per_bucket"),
         ("dear:bucket_size=none,tune=true", "between 1 MB and 100 MB"),
         ("dear:bucket_size=200MB,tune=true", "between 1 MB and 100 MB"),
         ("dear:modules_per_bucket=0", "too small"),

@@ -206,8 +206,8 @@ def test_cost_notes_report_spectral_gap():
     for text, words in (
         ("dpsgd", "spectral gap 0.05075 for 16"),
         ("dpsgd:graph=random_ring", "on average 0.2889"),
-        ("adpsgd", "spectral gap 0.0625 for 16 learner(s) on random"),
-        ("dpsgd:hierarchical=true", "spectral gap 1 for 2 learner(s)"),
+        ("adpsgd", "spectral gap 0.0625 for 16 replica group(s) on random"),
+        ("dpsgd:hierarchical=true", "spectral gap 1 for 2 replica group(s)"),
     ):
         cluster = NODES_OF_8 if "hier" in text else CLUSTER
         cost = parse(text).cost(task_workload(IntegerGradTask()), Placement(cluster, 16), 32)
@@ -527,7 +527,7 @@ def test_invalid_options_and_mixed_dtypes_raise():
             model[2].double()
             return model
 
-    with pytest.raises(StrategyError, match="one data type"):
+    with pytest.raises(StrategyError, match="one dtype"):
         run(SIMULATED, StepRunner(ADPSGD(), Mixed(), 1, 4), 2)
 
 

@@ -224,5 +224,5 @@ def test_attached_workers_end_with_same_model():
 
 
 def test_delay_on_single_machine_raises():
-    with pytest.raises(StrategyError, match="share one"):
+    with pytest.raises(StrategyError, match="are on one machine"):
         SIMULATED.run(attached, PAIRS, workers=2)

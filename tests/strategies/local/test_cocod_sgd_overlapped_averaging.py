@@ -146,7 +146,7 @@ def test_proportional_sampling_costs_one_all_gather():
 
 def test_proportional_sampling_rejects_attach_and_meta_tensors():
     strategy = parse("cocod_sgd:sampling=proportional")
-    with pytest.raises(StrategyError, match="a loop takes its own"):
+    with pytest.raises(StrategyError, match="loads its own data"):
         strategy.attach(None, None)
     with pytest.raises(StrategyError, match="needs real training"):
         SimulatedEngine().run(

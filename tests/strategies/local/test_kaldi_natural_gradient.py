@@ -248,7 +248,7 @@ def test_attached_optimizer_ends_with_equal_models(text):
 
 
 def test_double_preconditioning_raises():
-    with pytest.raises(Exception, match="natural already"):
+    with pytest.raises(Exception, match="already preconditioned"):
         ENGINE.run(Attached("kaldi_ng_sgd"), load_cluster("ethernet-10g"), workers=2)
 
 
@@ -293,7 +293,7 @@ def test_period_seconds_resumes_exactly():
 
 
 def test_period_seconds_rejects_meta_tensors_and_zero():
-    with pytest.raises(StrategyError, match="shapes alone have none"):
+    with pytest.raises(StrategyError, match="a timing-only run cannot"):
         run(ENGINE, StepRunner(parse("kaldi_ng_sgd:period_seconds=60"), CurveFitTask(), 1, 8), 2, meta=True)
     with pytest.raises(StrategyError, match="give a number above 0"):
         parse("kaldi_ng_sgd:period_seconds=0")

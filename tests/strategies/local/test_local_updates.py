@@ -100,7 +100,7 @@ def test_round_time_is_compute_plus_all_reduce(text):
     ("text", "words"),
     [
         ("local_sgd:period=0", "period=0 is too small"),
-        ("local_sgd:weights=some", "give samples or equal"),
+        ("local_sgd:weights=some", "expected samples or equal"),
         ("dasgd:period=2,delay=3", "delay=3 is longer than period=2"),
         ("dasgd:local_weight=1.5", "give 0 to 1"),
         ("diloco:outer_lr=0.0", "outer_lr=0.0 is too small; give a number above 0"),

@@ -390,7 +390,7 @@ def test_planning_keeps_given_options_and_round_trips():
         ("gear:speeds=1-2-3", "an integer for each of the 2 gears"),
         ("gear:speeds=0-0", "nothing is ever updated"),
         ("gear:speeds=1-0,replay=1", "learns nothing from replay"),
-        ("gear:workers=0-2", "leaves a gear without any"),
+        ("gear:workers=0-2", "leaves a gear without workers"),
         ("gear:gears=3,mode=free", "defined for two gears"),
         ("gear:max_in_flight=1", "only to mode=free"),
         ("gear:max_staleness=0", "only to mode=free"),
@@ -408,7 +408,7 @@ def test_invalid_options_raise(text, told):
         ("gear:split_points=head", MLPTask(), 2, "in order, among part1"),
         ("gear:gears=3", MLPTask(), 3, "into 3 stages"),
         ("gear:workers=2-2", MLPTask(), 3, "adds up to 4"),
-        ("gear:mode=free", MLPTask(), 3, "one worker for each"),
+        ("gear:mode=free", MLPTask(), 3, "needs exactly 2 workers"),
     ],
 )
 def test_incompatible_model_or_worker_count_raises(text, task, workers, told):

@@ -181,7 +181,7 @@ def test_resumed_training_equals_ddp_bitwise(engine, autocast, tmp_path):
         (lambda model, x: model(torch.tensor(x.tolist())), "tolist"),
         (lambda model, x: model(x * random.random()), "random state of Python"),
         (lambda model, x: setattr(model, "count", model.count + 1) or model(x), "model.count"),
-        (lambda model, x: checkpoint(model, x, use_reentrant=False), "another loss or gradient"),
+        (lambda model, x: checkpoint(model, x, use_reentrant=False), "a different loss or gradient"),
     ],
 )
 def test_dynamic_model_is_rejected(forward, reason):

@@ -129,7 +129,7 @@ def test_error_gives_a_limit_that_would_fit(name):
     ("text", "message"),
     [
         ("paro:group_size=3", "does not divide"),
-        ("paro:sharding=GGN", "give NNN or"),
+        ("paro:sharding=GGN", "expected NNN or"),
         ("galvatron:pp=3", "give 1 or 2 or 4"),
         ("parallel:pipeline_rounds=2", "also give pp and num_microbatches"),
         ("parallel:pp=2,num_microbatches=4,pipeline_rounds=3", "give a multiple of 6"),

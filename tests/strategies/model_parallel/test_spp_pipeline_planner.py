@@ -521,13 +521,13 @@ def test_nonfinite_loss_stops_all_stages_in_same_step(text, workers):
         ("spp:virtual_stages=2", "an interleaved schedule has 2 or more"),
         ("spp:schedule=interleaved", "an interleaved schedule has 2 or more"),
         ("spp:schedule=interleaved,virtual_stages=2,pp=1", "nothing to interleave"),
-        ("spp:schedule=gpipe,order=FB", "is an order of its own"),
-        ("spp:pp=3,plan=1@0/1@1", "unlike pp or virtual_stages"),
-        ("spp:pp=3,order=F4B4/F4B4", "is of 2 stage"),
-        ("spp:plan=3@0,order=F4B4/F4B4", "is of 2 stage"),
-        ("spp:order=F2B2/F2B2", "compute each of its blocks once"),
-        ("spp:replicate=false,plan=1@0+1", "replicate=false excludes them"),
-        ("spp:plan=1@0+0", "names one twice"),
+        ("spp:schedule=gpipe,order=FB", "defines its own order"),
+        ("spp:pp=3,plan=1@0/1@1", "does not match pp or virtual_stages"),
+        ("spp:pp=3,order=F4B4/F4B4", "covers 2 stage"),
+        ("spp:plan=3@0,order=F4B4/F4B4", "covers 2 stage"),
+        ("spp:order=F2B2/F2B2", "run each of its forward and backward passes once"),
+        ("spp:replicate=false,plan=1@0+1", "but replicate=false"),
+        ("spp:plan=1@0+0", "lists one twice"),
     ],
 )
 def test_conflicting_options_raise(text, words):
@@ -538,13 +538,18 @@ def test_conflicting_options_raise(text, words):
 @pytest.mark.parametrize(
     ("text", "workers", "batch", "words"),
     [
-        ("spp:num_microbatches=9", 2, 8, "cannot be cut into 9 micro-batches"),
-        ("spp:pp=7", 8, 16, "cannot be laid on 8"),
-        ("spp:pp=1,allow_idle=false", 4, 8, "a sample per device"),
-        ("spp:plan=3@0/2@1", 2, 16, "is for 5 part"),
+        ("spp:num_microbatches=9", 2, 8, "cannot be split into 9 micro-batches"),
+        ("spp:pp=7", 8, 16, "on 8 device"),
+        ("spp:pp=1,allow_idle=false", 4, 8, "one sample per device"),
+        ("spp:plan=3@0/2@1", 2, 16, "is for a model of 5 block"),
         ("spp:plan=3@0/3@2", 2, 16, "2 worker"),
-        ("spp:plan=3@0/3@1+2", 3, 7, "among 2 workers, and the smallest of 4 in a batch of 7 has 1 sample"),
-        ("spp:pp=3", 2, 16, "3 stages need as many workers|cannot be laid"),
+        (
+            "spp:plan=3@0/3@1+2",
+            3,
+            7,
+            "among 2 workers, but the smallest of the 4 micro-batches in a batch of 7 has 1 sample",
+        ),
+        ("spp:pp=3", 2, 16, "3 stages need at least one worker each|cannot place a model"),
     ],
 )
 def test_invalid_plans_raise(text, workers, batch, words):
@@ -562,7 +567,7 @@ def test_non_sequential_models_raise():
         def split_points(self):
             return ("0", "2", "1", "3", "4", "5")
 
-    with pytest.raises(TaskError, match="are no chain"):
+    with pytest.raises(TaskError, match="do not form a chain"):
         task_workload(Crossed())
 
 

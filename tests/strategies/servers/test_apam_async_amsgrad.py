@@ -182,7 +182,7 @@ def test_artificial_delays_are_uniform():
 
 
 def test_invalid_options_raise():
-    with pytest.raises(StrategyError, match="draws the delays of one worker, and 2 have"):
+    with pytest.raises(StrategyError, match="needs exactly one worker, got 2"):
         parse("apam:max_delay=3").roles(2)
     for text, words in [("lr=0", "too small"), ("beta1=1", "below 1"), ("eps=0", "a number above 0")]:
         with pytest.raises(StrategyError, match=words):

@@ -231,7 +231,7 @@ def test_nonfinite_value_makes_only_its_chunk_nan_on_all_workers(bad, make):
 
 def test_excessive_scale_raises():
     given_ = [np.full(2, 1.0, np.float32), np.full(2, 3e6, np.float32)]
-    with pytest.raises(RunError, match="above 1\\.05e\\+06, which the factor 1024 cannot carry"):
+    with pytest.raises(RunError, match="above 1\\.05e\\+06, so the sum could overflow with the scaling factor 1024"):
         aggregate(given_, FixedScaleQuantizer(2, 1024.0), network=LossyNetwork(0), slots=2, width=2)
 
 

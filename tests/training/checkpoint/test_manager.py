@@ -109,9 +109,9 @@ def test_unreadable_checkpoint_raises(tmp_path):
     train(tmp_path)
     last = latest_checkpoint(tmp_path)
     (last / "rank-001" / "state.json").write_bytes(b"")
-    with pytest.raises(ConfigurationError, match=r"is damaged: rank-001/.* is not as it was written"):
+    with pytest.raises(ConfigurationError, match=r"is damaged: the checksum of rank-001/.* does not match"):
         train(tmp_path, resume=last)
-    with pytest.raises(ConfigurationError, match="every -1 steps"):
+    with pytest.raises(ConfigurationError, match="at least 1 step, got -1"):
         CheckpointConfig(folder=tmp_path, every=-1)
 
 
@@ -127,8 +127,8 @@ def test_saving_takes_no_virtual_time(tmp_path):
     [
         ({"moment": "noon"}, r"moment: expected a number"),
         ({"state": ["rank-000"]}, r"state: expected an object"),
-        ({"ranks": [0]}, "contradicts itself on the number of ranks"),
-        ({"format": 1}, "of another version"),
+        ({"ranks": [0]}, "rank counts are inconsistent"),
+        ({"format": 1}, "written by another version"),
         ({"state": {"/dev/zero": "0"}}, "should match pattern"),
         ({"state": {"../secret": "0" * 64}}, "should match pattern"),
         ({"step": -1}, "step: .*greater than or equal to 0"),
@@ -150,7 +150,7 @@ def test_log_segment_of_wrong_type_is_skipped(tmp_path):
     told["log"][part.name] = file_checksum(part)
     (latest_checkpoint(tmp_path) / "checkpoint.json").write_bytes(checksummed_json(told))
     assert (
-        "the first 4 steps are missing"
+        "omit the first 4 steps"
         in merge_earlier_logs(whole, read_checkpoint_metadata(latest_checkpoint(tmp_path)))[1][0]
     )
 
@@ -199,9 +199,9 @@ def test_corrupt_log_is_reported_and_rest_is_kept(tmp_path):
     flip_random_bits(tmp_path / "log" / "00000002-001.json")
     joined, missing = merge_earlier_logs(rest, saved)
     assert [mark.step for mark in joined.logs[0].steps] == [2, 3, 4, 5, 6]
-    assert "00000002-001.json" in missing[0] and "the first 2 steps are missing" in missing[0]
+    assert "00000002-001.json" in missing[0] and "omit the first 2 steps" in missing[0]
     (tmp_path / "log" / "00000006-000.json").unlink()
-    assert "the first 6 steps are missing" in merge_earlier_logs(rest, saved)[1][0]
+    assert "omit the first 6 steps" in merge_earlier_logs(rest, saved)[1][0]
 
 
 def test_two_runs_do_not_save_to_one_folder(tmp_path):

@@ -43,8 +43,8 @@ def test_valid_options_are_accepted_and_class_attributes_ignored():
         ({"rate": float("inf")}, "rate=inf is too large"),
         ({"kept": 1.0}, "kept=1.0 is too large; give 0 or more and below 1"),
         ({"density": 0}, "density=0 is too small; give a number above 0 and at most 1"),
-        ({"order": "middle"}, "give first or last"),
-        ({"period": None}, "give an integer"),
+        ({"order": "middle"}, "expected first or last"),
+        ({"period": None}, "expected an integer"),
     ],
 )
 def test_invalid_option_error_lists_valid_values(settings, words):

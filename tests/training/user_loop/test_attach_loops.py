@@ -285,13 +285,13 @@ def assert_attach_raises(match, strategy="synchronous", *, model=None, optimizer
 def test_incompatible_attach_arguments_raise():
     instead = r".*attach synchronous instead.*parameter_server:servers=2`, which also starts the server"
     assert_attach_raises(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
-    assert_attach_raises(r"(?s)peer_to_peer cannot be attached.*a part of the model", "peer_to_peer")
+    assert_attach_raises(r"(?s)peer_to_peer cannot be attached.*one shard of the model", "peer_to_peer")
     assert_attach_raises("single trains in one process", "single")
-    assert_attach_raises("num_microbatches=0", num_microbatches=0)
+    assert_attach_raises("num_microbatches must be at least 1, got 0", num_microbatches=0)
     assert_attach_raises(
         "nothing would be trained", model=lambda ctx: nn.Linear(3, 1).requires_grad_(False), optimizer=foreign_optimizer
     )
-    assert_attach_raises(r"trains 2 parameter\(s\) that are not the model's", optimizer=foreign_optimizer)
+    assert_attach_raises(r"has 2 parameter\(s\) that are not in the model", optimizer=foreign_optimizer)
     assert_attach_raises(r"worker\(s\) 1 attach something different", model=lambda ctx: nn.Linear(3, 1 + ctx.rank))
 
 

@@ -24,7 +24,7 @@ def test_stepping_original_optimizer_raises_if_strategy_owns_step(strategy):
         with geartrain.attach(parse(strategy), model, optimizer, ctx):
             run_steps(ctx, model, optimizer)
 
-    with pytest.raises(RunError, match=r"step with the one that attach gives back: `with geartrain.attach") as caught:
+    with pytest.raises(RunError, match=r"use the optimizer that attach returns: `with geartrain.attach") as caught:
         run(main)
     assert caught.value.step == 0
 
@@ -36,7 +36,7 @@ def test_second_optimizer_on_same_parameters_raises(strategy):
         with geartrain.attach(parse(strategy), model, optimizer, ctx):
             run_steps(ctx, model, torch.optim.Adam(model.parameters()))
 
-    with pytest.raises(RunError, match="another optimizer than the attached one, a Adam, steps the same parameters"):
+    with pytest.raises(RunError, match=r"a second optimizer \(Adam\) updates the attached parameters"):
         run(main)
 
 
@@ -101,7 +101,7 @@ def test_changing_trainable_parameters_raises():
     assert_change_raises(lambda model, _: model.append(nn.Linear(1, 1)), "2.weight, 2.bias became trainable")
     assert_change_raises(
         lambda _, optimizer: optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]}),
-        "parameters inside the block that are not the model's",
+        "not in the model were added to the optimizer",
     )
 
 
@@ -126,7 +126,7 @@ def test_optimizer_wrapper_can_be_reattached_after_block():
         with geartrain.attach(parse("dear"), model, optimizer, ctx) as stepper:
             running = geartrain.attached(stepper)
             run_steps(ctx, model, stepper)
-        with pytest.raises(RunError, match="the block of attach has ended, and this optimizer with it"):
+        with pytest.raises(RunError, match="cannot be used after its attach block has ended"):
             stepper.step()
         with pytest.raises(StrategyError, match="the attach block has ended"):
             running.load_state_dict({})
@@ -169,7 +169,7 @@ def test_mismatched_optimizers_across_workers_raise():
             pass
 
     for main in (rates, trained):
-        with pytest.raises(StrategyError, match="what differs: optimizer, its options or how far it has trained"):
+        with pytest.raises(StrategyError, match="what differs: optimizer, its options or its step count"):
             run(main)
 
 
@@ -211,7 +211,7 @@ def test_invalid_batch_weights_raise(weights, told):
 
 
 def test_non_callable_batch_weight_raises():
-    with pytest.raises(StrategyError, match=r"is a function that gives .*, and not 0\.0"):
+    with pytest.raises(StrategyError, match=r"must be a function that returns .*, got 0\.0"):
         geartrain.attach(parse("synchronous"), nn.Linear(1, 1), None, None, batch_weight=0.0)
 
 

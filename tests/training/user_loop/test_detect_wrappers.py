@@ -86,9 +86,9 @@ def own_wrapper_around(model):
         (ddp, "DistributedDataParallel around the model"),
         (ddp_around, "DistributedDataParallel around the model"),
         (ddp_around_the_parent, "DistributedDataParallel around the model"),
-        (ddp_inside, "DistributedDataParallel in the model's part '0'"),
+        (ddp_inside, "DistributedDataParallel in the submodule '0'"),
         (sharded, "fully_shard around the model"),
-        (sharded_inside, "fully_shard in the model's part '0'"),
+        (sharded_inside, "fully_shard in the submodule '0'"),
         (sharded_with_its_parent, "FSDP around the model"),
         (own_wrapper_around, "CustomWrapper around the model"),
     ],
@@ -98,7 +98,7 @@ def test_already_wrapped_model_raises(wrap, named):
         given, called = wrap(net())
         run_attached_steps(ctx, given, called or given)
 
-    with pytest.raises(StrategyError, match=rf"{named} exchanges gradients already(?s:.*)give attach the plain model"):
+    with pytest.raises(StrategyError, match=rf"{named} already synchronizes gradients(?s:.*)pass the unwrapped model"):
         run(main)
 
 
@@ -109,7 +109,7 @@ def test_wrapping_inside_block_raises():
             nn.Sequential(model)  # not a parallel wrapper
             DistributedDataParallel(model)
 
-    with pytest.raises(StrategyError, match="DistributedDataParallel around a model that is attached"):
+    with pytest.raises(StrategyError, match="DistributedDataParallel around an attached model"):
         run(main)
 
 
@@ -181,7 +181,7 @@ def test_manual_gradient_all_reduce_raises():
         model = net()
         run_attached_steps(ctx, model, model, between=average)
 
-    with pytest.raises(RunError, match="leave out the all-reduce of the gradients"):
+    with pytest.raises(RunError, match="remove the loop's all-reduce"):
         run(main)
 
 

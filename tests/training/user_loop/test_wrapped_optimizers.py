@@ -83,7 +83,7 @@ def test_a_wrapper_that_always_steps_changes_nothing():
 
 @pytest.mark.parametrize("wrap", [Prepared, SetUp])
 def test_step_owning_strategy_rejects_wrapped_optimizer(wrap):
-    with pytest.raises(StrategyError, match=r"dear decides itself when to step, and so does (Prepared|SetUp)"):
+    with pytest.raises(StrategyError, match=r"dear and (Prepared|SetUp).* both control when the optimizer steps"):
         weights(wrap, "dear", 1)
 
 

@@ -164,7 +164,7 @@ class _SplitPlanner:
         for pair in proposed:
             size = self._layout.size(self._layout.plan_for(pair.columns[0]).tensor)
             if pair.num_slices % size:
-                reason = f"{size} ranks cannot share {pair.num_slices} head(s) or feature(s) evenly"
+                reason = f"{pair.num_slices} head(s) or feature(s) cannot be split evenly across {size} ranks"
                 self._add_user_note(pair.columns, f"left unsplit, because {reason}")
             elif size > 1 and (block := self._enclosing_block(pair)) is not None:
                 pairs.setdefault(block, []).append(pair)
@@ -313,7 +313,7 @@ class _SplitPlanner:
             )
         for name, count in counts.items():
             axes = self._layout.plan_for(name).expert
-            problem = f"{self._layout.size(axes)} ranks cannot share its {count} {'experts' if experts else 'rows'}"
+            problem = f"{self._layout.size(axes)} ranks cannot split its {count} {'experts' if experts else 'rows'}"
             ranks = self._layout.size(axes)
             # FSDP cannot divide uneven shards any further.
             allow_uneven = not (experts or exclude_axes(self._layout.plan_for(name).optim_shard, axes))

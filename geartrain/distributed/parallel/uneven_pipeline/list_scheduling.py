@@ -160,7 +160,7 @@ class _ScheduleSimulation:
             self._start_ready_ops(now)
         rows = tuple(tuple(interval.op for interval in row) for row in self._intervals)
         if any(len(row) != 2 * self._num_microbatches * self._num_chunks // self._stages for row in rows):
-            raise StrategyError("this order of blocks cannot be run: some stage waits for ever (ScheduleTable.check)")
+            raise StrategyError("this pipeline schedule deadlocks (see ScheduleTable.check)")
         ends = tuple(
             row[-1].end + all_reduce_time
             for row, all_reduce_time in zip(self._intervals, self._times.all_reduce_times, strict=True)

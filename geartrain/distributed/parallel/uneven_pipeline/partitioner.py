@@ -155,8 +155,9 @@ def partition_stages(
     ]
     if not candidates:
         raise StrategyError(
-            f"a model of {costs.num_blocks} part(s) cannot be laid on {costs.num_devices} device(s) in {num_stages} "
-            "stage(s): each needs a part, a device with the memory, and a sample per device in every micro-batch"
+            f"cannot place a model of {costs.num_blocks} block(s) on {costs.num_devices} device(s) in {num_stages} "
+            "stage(s): each stage needs at least one block, a device with enough memory, "
+            "and one sample per device in every micro-batch"
         )
     objective = [num_microbatches * candidate.bottleneck + candidate.all_reduce_time for candidate in candidates]
     index = objective.index(min(objective))

@@ -77,14 +77,16 @@ class StagePlan:
     def __post_init__(self) -> None:
         ranks = [rank for stage in self.stages for rank in stage.ranks]
         if not self.stages or not all(stage.ranks and stage.blocks_per_chunk for stage in self.stages):
-            raise StrategyError(f"a plan has stages of parts on workers, not {str(self)!r}")
+            raise StrategyError(f"every stage of a plan needs blocks and workers, got {str(self)!r}")
         if len(set(ranks)) != len(ranks) or min(ranks) < 0:
-            raise StrategyError(f"a worker computes one stage; plan {str(self)!r} names one twice")
+            raise StrategyError(f"a worker can run only one stage, but plan {str(self)!r} lists one twice")
         if (
             len({len(stage.blocks_per_chunk) for stage in self.stages}) > 1
             or min(min(stage.blocks_per_chunk) for stage in self.stages) < 1
         ):
-            raise StrategyError(f"every stage has as many pieces, each of a part or more; plan {str(self)!r} has not")
+            raise StrategyError(
+                f"all stages need the same number of chunks, each with at least one block; got plan {str(self)!r}"
+            )
 
     def __str__(self) -> str:
         return "/".join(map(str, self.stages))
@@ -139,7 +141,8 @@ def parse_plan(text: str) -> StagePlan:
             )
     except ValueError:
         raise StrategyError(
-            f"{text!r} is not a plan; write parts@workers for each stage, with slashes between them, like 2@0/1@1+2"
+            f"{text!r} is not a valid plan; expected blocks@workers for each stage, separated by slashes, "
+            "like 2@0/1@1+2"
         ) from None
     return StagePlan(tuple(stages))
 

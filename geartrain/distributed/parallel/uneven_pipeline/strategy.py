@@ -18,7 +18,7 @@ class UnevenPipelineStrategy(Strategy):
 
     matches_single_process = False
     requirements = Requirements(sequential_model=True, uneven_replicas=True)
-    attach_unsupported_reason = "each worker holds a part of the model; a loop calls all of it"
+    attach_unsupported_reason = "each worker holds only one stage, but a training loop calls the whole model"
 
     @abstractmethod
     def chunk_layout(self, num_workers: int) -> ChunkLayout:

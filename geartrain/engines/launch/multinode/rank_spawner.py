@@ -68,7 +68,7 @@ class RankSpawner:
                     return result
                 self._handle_request(request)
         except OSError:
-            return CommandResult(error="the first process of the launch has ended, or cannot be reached any more")
+            return CommandResult(error="the first process of the launch has ended or is unreachable")
         finally:
             for rank in self._ranks.values():
                 rank.kill()

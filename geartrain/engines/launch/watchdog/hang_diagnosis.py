@@ -12,7 +12,7 @@ RankCondition = Literal["works", "waits", "finished", "lost", "stopped", "hangs"
 """A rank's state. "stopped" means by a signal, and "hangs" means in a call or loop without progress."""
 
 _MAX_LINE_LENGTH = 200  # characters of a line that are shown; chosen
-_TIMEOUT_ADVICE = 'if the run waits for something outside of it, give it more time: --timeout "5 min"'
+_TIMEOUT_ADVICE = 'if the run is waiting for something external, raise the timeout: --timeout "5 min"'
 
 
 @dataclass(frozen=True)

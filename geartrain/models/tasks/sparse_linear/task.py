@@ -139,7 +139,7 @@ class CyclicRowBatches(Batches):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state["num_samples"] != self._problem.num_samples:
             raise TaskError(
-                f"the checkpoint is of a run on {state['num_samples']} samples, not {self._problem.num_samples}; "
+                f"the checkpoint is from a run on {state['num_samples']} samples, not {self._problem.num_samples}; "
                 "resume with the same data"
             )
         self.num_taken = int(state["num_taken"])
@@ -191,7 +191,7 @@ class SparseLinearTask(Task):
         problem = SparseLinearProblem(train_data, loss, fit_intercept, shuffle)
         rate = problem.default_lr if lr is None else lr
         if not (rate > 0 and 0 <= rate * l2 < 1):
-            raise TaskError(f"lr={rate:g} and l2={l2:g} do not fit; give lr > 0 and 0 <= l2 < 1 / lr")
+            raise TaskError(f"invalid lr={rate:g} and l2={l2:g}; expected lr > 0 and 0 <= l2 < 1 / lr")
         eval_source = None if eval_data is None else _validated_eval_source(eval_data, problem)
         vars(self).update(problem=problem, _eval_source=eval_source)  # subclasses may be frozen
         vars(self)["batch_per_worker"] = _default_batch_per_worker(rate * l2)

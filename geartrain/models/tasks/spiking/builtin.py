@@ -64,7 +64,7 @@ class SpikeFileTask(SpikingTask):
 
     def __post_init__(self) -> None:
         if not self.lr > 0:
-            raise TaskError(f"spiking: lr={self.lr} does not fit; give a positive number")
+            raise TaskError(f"spiking: lr must be positive, got {self.lr}")
         train_data, eval_data = self._load_datasets()
         super().__init__(
             train_data,

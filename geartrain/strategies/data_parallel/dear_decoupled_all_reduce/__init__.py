@@ -139,8 +139,8 @@ class DeAR(Strategy):
         super().__post_init__()
         if self.modules_per_bucket is not None and (self.bucket_size != _DEFAULT_BUCKET_BYTES or self.tune):
             raise StrategyError(
-                f"dear: modules_per_bucket={self.modules_per_bucket} says what a group is, and so does bucket_size.\n"
-                "  give modules_per_bucket alone, or bucket_size and tune without it"
+                f"dear: modules_per_bucket={self.modules_per_bucket} cannot be combined with bucket_size or tune.\n"
+                "  give either modules_per_bucket, or bucket_size and tune"
             )
         if self.tune and not (
             self.bucket_size and _BUCKET_BYTES_TUNING_BOUNDS[0] <= self.bucket_size <= _BUCKET_BYTES_TUNING_BOUNDS[1]
@@ -198,7 +198,10 @@ class DeAR(Strategy):
             memory=cost_terms.worker_memory(
                 workload, compute.max_local_batch_size, shards=sum(group_cost.shard_bytes for group_cost in group_costs)
             ),
-            notes=(f"{len(groups)} group(s), their halves one after another", *self._cost_notes(group_costs)),
+            notes=(
+                f"{len(groups)} bucket(s); reduce-scatter and all-gather run one after another",
+                *self._cost_notes(group_costs),
+            ),
         )
 
     def _bucket_comm_cost(
@@ -240,10 +243,10 @@ class DeAR(Strategy):
         if self.exchange == "measured":
             rings = sum(cost.implementation == "ring" for cost in group_costs)
             notes.append(
-                f"exchange=measured: ring for {rings} group(s), by the analytical model; a run takes what it times"
+                f"exchange=measured: the analytical model chooses ring for {rings} bucket(s); a run chooses by timing"
             )
         if self.tune:
-            notes.append("tune=true: the bucket_size that tuning starts from; not the messages of tuning")
+            notes.append("tune=true: predicted for the initial bucket_size, without the messages of tuning")
         return notes
 
 

@@ -54,7 +54,8 @@ class BayesianTuner:
     ) -> None:
         if find_spec("sklearn") is None:
             raise ConfigurationError(
-                "tuning needs scikit-learn, which is not installed: pip install 'geartrain[tuning]', or give the number"
+                "tuning needs scikit-learn, which is not installed: "
+                "pip install 'geartrain[tuning]', or set bucket_size without tune"
             )
         self._low, self._high, self._xi = low, high, xi
         self._trials, self._window = trials, window

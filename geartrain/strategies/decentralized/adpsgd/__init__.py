@@ -109,8 +109,8 @@ class ADPSGD(Strategy):
     needs_dense_gradients = True
     requirements = Requirements(any_source=True, background_tasks=True, timing_dependent=True)
     attach_unsupported_reason = (
-        "another thread changes the model at any time, also in the middle of a loop's forward and backward; dpsgd "
-        "averages with neighbours between steps"
+        "a background thread changes the model at any time, even during the loop's forward and backward; "
+        "dpsgd averages with neighbours between steps"
     )
     on_lost_worker = "survives"
     on_resize = "own"
@@ -153,10 +153,10 @@ class ADPSGD(Strategy):
                 workload, compute.max_local_batch_size, gradients="moved", averaging=3 * workload.gradient_bytes
             ),
             notes=(
-                f"an exchange sends {workload.gradient_bytes} bytes each way, exactly; how many there are in a step, "
-                "and how long a learner waits for one, are estimates in which nobody else asks the same learner",
-                f"spectral gap {gap:.4g} for {len(leaders)} learner(s) on {self.graph}, of the mean matrix of one "
-                f"exchange: it leaves at most {1 - gap:.4g} of the squared consensus distance on average",
+                f"an exchange sends exactly {workload.gradient_bytes} bytes each way; "
+                "the exchanges per step and the time waited for them are estimated without contention for a peer",
+                f"spectral gap {gap:.4g} for {len(leaders)} replica group(s) on {self.graph} (mean mixing matrix): "
+                f"an exchange leaves at most {1 - gap:.4g} of the squared consensus distance on average",
             ),
         )
 

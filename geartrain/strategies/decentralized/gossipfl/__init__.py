@@ -35,7 +35,7 @@ class GossipFL(Strategy):
     """Sparse gossip: in each step, pairs of workers with a fast link average a part of their models (SAPS-PSGD).
 
         m       <- max(1, floor(density * n)) random indices, the same on all workers
-        (i, j)  <- pairs of workers: a random matching of fast pairs, or of pairs that have not met for `window` steps
+        (i, j)  <- pairs of workers: a random matching of fast pairs, or of pairs not matched for `window` steps
                    if the recent ones do not connect all workers
         x_i[m]  <- (x_i[m] + x_j[m]) / 2
         x_i     <- x_i - lr * g_i             with the task's optimizer, before or after the exchange
@@ -53,8 +53,8 @@ class GossipFL(Strategy):
             exchange, applied after it, as in the paper's proof.
         fast_fraction: fraction of the pairs that count as fast, in (0, 1]; 0.4 as in the authors' simulation. With 1
             all pairs are equal, and nothing is measured.
-        window: number of steps for which a pair counts as connected after it has met, 1 or more. The authors' code uses
-            2, with which recent pairs connect all workers too rarely; the default here is 10.
+        window: number of steps for which a pair counts as connected after an exchange, 1 or more. The authors' code
+            uses 2, with which recent pairs connect all workers too rarely; the default here is 10.
 
     Costs, per worker and step, for n values: density * n elements in one message. At the start W - 1 rounds of 3 such
     messages; at the end an all-reduce of the model. Memory: one extra copy of the model. Each worker computes the

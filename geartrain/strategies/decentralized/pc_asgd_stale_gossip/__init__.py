@@ -205,8 +205,9 @@ def _staleness_steps_by_rank(ctx: Context, delay: int) -> list[int]:
     nodes = ctx.nodes[: ctx.num_workers]
     if delay and len(set(nodes)) == 1:
         raise StrategyError(
-            f"pc_asgd: delay={delay} is that of models from other machines, and all {ctx.num_workers} workers share "
-            "one.\n  leave out delay, or give 0"
+            f"pc_asgd: delay={delay} applies to models from other machines, "
+            f"but all {ctx.num_workers} workers are on one machine.\n"
+            "  leave out delay, or give 0"
         )
     return [0 if node == nodes[ctx.rank] else delay for node in nodes]
 

@@ -61,10 +61,10 @@ class DreamDDP(Strategy):
     all-reduce takes. These times determine which layers are averaged in which step, so that workers wait as little as
     possible (`geartrain.strategies.local.dreamddp_layerwise_averaging.layer_schedule`).
 
-    Differs from the paper: a layer (a module with parameters of its own) is sent as one message and from a copy, where
-    the authors send each tensor by itself and in place; neighbouring layers are sent together if latency is high, as
-    between distant sites; times are measured in the run and not before it; the same schedule is found without an
-    exponential search; workers are weighted by their samples. After the last step the models are averaged once more.
+    Differs from the paper: a layer (a module with parameters of its own) is sent as one message and from a copy,
+    whereas the authors send each tensor separately and in place; neighbouring layers are sent together if latency is
+    high, as between distant sites; times are measured in the run and not before it; the same schedule is found without
+    an exponential search; workers are weighted by their samples. After the last step the models are averaged once more.
 
     Args:
         period: number of steps within which every layer is averaged, 1 or more; 10 in the authors' scripts.
@@ -73,8 +73,8 @@ class DreamDDP(Strategy):
             same, but averaged after the optimizer's step, without overlap.
 
     Costs, per worker and `period` steps, for M bytes of parameters: one all-reduce of each layer, which on a ring of W
-    workers is 2 M (W - 1)/W bytes in 2 (W - 1) messages for each layer, and more of them where they cost no time.
-    Memory: a copy of the layers that are averaged in a step.
+    workers is 2 M (W - 1)/W bytes in 2 (W - 1) messages for each layer, plus extra all-reduces where the network is
+    idle. Memory: a copy of the layers that are averaged in a step.
 
         round = period * t_c + non-overlapped all-reduce time,    t_c: compute time of a step
 

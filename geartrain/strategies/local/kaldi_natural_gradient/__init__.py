@@ -97,8 +97,8 @@ class KaldiNGSGD(ModelAveraging):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.period_seconds is not None and ctx.uses_meta_tensors:
             raise StrategyError(
-                f"{self} measures how fast workers are and tells them in numbers; shapes alone have none.\n"
-                "  use period, or a task with data (--task) in place of a workload"
+                f"{self} exchanges measured worker speeds, which a timing-only run cannot do.\n"
+                "  use period, or a task with data (--task) instead of a workload"
             )
         return _KaldiNGSGDHooks(self, ctx, loop)
 

@@ -277,8 +277,8 @@ class ModelPreconditioner:
             if module in _preconditioned_layers:
                 self.close()
                 raise StrategyError(
-                    "the gradients of this model are natural already.\n"
-                    "  leave out NaturalGradient, or give the strategy natural_gradient=false"
+                    "this model's gradients are already preconditioned by NaturalGradient.\n"
+                    "  remove it, or give the strategy natural_gradient=false"
                 )
             self._layers.append(_LinearPreconditioner(module, options, partial(_param_group, optimizer, index)))
 
@@ -349,15 +349,15 @@ class NaturalGradient(OptimizerWrapper):
         super().__init__(optimizer, optimizer.step)
         if rank_in < 1 or rank_out < 1 or not alpha >= 0 or (max_change is not None and not max_change > 0):
             raise StrategyError(
-                f"rank_in={rank_in}, rank_out={rank_out}, alpha={alpha}, max_change={max_change} cannot be; "
-                "give ranks of 1 or more, an alpha of 0 or more and a max_change above 0, or None"
+                f"invalid rank_in={rank_in}, rank_out={rank_out}, alpha={alpha}, max_change={max_change}; "
+                "expected ranks >= 1, alpha >= 0, and max_change > 0 or None"
             )
         options = NaturalGradientOptions(rank_in=rank_in, rank_out=rank_out, alpha=alpha, max_change=max_change)
         self.layers = ModelPreconditioner(model, optimizer, options)
         if not len(self.layers):
             raise StrategyError(
-                "the optimizer trains no nn.Linear of this model, so that all its gradients would be plain.\n"
-                "  give the model whose parameters the optimizer has"
+                "the optimizer trains no nn.Linear of this model, so no gradient would be preconditioned.\n"
+                "  pass the model whose parameters the optimizer has"
             )
 
     @property

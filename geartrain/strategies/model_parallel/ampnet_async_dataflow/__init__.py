@@ -30,7 +30,7 @@ class AMPNet(AMPNetOptions, Strategy):
     pipeline is drained after each global batch instead of each epoch.
 
     Args:
-        num_microbatches: parts of a global batch that travel separately; at most one per sample.
+        num_microbatches: micro-batches per global batch; at most one per sample.
         max_in_flight: micro-batches in progress at once (the paper's max_active_keys).
         grads_per_update: backward calls of a submodule per update (the paper's min_update_frequency); none: update
             whenever it has finished a micro-batch.

@@ -34,7 +34,7 @@ class DTFM(PipelineLayoutSearch):
     """Decides which device runs which stage of which pipeline replica, to avoid the network's slow links.
 
         partition the devices into stages           genetic algorithm with local search
-        connect each two stages                     bottleneck matching
+        connect each pair of stages                 bottleneck matching
         order the stages                            shortest path through all of them
 
     Differs from the paper: the population also starts with two partitions by locality, and local search swaps pairs of
@@ -42,11 +42,11 @@ class DTFM(PipelineLayoutSearch):
     Replicas use the backend's collectives instead of a sharded parameter server.
 
     Args:
-        memory_limit: bytes of tensors per device; none: what the cluster's devices have room for.
+        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
         num_microbatches: micro-batches per step; none: search.
         param_dtype: dtype in which parameters are gathered and used; none: their own.
         reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: whose kernels the search assumes.
+        framework: the training framework whose kernels the search assumes.
         pp: number of pipeline stages; none: search.
         schedule: pipeline schedule; none: the fastest.
         trials: number of offspring in the genetic algorithm.

@@ -107,11 +107,15 @@ class Gear(UnevenPipelineStrategy):
             )
         speeds = self._parse_per_gear("speeds")
         if not any(speeds):
-            raise StrategyError(f"gear: with speeds={self.speeds} nothing is ever updated; give one gear a speed")
+            raise StrategyError(
+                f"gear: with speeds={self.speeds} nothing is ever updated; give at least one gear a nonzero speed"
+            )
         if self.replay and not speeds[-1]:
             raise StrategyError("gear: a frozen last gear learns nothing from replay; leave out replay")
         if not all(self._parse_per_gear("workers")):
-            raise StrategyError(f"gear: workers={self.workers} leaves a gear without any; give each one or more")
+            raise StrategyError(
+                f"gear: workers={self.workers} leaves a gear without workers; give each gear at least one"
+            )
         if self.mode == "meshed" and (self.max_in_flight or self.max_staleness != Gear.max_staleness):
             raise StrategyError("gear: max_in_flight and max_staleness apply only to mode=free; leave them out")
         if self.mode == "free" and self.gears != 2:
@@ -137,7 +141,7 @@ class Gear(UnevenPipelineStrategy):
             raise StrategyError(f"gear: workers={self.workers} adds up to {total}, but there are {num_workers} workers")
         if self.mode == "free" and num_workers > 2:
             raise StrategyError(
-                f"gear: mode=free has one worker for each of two gears, not {num_workers}; use mode=meshed"
+                f"gear: mode=free needs exactly 2 workers, one per gear, got {num_workers}; use mode=meshed"
             )
         return Roles()
 

@@ -99,4 +99,6 @@ def verify_replay(task: Task) -> None:
         try:
             torch.testing.assert_close(execution.outputs(), expected, equal_nan=True)
         except (AssertionError, TypeError):
-            raise dynamic_graph_error("a replayed step gave another loss or gradient than the model itself") from None
+            raise dynamic_graph_error(
+                "a replayed step gave a different loss or gradient than the model itself"
+            ) from None

@@ -30,11 +30,11 @@ class OSDP(LayoutSearch):
     as given; `search_batch_size` varies it. All slices of an operator are sharded.
 
     Args:
-        memory_limit: bytes of tensors per device; none: what the cluster's devices have room for.
+        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
         num_microbatches: micro-batches per step; none: search.
         param_dtype: dtype in which parameters are gathered and used; none: their own.
         reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: whose kernels the search assumes.
+        framework: the training framework whose kernels the search assumes.
         weight_slices: operator splitting: sharded linear layers gather their weight in this many slices; none: 4
             where nothing fits otherwise.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.

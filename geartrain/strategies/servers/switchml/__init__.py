@@ -109,7 +109,7 @@ class SwitchML(Strategy):
     floating point, min(slots, P) preceding packets of 16 bytes; the switch sends n times as much. A worker's traffic is
     independent of n, and these counts are exact without packet loss.
 
-        T = RTT + P b / B  at the least; see `geartrain.strategies.servers.switchml.cost`.   Ring: 2 (n - 1)/n 4 L/B
+        T >= RTT + P b / B; see `geartrain.strategies.servers.switchml.cost`.   Ring: 2 (n - 1)/n 4 L/B
 
     Here RTT is the round-trip time to the switch, b the packet size, and B the link bandwidth.
 
@@ -137,7 +137,7 @@ class SwitchML(Strategy):
     needs_dense_gradients = True
     requirements = Requirements(background_tasks=True, aggregating_switch=True)
     attach_unsupported_reason = (
-        "a switch, or a process in its place, adds the gradients; all ranks of a loop run the script"
+        "a switch, or a process that replaces it, sums the gradients, but with attach every rank runs your script"
     )
     on_resize = "equal"
 
@@ -154,7 +154,7 @@ class SwitchML(Strategy):
         super().__post_init__()
         if self.payload is not None and self.payload % 4:
             raise StrategyError(
-                f"switchml: payload={self.payload} holds no whole 32-bit integers; give a multiple of 4"
+                f"switchml: payload={self.payload} is not a whole number of 32-bit integers; give a multiple of 4"
             )
 
     def roles(self, num_workers: int) -> Roles:
@@ -231,11 +231,14 @@ class SwitchML(Strategy):
     def _cost_notes(self, place: Placement) -> tuple[str, ...]:
         payload, mtu = self.protocol_config.values_per_packet * 4, _mtu(place)
         pools = 2 * self.slots * (payload + place.num_workers / 8)
-        notes = [f"the switch keeps {pools:.0f} bytes of pools and bits; integers are made before and after the link"]
+        notes = [
+            f"the switch stores {pools:.0f} bytes of slot pools and bitmaps; "
+            "quantization runs before and after the transfer"
+        ]
         if mtu is not None:
             notes.append(f"packets carry {payload} bytes of integers; the mtu of the links is {mtu} bytes")
         if self.packet_loss:
-            notes.append("without packets that are lost and sent again")
+            notes.append("excludes packet loss and retransmission")
         return tuple(notes)
 
     def _packet_counts(self, numel: int) -> tuple[int, int]:

@@ -143,7 +143,7 @@ def test_transformers_plan_splits_attention_with_per_head_norms():
 
 def test_indivisible_heads_and_vocabulary_are_left_unsplit_with_notes():
     heads, vocabulary = plan_architecture("llama", BlockPlan(tensor=AXES, vocab_parallel=True), 4, vocab_size=41).notes
-    assert "q_proj, k_proj, v_proj: left unsplit, because 4 ranks cannot share 2 head" in heads
+    assert "q_proj, k_proj, v_proj: left unsplit, because 2 head(s) or feature(s) cannot be split" in heads
     assert "pad the vocabulary of 41" in vocabulary
 
 

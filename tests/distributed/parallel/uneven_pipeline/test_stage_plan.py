@@ -46,5 +46,5 @@ def test_each_sample_is_transferred_once(senders, receivers):
 
 def test_balance_chunks_minimizes_largest_chunk():
     assert balance_chunks([1, 1, 4, 1, 1, 3], 4) == (2, 1, 2, 1)
-    with pytest.raises(StrategyError, match="cannot be cut"):
+    with pytest.raises(StrategyError, match="cannot split a model"):
         balance_chunks([1, 1], 3)

@@ -492,7 +492,7 @@ def test_a_module_runs_by_its_name(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     simulate_script("package.train", ["--lr", "1"], CLUSTER, 1, module=True)
     assert stdout_lines(capsys) == ["__main__ imported ['--lr', '1']"]
-    with pytest.raises(ScriptError, match=r"no module 'package' to run"):
+    with pytest.raises(ScriptError, match=r"cannot find the module 'package'"):
         simulate_script("package", [], CLUSTER, 1, module=True)
 
 

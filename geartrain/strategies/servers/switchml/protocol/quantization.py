@@ -139,8 +139,8 @@ class FixedScaleQuantizer(ChunkQuantizer):
         if (exponents == OVERFLOW_EXPONENT).any():
             raise RunError(
                 f"a worker has a gradient above {self._max_magnitude:.3g}, "
-                f"which the factor {self._factor:g} cannot carry: the "
-                "sum could overflow.\n  take a smaller scale, or scale=none for block floating point"
+                f"so the sum could overflow with the scaling factor {self._factor:g}.\n"
+                "  use a smaller scale, or scale=none for block floating point"
             )
         restored: PacketPayloadArray = (sums / np.float64(self._factor)).astype(self._dtype)
         bad = exponents == NONFINITE_EXPONENT

@@ -174,8 +174,9 @@ class SwitchAllReduce:
     def _check_switch_alive(self, silent: float) -> None:
         if silent > 2 * STRAGGLER_TIMEOUT:
             raise RunError(
-                f"the switch (rank {self._switch}) has not answered worker {self._ctx.rank} for {silent:.0f} s, though "
-                "packets were sent again and again.\n  look whether it still runs, and whether packets reach it"
+                f"the switch (rank {self._switch}) has not answered worker {self._ctx.rank} for {silent:.0f} s, "
+                "despite retransmissions.\n"
+                "  check that it is still running and that packets reach it"
             )
 
     def close(self) -> None:
@@ -212,9 +213,10 @@ def serve(ctx: Context, config: ProtocolConfig) -> None:
 def _check_missing_workers(missing: Sequence[int], waited: float) -> None:
     if missing and waited > STRAGGLER_TIMEOUT:
         raise RunError(
-            f"the others have waited {waited:.0f} s for worker(s) {', '.join(map(str, missing))}, from which the "
-            "switch got no packet.\n  look whether they still run, and whether all workers make the same calls with "
-            "tensors of the same sizes"
+            f"the other workers have waited {waited:.0f} s for worker(s) {', '.join(map(str, missing))}, "
+            "from which the switch received no packet.\n"
+            "  check that they are still running, "
+            "and that all workers make the same calls with tensors of the same sizes"
         )
 
 
