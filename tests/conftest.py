@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch loads; processes t
 import hypothesis
 import pytest
 import torch
+
+from geartrain.common.usercode.loader import import_folders
 
 torch.set_num_threads(1)
 torch.use_deterministic_algorithms(True)  # also fills fresh memory with NaN, so that reading it shows
@@ -62,7 +65,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def left_as_found() -> Iterator[None]:
     """A test that leaves a process group or a changed default behind fails itself, not the next one."""
     before = (torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads())
+    search_path = list(sys.path)
     yield
+    for folder in {str(folder) for folder in import_folders()} - set(search_path):  # added by loading a user's file
+        sys.path.remove(folder)
     assert not torch.distributed.is_initialized(), "the test left a process group behind"
     assert before == (torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads())
 

@@ -19,6 +19,7 @@ from geartrain.common.usercode.trust_policy import check_code_trusted
 
 _T = TypeVar("_T")
 _MODULE_PREFIX = "geartrain_own_"
+_import_folders: list[Path] = []
 
 
 def load_user_class(
@@ -62,11 +63,15 @@ def load_user_function(path: Path, name: str, description: str, error: type[Conf
 
 
 def import_user_file(path: Path, name: str, description: str, error: type[ConfigurationError]) -> ModuleType:
-    """Import the user's file that defines `name`. See `load_user_class` for arguments and errors."""
+    """Import the user's file that defines `name`. See `load_user_class` for arguments and errors.
+
+    As with `python FILE`, the file can import the modules next to it.
+    """
     if not path.is_file():
         raise error(f"cannot load the {description} {name!r}: the file {str(path)!r} does not exist")
     check_code_trusted(str(path), path)
     resolved_path = path.resolve()
+    add_import_folder(resolved_path.parent)
     try:
         with intercept_os_exit():
             module, imported_files = _load_module(resolved_path, file_content_hash(resolved_path))
@@ -83,6 +88,19 @@ def import_user_file(path: Path, name: str, description: str, error: type[Config
     for file in (path, *imported_files):
         record_input_file(file)
     return module
+
+
+def add_import_folder(folder: Path) -> None:
+    """Make the modules in the folder of a user's file importable."""
+    if folder not in _import_folders:
+        _import_folders.append(folder)
+    if str(folder) not in sys.path:
+        sys.path.insert(0, str(folder))
+
+
+def import_folders() -> list[Path]:
+    """Return the folders given to `add_import_folder`, which other processes need to unpickle the user's objects."""
+    return [folder for folder in _import_folders if str(folder) in sys.path]
 
 
 def user_module_path(module_name: str | None) -> Path | None:

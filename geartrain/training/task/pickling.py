@@ -11,7 +11,7 @@ from typing import Any, Self
 import cloudpickle
 
 from geartrain.common.errors import TaskError
-from geartrain.common.usercode.loader import import_user_file, user_module_path
+from geartrain.common.usercode.loader import add_import_folder, import_folders, import_user_file, user_module_path
 
 
 class Cloudpickled:
@@ -27,7 +27,7 @@ class Cloudpickled:
                 f"the task cannot be sent to other processes: {error}.\n"
                 "  create such objects inside its functions; train_data may be a function that returns the dataset"
             ) from error
-        return _unpickle, (sorted(pickler.user_files), buffer.getvalue())
+        return _unpickle, (import_folders(), sorted(pickler.user_files), buffer.getvalue())
 
     def __copy__(self) -> Self:
         duplicate = object.__new__(type(self))
@@ -53,7 +53,9 @@ class _UserCodePickler(cloudpickle.Pickler):  # type: ignore[misc]
         return super().reducer_override(obj)
 
 
-def _unpickle(user_files: list[Path], payload: bytes) -> Any:
+def _unpickle(folders: list[Path], user_files: list[Path], payload: bytes) -> Any:
+    for folder in folders:
+        add_import_folder(folder)
     for path in user_files:
         import_user_file(path, path.stem, "task", TaskError)
     return pickle.loads(payload)
