@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from geartrain.analysis.compare.fault_impact import cluster_without_faults
-from geartrain.analysis.conformance.check_report import CheckOutcome, CheckReport
+from geartrain.analysis.conformance.check_report import CheckOutcome, CheckReport, is_unverified
 from geartrain.analysis.conformance.suite import ConformanceSuite
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, make_progress
@@ -70,6 +70,9 @@ def check(
     candidates = user_args.resolve_strategies(default_strategies(task, "ddp")[0] if strategies is None else strategies)
     if not candidates:
         raise ConfigurationError("nothing to check: give at least one strategy")
+    names = [str(strategy) for strategy in candidates]
+    if repeated := next((name for name in names if names.count(name) > 1), None):
+        raise ConfigurationError(f"several of the strategies are called {repeated}; check them one at a time")
     for strategy in candidates:
         check_batch_size(strategy, workers, batch)
     cluster = cluster_without_faults(user_args.resolve_cluster(cluster, "equal"))
@@ -78,11 +81,14 @@ def check(
         task, workers + _NUM_REFERENCE_MODEL_COPIES, "check a smaller model of the same architecture", seed
     )
     suite = ConformanceSuite(task=task, cluster=cluster, workers=workers, batch=batch, steps=steps, seed=seed)
-    outcomes: list[CheckOutcome] = []
+    outcomes, unverified = list[CheckOutcome](), list[str]()
     with make_progress(progress, len(candidates)) as reporter, fork_rng():
         for strategy in candidates:
             reporter.start(str(strategy))
-            outcomes += suite.run(strategy)
+            results = list(suite.run(strategy))
+            outcomes += results
+            if is_unverified(results, strategy.effect == "exact"):
+                unverified.append(str(strategy))
             reporter.done(str(strategy))
     subject = f"{user_args.format_task(task)} on {workers} worker(s), batch {batch}"
-    return CheckReport(subject, tuple(outcomes), (*warnings, *suite.notes))
+    return CheckReport(subject, tuple(outcomes), (*warnings, *suite.notes), tuple(unverified))

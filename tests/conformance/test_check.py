@@ -49,6 +49,36 @@ def test_every_check_finds_its_planted_mistake():
         "bytes": ("differs", None, None),
         "equivalence": ("differs", 4, "2.bias"),
     }
+    assert "The task passes with ddp" in report.outcomes[0].message
+
+
+@dataclass(frozen=True, kw_only=True)
+class Isolated(Strategy):
+    """Communicates, but never applies the result."""
+
+    name, paper, effect, matches_single_process = "isolated", gt.DDP.paper, "local", False
+
+    def attach(self, ctx, loop):
+        hooks = StepHooks()
+        hooks.after_step = lambda: dist.all_reduce(next(loop.model.parameters()).detach().clone(), group=ctx.workers)
+        return hooks
+
+
+def test_workers_that_train_alone_are_found():
+    report = gt.check(make_task(), strategies=[Isolated(), "local_sgd:period=2"], steps=2)
+    assert [o.status for o in report.outcomes if o.check == "communication"] == ["differs", "passed"]
+
+
+def test_report_says_if_no_check_covers_the_update_rule():
+    @dataclass(frozen=True, kw_only=True)
+    class Unverified(gt.LocalSGD):
+        name = "unverified"
+
+        def equivalences(self):
+            return ()
+
+    report = gt.check(make_task(), strategies=[Unverified(period=2), "ddp"], steps=2)
+    assert report and report.as_json()["unverified"] == ["unverified:period=2"] and "NOT verified" in str(report)
 
 
 def test_dropout_random_data_autocast_and_amplified_rounding_are_not_differences():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
@@ -28,7 +28,7 @@ class CheckOutcome:
         step: The first step with different weights, counted from 0.
         parameter: The first parameter that differs after that step.
         strategy: The strategy with its options.
-        check: "single_process", "equivalence", "bytes" or "resume".
+        check: "single_process", "equivalence", "communication", "bytes" or "resume".
     """
 
     status: CheckStatus
@@ -47,11 +47,13 @@ class CheckReport(Result):
         subject: The task and the size of the runs.
         outcomes: One entry for each strategy and check.
         notes: Warnings about the task, and changes made to it for the comparison.
+        unverified: The strategies that passed, although no check tested their update rule on several workers.
     """
 
     subject: str
     outcomes: tuple[CheckOutcome, ...]
     notes: tuple[str, ...] = ()
+    unverified: tuple[str, ...] = ()
 
     @property
     def status(self) -> CheckStatus:
@@ -64,31 +66,68 @@ class CheckReport(Result):
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         counts = Counter(outcome.status for outcome in self.outcomes)
-        summary = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
-        yield Paragraph(f"{summary}: {self.subject}", "bold")
+        problems = sum(counts[status] for status in _FAILURE_STATUSES)
+        answer = f"{problems} problem(s) found" if problems else f"{counts['passed']} check(s) passed"
+        skipped = f", {counts['skipped']} skipped" if counts["skipped"] else ""
+        yield Paragraph(f"{answer}{skipped}: {self.subject}", "bold")
         yield from self._messages(_FAILURE_STATUSES, "red")
-        table = Table("strategy", "check", "result")
-        rows = Counter((outcome.strategy, outcome.check, outcome.status) for outcome in self.outcomes)
-        for (strategy, check, status), count in rows.items():
-            table.add_row(strategy, check, status if count == 1 else f"{status} ({count})")
-        yield from (Paragraph(""), table)
+        for strategy in self.unverified:
+            yield Paragraph(
+                f"{strategy}: its update rule is NOT verified, because no check could compare several workers with a "
+                "known result. A strategy declares such special cases in `equivalences()`.",
+                "yellow",
+            )
+        yield from (Paragraph(""), self._status_table(), Paragraph(""))
         yield from (Paragraph(note, "yellow") for note in self.notes)
         yield from self._messages(("skipped",), "dim")
 
+    def _status_table(self) -> Table:
+        """Return a row for each strategy and a column for each check."""
+        statuses: dict[str, dict[str, Counter[str]]] = {}
+        for outcome in self.outcomes:
+            statuses.setdefault(outcome.strategy, {}).setdefault(outcome.check, Counter())[outcome.status] += 1
+        checks = list(dict.fromkeys(outcome.check for outcome in self.outcomes))
+        table = Table("strategy", *checks)
+        for strategy, by_check in statuses.items():
+            table.add_row(strategy, *(_format_statuses(by_check.get(check, Counter())) for check in checks))
+        return table
+
     def _messages(self, statuses: tuple[CheckStatus, ...], style: str) -> Iterator[Paragraph]:
+        strategies: dict[tuple[str, str], list[str]] = {}
         for outcome in self.outcomes:
             if outcome.status in statuses:
-                yield Paragraph(f"{outcome.strategy}, {outcome.check}: {outcome.message}", style)
+                strategies.setdefault((outcome.check, outcome.message), []).append(outcome.strategy)
+        for (check, message), names in strategies.items():
+            yield Paragraph(f"{'; '.join(dict.fromkeys(names))}, {check}: {message}", style)
 
     def records(self) -> list[dict[str, Any]]:
         return [asdict(outcome) for outcome in self.outcomes]
 
     def as_json(self) -> dict[str, Any]:
         """Return the check outcomes as the object that `geartrain check --json` prints."""
-        return {"status": self.status, "subject": self.subject, "checks": self.records(), "notes": list(self.notes)}
+        return {
+            "status": self.status,
+            "subject": self.subject,
+            "checks": self.records(),
+            "unverified": list(self.unverified),
+            "notes": list(self.notes),
+        }
 
     def files(self) -> Mapping[str, bytes]:
         return {"check.json": json.dumps(self.as_json(), indent=2).encode(), "check.csv": as_csv(self.records())}
 
     def to_html(self) -> str:
         return render_result_page(f"Checks of {self.subject}", self.display_items())
+
+
+def is_unverified(outcomes: Sequence[CheckOutcome], is_exact: bool) -> bool:
+    """Return whether a strategy passed its checks without a comparison of several workers with a reference."""
+    references = ("equivalence", "single_process") if is_exact else ("equivalence",)
+    return not any(
+        outcome.status in _FAILURE_STATUSES or (outcome.status == "passed" and outcome.check in references)
+        for outcome in outcomes
+    )
+
+
+def _format_statuses(counts: Counter[str]) -> str:
+    return "\n".join(status if counts.total() == 1 else f"{count} {status}" for status, count in counts.items()) or "-"

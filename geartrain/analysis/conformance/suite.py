@@ -14,7 +14,12 @@ import torch
 
 from geartrain.analysis.conformance.check_report import CheckOutcome
 from geartrain.analysis.conformance.reference_run import ReferenceRun, l2_distance, train_in_one_process
-from geartrain.analysis.conformance.weight_capture_task import WeightCaptureTask, Weights, is_batch_norm
+from geartrain.analysis.conformance.weight_capture_task import (
+    WeightCaptureTask,
+    Weights,
+    is_batch_norm,
+    random_draws_differ,
+)
 from geartrain.analysis.predict.simulated_step_cost import traffic_per_step
 from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
 from geartrain.common.usercode.stack_frames import report_user_errors
@@ -25,10 +30,12 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.workload.spec import Workload
+from geartrain.strategies import parse
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.core.strategy import Equivalence, Strategy, check_task_kind
 from geartrain.training.task.definition import Task
+from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
 
 MAX_CHECKED_PERIOD_STEPS = 32
@@ -37,6 +44,7 @@ MAX_CHECKED_PERIOD_STEPS = 32
 A longer period is covered only if it does not exceed the requested number of steps.
 """
 
+_MIN_COMMUNICATION_STEPS = 6  # time for delayed and asynchronous updates to arrive
 _UNMODELED_TRAFFIC_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
 
 
@@ -75,6 +83,8 @@ class ConformanceSuite:
             ("bytes", partial(self.check_bytes, strategy)),
             *(("equivalence", partial(self.check_equivalence, claim)) for claim in strategy.equivalences()),
         ]
+        if strategy.effect != "exact":  # otherwise single_process covers it
+            checks.append(("communication", partial(self.check_communication, strategy)))
         for name, check in checks:
             outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
             if outcome.status == "rejected" and name == "equivalence":  # of other options than the user's
@@ -104,9 +114,31 @@ class ConformanceSuite:
             partial(self._trained_weights, strategy, workers),
             lambda steps: train_in_one_process(self._deterministic_task, steps, self.batch, self.seed),
         )
-        if outcome.status == "differs" and workers > 1:
-            return replace(outcome, message=f"{outcome.message}\n  {self._likely_mismatch_cause()}")
-        return outcome
+        return _with_advice(outcome, lambda: self._likely_mismatch_cause(strategy, workers))
+
+    def check_communication(self, strategy: Strategy) -> CheckOutcome:
+        """Check that the trained weights depend on the data of the other workers, within two periods."""
+        shards = strategy.data_shard(0, self.workers)[1]
+        if shards == 1 or self.task.kind:
+            return CheckOutcome("skipped", "the workers do not draw separate samples")
+        if not self._runs_full_sync_period(strategy):
+            return CheckOutcome("skipped", _long_sync_period_hint(strategy))
+        tasks = [WeightCaptureTask(self.task), WeightCaptureTask(self.task).with_other_shards_reshuffled()]
+        with fork_rng(self.seed):
+            first_batches = [task.batches(1, shards, self.batch, self.seed).take().tensors() for task in tasks]
+        if not random_draws_differ(first_batches):
+            return CheckOutcome("skipped", "the task's data does not depend on the seed")
+        steps = max(self.steps, _MIN_COMMUNICATION_STEPS, 2 * strategy.steps_per_period)
+        for task in tasks:
+            self._train(task, strategy, self.workers, steps)
+        if _first_differing_parameter(tasks[0].weights, tasks[1].weights, {}):
+            return CheckOutcome("passed", "the weights depend on the other workers' data")
+        return CheckOutcome(
+            "differs",
+            f"worker 0 learns nothing from the other workers in {steps} steps\n"
+            "  Check the names of your hooks, and that they apply what they receive. If the strategy communicates "
+            "less often, define steps_per_period.",
+        )
 
     def check_equivalence(self, claim: Equivalence) -> CheckOutcome:
         """Check that two strategy configurations declared to be equivalent train to the same weights."""
@@ -165,7 +197,7 @@ class ConformanceSuite:
         outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
         if outcome.status == "passed" and not cycle:
             return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
-        return outcome
+        return _with_advice(outcome, lambda: "Some state is not checkpointed. Hooks list such attributes in `saved`.")
 
     def _compare_weights(
         self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
@@ -252,10 +284,20 @@ class ConformanceSuite:
     def _has_batch_norm(self) -> bool:
         return any(is_batch_norm(module) and module.training for module in self.task.build_model(self.seed).modules())
 
-    def _likely_mismatch_cause(self) -> str:
-        if self._has_batch_norm:
+    def _likely_mismatch_cause(self, strategy: Strategy, workers: int) -> str:
+        if strategy.effect != "exact":
+            return "If one worker is not meant to equal a plain loop, set `matches_single_process = False`."
+        if self._has_batch_norm and workers > 1:
             return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
-        return "If ddp differs too, the loss is not a mean over independent samples, or needs the right item count."
+        if strategy == parse("ddp") or self._ddp_outcome.status == "differs":
+            return "The cause is in the task: its loss is not a mean over independent samples, or needs an item count."
+        if self._ddp_outcome.status != "passed":
+            return "The cause may be in the task or in the strategy."
+        return 'The task passes with ddp. A strategy that changes learning must say so, like `effect = "local"`.'
+
+    @cached_property
+    def _ddp_outcome(self) -> CheckOutcome:
+        return _run_check_catching_errors(partial(self.check_single_process, parse("ddp")))
 
     def _unmet_equivalence_condition(self, claim: Equivalence) -> str | None:
         optimizer = self.task.build_optimizer(self.task.build_model(self.seed))
@@ -287,6 +329,10 @@ class ConformanceSuite:
         if self._loss_has_item_count or self.task.max_grad_norm or self.task.autocast == torch.float16:
             return 0 <= sent.nbytes - expected.nbytes <= _UNMODELED_TRAFFIC_BYTES_PER_RANK * num_ranks
         return sent == expected
+
+
+def _with_advice(outcome: CheckOutcome, advice: Callable[[], str]) -> CheckOutcome:
+    return replace(outcome, message=f"{outcome.message}\n  {advice()}") if outcome.status == "differs" else outcome
 
 
 def _long_sync_period_hint(strategy: Strategy) -> str:

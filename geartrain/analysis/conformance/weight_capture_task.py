@@ -52,7 +52,7 @@ class WeightCaptureTask(Task):
             task.sync_batch_norm,
         )
         self.kind = task.kind
-        self._disable_dropout = self._load_global_batch = False
+        self._disable_dropout = self._load_global_batch = self._reshuffle_other_shards = False
         self.weights: Weights = {}
         self.changes: tuple[str, ...] = ()
 
@@ -73,6 +73,12 @@ class WeightCaptureTask(Task):
             probe.changes += ("the same random transforms",)
         return probe
 
+    def with_other_shards_reshuffled(self) -> WeightCaptureTask:
+        """Return a copy of the task in which all data shards but the first are drawn with another seed."""
+        probe = copy.copy(self)
+        probe._reshuffle_other_shards = True
+        return probe
+
     def has_random_loss(self, batch: int) -> bool:
         """Return whether the loss of a fixed batch depends on the random state."""
         model, example, losses = self.build_model(0), self.example_batch(batch), []
@@ -81,7 +87,7 @@ class WeightCaptureTask(Task):
             model.load_state_dict(state)
             with fork_rng(seed):
                 losses.append([self.compute_loss(model, example.map(torch.clone)).mean.detach()])
-        return _random_draws_differ(losses)
+        return random_draws_differ(losses)
 
     def _has_random_data(self, batch: int) -> bool:
         batches, draws = self.batches(0, 1, batch, 0), []
@@ -90,7 +96,7 @@ class WeightCaptureTask(Task):
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
             with fork_rng(seed):
                 draws.append(next(batches.source.unshuffled_batches(batch)).tensors())
-        return _random_draws_differ(draws)
+        return random_draws_differ(draws)
 
     def unwrap(self, task_class: type[_T]) -> _T:
         return self._task.unwrap(task_class)
@@ -103,6 +109,8 @@ class WeightCaptureTask(Task):
         return model
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
+        if self._reshuffle_other_shards and rank:
+            seed ^= 1
         batches = self._task.batches(rank, num_workers, batch, seed)
         if not (self._load_global_batch and isinstance(batches, ShardedBatches)):
             return batches
@@ -134,7 +142,8 @@ def _slice_samples(data: Any, start: int, stop: int) -> Any:
     return Batch(data, num_samples).slice(start, stop).data
 
 
-def _random_draws_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
+def random_draws_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
+    """Return whether any of the lists of tensors differs from the first."""
     return not all(
         torch.equal(first.to_dense().nan_to_num(), other.to_dense().nan_to_num())
         for draw in draws[1:]
