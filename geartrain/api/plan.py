@@ -66,7 +66,7 @@ def plan(
     Args:
         workload, task, compute, framework: See `geartrain.Run`.
         gpu: GPU types to rent, such as "h100" or ["h100", "a100"]. "all" means those with a list price, which is the
-            default for a language-model workload.
+            default for a language-model workload. It plans PCIe servers only singly, unless `workers` is given.
         cluster: Your own machines, instead of `gpu`. The search then includes parameter servers and other strategies.
         workers: Numbers of GPUs; by default the cheapest count. With `cluster`, upper limits; by default all
             its devices, rounded down to a multiple of 8, or 8 if it has no fixed size.
@@ -113,7 +113,7 @@ def plan(
         counts = None if workers is None else user_args.resolve_worker_counts(workers)
         hardware = _resolve_hardware(gpu, cluster, options.workload)
         prices = parse_prices(price, {_device_name(_build_cluster(item, 1)) for item in hardware})
-        plans, infeasible = _plan_on_all_hardware(options, hardware, counts, report_status)
+        plans, infeasible = _plan_on_all_hardware(options, hardware, counts, report_status, gpu in (None, "all"))
         jobs = [JobEstimate(item, options.tokens, prices.get(_device_name(item.request.cluster))) for item in plans]
         job = gpu_rental_cost.choose_cheapest_job(jobs, options.max_time)
         names = _input_names(job.plan.request, workload, task, cluster)
@@ -121,6 +121,7 @@ def plan(
             job=job,
             compared=tuple(jobs),
             infeasible=infeasible,
+            skipped=gpu_rental_cost.explain_skipped_jobs(jobs, job, options.max_time),
             with_megatron=_plan_with_megatron(job, report_status) if len(jobs) == 1 else None,
             config_files=EMIT_TARGETS[emit].render(job, names) if emit else {},
             names=names,
@@ -235,9 +236,17 @@ def _device_name(cluster: Cluster) -> str:
 
 
 def _plan_on_all_hardware(
-    options: PlanOptions, hardware: Sequence[str | Cluster], counts: Sequence[int] | None, progress: ProgressFn
+    options: PlanOptions,
+    hardware: Sequence[str | Cluster],
+    counts: Sequence[int] | None,
+    progress: ProgressFn,
+    single_pcie_servers: bool,
 ) -> tuple[list[Plan], dict[str, str]]:
-    """Return a plan for each type and number of devices, and the reasons why some have none. Raise if all fail."""
+    """Return a plan for each type and number of devices, and the reasons why some have none. Raise if all fail.
+
+    With `single_pcie_servers`, the search for a GPU count stops at one server if that has no fast GPU interconnect.
+    Their list prices are those of separate machines, which do not come with a network to train across.
+    """
     plans, errors = list[Plan](), dict[str, ConfigurationError]()
     for item, count in product(hardware, counts or [0]):
         compares_rentals = isinstance(item, str) and len(hardware) * len(counts or ()) != 1
@@ -248,8 +257,11 @@ def _plan_on_all_hardware(
             elif isinstance(item, Cluster):
                 plans.append(find_plan(request_for(_default_worker_limit(item)), progress))
             else:
+                limit = _gpus_per_pcie_server(item) if single_pcie_servers else None
                 plans.append(
-                    gpu_rental_cost.plan_cheapest_gpu_count(request_for, options.tokens, options.max_time, progress)
+                    gpu_rental_cost.plan_cheapest_gpu_count(
+                        request_for, options.tokens, options.max_time, progress, limit
+                    )
                 )
         except ConfigurationError as error:
             name = item if isinstance(item, str) else item.name
@@ -257,6 +269,13 @@ def _plan_on_all_hardware(
     if not plans:
         raise min(errors.values(), key=lambda error: getattr(error, "missing_bytes", 0))
     return plans, {name: _summarize_error(error) for name, error in errors.items()}
+
+
+def _gpus_per_pcie_server(gpu: str) -> int | None:
+    """Return the number of GPUs in the usual server for `gpu`, or None if they are not joined by PCIe."""
+    cluster = typical_cluster(gpu, 1)
+    link = cluster.topology.intra_node
+    return cluster.nodes[0].devices_per_node if link and link.transport and link.transport.name == "PCIe" else None
 
 
 def _default_worker_limit(cluster: Cluster) -> int:

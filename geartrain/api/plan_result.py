@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -29,6 +29,7 @@ class PlanResult(Result):
         job: The chosen plan with its `seconds`, `cost` in USD and `throughput`.
         compared: The same for every GPU type and count that was considered.
         infeasible: Why there is no plan, for each of the other GPU types and counts.
+        skipped: The cheaper or unpriced rows of `compared` that were not chosen, grouped by the reason.
         with_megatron: The best plan on the same devices with Megatron-LM's kernels, if no framework was requested.
         config_files: The text of the files for the `emit` target, by file name.
         names: The model and cluster names as the user gave them.
@@ -38,6 +39,7 @@ class PlanResult(Result):
     compared: tuple[JobEstimate, ...]
     names: export.PlanInputNames
     infeasible: Mapping[str, str] = field(default_factory=dict)
+    skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
     with_megatron: JobEstimate | None = None
     config_files: Mapping[str, str] = field(default_factory=dict)
 
@@ -87,8 +89,11 @@ class PlanResult(Result):
             saving = 1 - faster[0].score / self.plan.best.score
             text = f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
             yield Paragraph(text, label="Inexact")
-        for hardware, reason in self.infeasible.items():
-            yield Paragraph(f"{hardware}: {reason}", label="No plan")
+        for reason, hardware in self.skipped.items():
+            yield Paragraph(f"{', '.join(hardware)}: {reason}", label="Skipped")
+        for reason in dict.fromkeys(self.infeasible.values()):
+            hardware = [name for name in self.infeasible if self.infeasible[name] == reason]
+            yield Paragraph(f"{', '.join(hardware)}: {reason}", label="No plan")
 
     def _explanation(self) -> Iterator[Paragraph]:
         for heading, lines in summary.explanation_sections(self.plan).items():
@@ -115,6 +120,7 @@ class PlanResult(Result):
             **assumptions_as_json(spec),
             "compared": [job.as_json() for job in self.compared],
             "infeasible": dict(self.infeasible),
+            "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
             "with_megatron": self.with_megatron.as_json() if self.with_megatron else None,
             "config_files": dict(self.config_files),
         }

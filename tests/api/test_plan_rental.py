@@ -4,10 +4,14 @@ import json
 import re
 import runpy
 import shlex
+from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 
 import geartrain as gt
+from geartrain.analysis.planner.gpu_rental_cost import choose_cheapest_job
+from geartrain.analysis.planner.prices import load_list_prices
 from geartrain.analysis.planner.step_timeline import step_timeline_figure
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.perf.cluster import typical_cluster
@@ -78,6 +82,33 @@ def test_prices_decide_the_gpu(a100_price, cheapest):
         workload=LLAMA, gpu="h100,a100,rtx-3090", workers=1, price={"h100": 3, "a100": a100_price, "3090": 9}
     )
     assert str(plan).startswith(f"Cheapest is 1 x {cheapest}")
+
+
+def test_rows_that_look_better_than_the_choice_are_explained():
+    options = {"workload": LLAMA, "workers": 1, "batch": 1, "tokens": "1B", "framework": "transformers"}
+    deadline = 1.2 * gt.plan(**options, gpu="h100").job.seconds
+    plan = gt.plan(**options, gpu="h100,a100,mi300x", price={"h100": 9, "a100": 1}, max_time=deadline)
+    assert plan.job.hardware == "1 x h100-sxm5"
+    assert plan.skipped == {
+        "too slow for --max-time": ["1 x a100-sxm4-80gb"],
+        "no list price; give --price": ["1 x mi300x"],
+    }
+
+
+@pytest.mark.parametrize(("tight_cost", "chosen"), [(50, "tight"), (95, "roomy")])
+def test_tight_plan_wins_only_by_a_margin(tight_cost, chosen):
+    jobs = [
+        SimpleNamespace(hardware="tight", cost=tight_cost, seconds=1, is_tight=True),
+        SimpleNamespace(hardware="roomy", cost=100, seconds=2, is_tight=False),
+    ]
+    assert choose_cheapest_job(jobs, None).hardware == chosen
+
+
+def test_survey_of_all_gpus_does_not_join_pcie_servers(monkeypatch):
+    prices = {gpu: load_list_prices()[gpu] for gpu in ("rtx-3090", "b200-sxm")}
+    monkeypatch.setattr(import_module("geartrain.api.plan"), "load_list_prices", lambda: prices)
+    plan = gt.plan(workload="llama3-70b:num_layers=16,seq_len=512", framework="transformers", batch=8)
+    assert plan.plan.request.gpu == "b200-sxm" and "more than one server" in plan.infeasible["rtx-3090"]
 
 
 def test_max_time_adds_gpus():

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.analysis.planner.out_of_memory import any_layout_fits
-from geartrain.analysis.planner.plan_types import Plan, PlanRequest
+from geartrain.analysis.planner.plan_types import TIGHT_FIT_PENALTY, Plan, PlanRequest
 from geartrain.analysis.planner.predictor import ProgressFn
 from geartrain.analysis.planner.prices import GpuPrice, find_list_price
 from geartrain.analysis.planner.search import plan as find_plan
@@ -105,6 +105,11 @@ class JobEstimate:
         price = self.price
         return price.usd_per_hour * self.plan.best.ranks * self.seconds / _SECONDS_PER_HOUR if price else None
 
+    @property
+    def is_tight(self) -> bool:
+        """Whether the plan leaves so little memory free that it may not fit."""
+        return self.plan.best.analytical.verdict == "tight"
+
     def as_json(self) -> dict[str, Any]:
         """Return the hardware, layout, duration and cost as plain values."""
         best, price = self.plan.best, self.price
@@ -126,15 +131,23 @@ class JobEstimate:
 
 
 def plan_cheapest_gpu_count(
-    request_for: Callable[[int], PlanRequest], tokens: float | None, max_time: float | None, progress: ProgressFn
+    request_for: Callable[[int], PlanRequest],
+    tokens: float | None,
+    max_time: float | None,
+    progress: ProgressFn,
+    max_gpus: int | None = None,
 ) -> Plan:
     """Return the plan for the power-of-two number of GPUs of one type that needs the fewest GPU-hours.
 
     The count starts at the fewest GPUs that hold the model. It grows while that saves recomputation, or while the job
     takes longer than `max_time` seconds. `request_for` returns the plan request for a GPU count.
+    If `max_gpus` is given, no more are considered.
     """
-    counts = [1, *larger_world_sizes(1)]
-    ranks = next((count for count in counts if any_layout_fits(request_for(count))), 1)
+    counts = [count for count in (1, *larger_world_sizes(1)) if count <= (max_gpus or count)]
+    ranks = next((count for count in counts if any_layout_fits(request_for(count))), 0)
+    if max_gpus and not ranks:
+        raise ConfigurationError("more than one server is needed; to plan that, name it with --gpu")
+    ranks = ranks or 1  # the search explains why nothing fits
     job = JobEstimate(find_plan(request_for(ranks), progress), tokens)
     while ranks < counts[-1]:
         layout = job.plan.best.layout
@@ -158,7 +171,10 @@ def plan_cheapest_gpu_count(
 def choose_cheapest_job(jobs: Sequence[JobEstimate], max_time: float | None) -> JobEstimate:
     """Return the cheapest job that takes at most `max_time` seconds, or the fastest if none has a price.
 
-    A job whose memory is tight is chosen only if all are. Raises `ConfigurationError` if none is fast enough.
+    A job whose memory is tight must lead by `TIGHT_FIT_PENALTY`, as a layout must in the search.
+
+    Raises:
+        ConfigurationError: If no job is fast enough.
     """
     in_time = [job for job in jobs if max_time is None or job.seconds <= max_time]
     if not in_time:
@@ -167,6 +183,32 @@ def choose_cheapest_job(jobs: Sequence[JobEstimate], max_time: float | None) -> 
             f"no plan finishes within --max-time: the fastest, {fastest.hardware}, takes "
             f"{format_duration(fastest.seconds)}\n  give more --ranks, or more time"
         )
-    safe = [job for job in in_time if job.plan.best.analytical.verdict == "fits"] or in_time
-    limit = _SAME_COST_RATIO * min(job.cost or math.inf for job in safe)
-    return min((job for job in safe if (job.cost or math.inf) <= limit), key=lambda job: job.seconds)
+
+    def penalized(job: JobEstimate, value: float | None) -> float:
+        return (value or math.inf) * (TIGHT_FIT_PENALTY if job.is_tight else 1)
+
+    limit = _SAME_COST_RATIO * min(penalized(job, job.cost) for job in in_time)
+    cheapest = (job for job in in_time if penalized(job, job.cost) <= limit)
+    return min(cheapest, key=lambda job: penalized(job, job.seconds))
+
+
+def explain_skipped_jobs(
+    jobs: Sequence[JobEstimate], chosen: JobEstimate, max_time: float | None
+) -> dict[str, list[str]]:
+    """Return the hardware that might seem better than `chosen`, grouped by the reason why it was not chosen."""
+    skipped: dict[str, list[str]] = {}
+    for job in jobs:
+        if chosen.cost is None:
+            leads = job.seconds < chosen.seconds
+        else:
+            leads = job.cost is None or job.cost * _SAME_COST_RATIO < chosen.cost
+        if not leads:
+            continue
+        if max_time is not None and job.seconds > max_time:
+            reason = "too slow for --max-time"
+        elif job.cost is None and chosen.cost is not None:
+            reason = "no list price; give --price"
+        else:
+            reason = "memory is tight, for little gain"
+        skipped.setdefault(reason, []).append(job.hardware)
+    return skipped

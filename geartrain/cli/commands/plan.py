@@ -24,6 +24,8 @@ from geartrain.common.output_files import check_output_files, output_folder, wri
 if TYPE_CHECKING:
     from geartrain.api.plan_result import PlanResult
 
+_COMMON_SEQ_LEN = 2048  # of fine-tuning data, which is usually shorter than the model's context
+
 HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain plan --workload llama3-8b --gpu h100 --ranks 64 --tokens 100B\n\n"
@@ -53,7 +55,8 @@ def plan(
         str | None,
         typer.Option(
             metavar="NAME|FILE",
-            help="Instead of --gpu: a preset (geartrain clusters) or a TOML file. (default: ethernet-10g)",
+            help="Instead of --gpu: a preset (geartrain clusters) or a TOML file. (default for other models: "
+            "ethernet-10g)",
         ),
     ] = None,
     ranks: Annotated[
@@ -159,6 +162,14 @@ def plan(
                 print_notes("\n--details says why, --out DIR writes a page, --emit NAME a config file")
             if result.plan.request.gpu and tokens and not (ranks or max_time):
                 print_notes("to finish sooner on more GPUs, give --max-time or --ranks")
+            recipe = result.plan.request.workload.recipe
+            if (
+                workload
+                and recipe.tuning != "full"
+                and recipe.seq_len > _COMMON_SEQ_LEN
+                and "seq_len=" not in workload[0]
+            ):
+                print_notes(f"shorter sequences cost less: set yours, like {workload[0]},seq_len={_COMMON_SEQ_LEN}")
         written = out is None or try_write(lambda: _write_plan_files(result, out, overwrite))
         print_notes(*result.plan.request.compute_model.report())
     raise typer.Exit(0 if written else 1)
