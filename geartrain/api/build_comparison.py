@@ -229,12 +229,8 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
         if options.charge_evaluation:
             raise ConfigurationError("--charge-evaluation has no effect without --target-metric or --evaluate-every")
         return None
-    if (
-        options.target_metric is not None
-        and not isinstance(task, TimingOnlyTask)
-        and not _task_has_eval_metric(task, options.seed)
-    ):
-        raise ConfigurationError(f"task {task.name!r} has no metric; give --target-loss instead")
+    if options.target_metric is not None and not isinstance(task, TimingOnlyTask):
+        _check_metric_target(task, options.target_metric, options.seed)
     return StoppingTargets(
         loss=options.target_loss,
         metric=options.target_metric,
@@ -243,8 +239,20 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
     )
 
 
-def _task_has_eval_metric(task: Task, seed: int) -> bool:
+def _check_metric_target(task: Task, target: float, seed: int) -> None:
+    """Raise `ConfigurationError` if the task has no metric, or if its untrained model already meets `target`."""
     try:
-        return bool(evaluate_metrics(task, task.build_model(seed)))
+        metrics = evaluate_metrics(task, task.build_model(seed))
     except RunError as error:  # nothing runs yet
         raise TaskError(str(error)) from error
+    if not metrics:
+        raise ConfigurationError(f"task {task.name!r} has no metric; give --target-loss instead")
+    name, value = next(iter(metrics.items()))
+    if task.meets_target(name, value, target):
+        advice = (
+            "" if name in task.lower_is_better else f"; if lower is better, add lower_is_better=[{name!r}] to the task"
+        )
+        raise ConfigurationError(
+            f"the untrained model already meets --target-metric {target:g}: its {name} is {value:.3g}\n"
+            f"  give a harder target{advice}"
+        )

@@ -397,7 +397,7 @@ class _WorkerLoop:
         if not metrics:
             raise TaskError(f"task {self._trainer.task.name!r} has no metric; give a loss as the target")
         name, value = next(iter(metrics.items()))
-        return value <= target if name in self._trainer.task.lower_is_better else value >= target
+        return self._trainer.task.meets_target(name, value, target)
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 

@@ -122,6 +122,9 @@ from geartrain.models.tasks.digits import Digits
 class Mine(Digits):
     name = "mine"
 
+    def evaluate(self, model):
+        return {"trained": float(not next(model.parameters()).equal(next(self.build_model(0).parameters())))}
+
 class Blind(Digits):
     def evaluate(self, model):
         return {}

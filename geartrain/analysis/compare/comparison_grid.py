@@ -253,8 +253,10 @@ class ComparisonGrid:
             raise ConfigurationError(f"--checkpoint-every {self.checkpoint_every}: give 1 step or more")
         if self.checkpoint_every and not self.out:
             raise ConfigurationError("--checkpoint-every needs a folder to write to: give --out DIR")
-        if self.keep_models and (self.meta or not self.out):
-            raise ConfigurationError("--keep-models needs --task, which has weights to train, and a folder: --out DIR")
+        if self.keep_models and self.meta:
+            raise ConfigurationError("--keep-models needs --task, because a workload has no weights")
+        if self.keep_models and not self.out:
+            raise ConfigurationError("--keep-models needs a folder for the weights: add --out DIR")
         if self.jobs < 1:
             raise ConfigurationError(f"--jobs {self.jobs}: give at least 1")
         if self.jobs > 1 and self.engine_name != "simulated":

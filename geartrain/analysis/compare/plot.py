@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING
@@ -24,25 +25,27 @@ if TYPE_CHECKING:
 _PNG_PIXELS_PER_INCH = 300
 
 
-def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str) -> alt.LayerChart:
+def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str, engine: str) -> alt.LayerChart:
     """Return a chart of learning curves, each averaged over the seeds of one configuration. See `Comparison.plot`."""
     if x not in ("time", "step") or y not in ("loss", "metric"):
         raise ConfigurationError(f'plot(x={x!r}, y={y!r}): x must be "time" or "step", and y "loss" or "metric"')
-    series = [line for trial in trials if (line := _learning_curve_series(trial, trials, x, y)).points]
+    series = [line for trial in trials for line in _learning_curve_series(trial, trials, x, y) if line.points]
     if not series:
         remedy = "compare a task, not a workload" if y == "loss" else "give the task eval_data and set evaluate_every"
         raise ConfigurationError(f"there is nothing to plot: no run recorded a {y} during training\n  {remedy}")
     metric = next((name for trial in trials for name in trial.runs[0].metrics), "metric")
     num_seeds = max(len(trial.runs) for trial in trials)
+    time_title = "training time" if engine == "real" else f"{engine} training time"
     return line_chart(
         series,
-        ChartAxis(title="training time", quantity="time") if x == "time" else ChartAxis(title="step"),
+        ChartAxis(title=time_title, quantity="time") if x == "time" else ChartAxis(title="step"),
         ChartAxis(title="training loss" if y == "loss" else f"evaluation {metric}", include_zero=False),
         subject + (f": mean and standard deviation of {num_seeds} seeds" if num_seeds > 1 else ""),
     )
 
 
-def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> LineSeries:
+def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> Iterator[LineSeries]:
+    """Yield the mean over seeds until the first one stops, and then the rest of each other seed as a thin line."""
     curves = [_loss_or_metric_curve(run, y) for run in trial.runs]
     length = min(map(len, curves))  # seeds reach a target at different steps
     points, band = [], []
@@ -53,7 +56,7 @@ def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str
             band.append((position, fmean(values) - stdev(values), fmean(values) + stdev(values)))
     names = list(dict.fromkeys(str(other.cell.strategy) for other in trials))
     setups = list(dict.fromkeys(map(_workers_and_cluster_label, trials)))
-    return LineSeries(
+    mean = LineSeries(
         name=str(trial.cell.strategy),
         points=points,
         band=band,
@@ -61,6 +64,10 @@ def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str
         dash=setups.index(_workers_and_cluster_label(trial)),
         dash_legend_label=_workers_and_cluster_label(trial) if len(setups) > 1 else "",
     )
+    yield mean
+    for curve in (curve for curve in curves if len(curve) > length):
+        rest = [(getattr(point, x), point.loss) for point in downsample_curve(curve[max(length - 1, 0) :])]
+        yield replace(mean, points=rest, band=(), markers=False, thin=True)
 
 
 def _workers_and_cluster_label(trial: Trial) -> str:

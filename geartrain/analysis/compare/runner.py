@@ -54,7 +54,7 @@ class Comparison(GridResults, Result):
         Raises:
             ConfigurationError: If no run recorded the values.
         """
-        return learning_curves(self.trials, x, y, self.grid.subject)
+        return learning_curves(self.trials, x, y, self.grid.subject, self.grid.engine_name)
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the winner, the results table, failed runs and warnings."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from geartrain.analysis.compare.comparison_grid import ComparisonCell
 from geartrain.analysis.compare.single_run import ComparisonRunResult
+from geartrain.analysis.report.summary import format_mean_and_std
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS
 
 _METRIC_GETTERS: Mapping[str, Callable[[ComparisonRunResult], float | None]] = {
@@ -28,17 +29,8 @@ class SeedStatistics:
     std: float | None
 
     def format(self, format_value: Callable[[float], str]) -> str:
-        """Return "mean +/- std" with equal decimals, like "1.20 +/- 0.03 s". A negligible std is omitted."""
-        text = format_value(self.mean)
-        number, space, unit = text.partition(" ")
-        if not self.std:
-            return text
-        scaled_mean = float(number.replace(",", ""))
-        if not scaled_mean or "e" in number:
-            return f"{text} +/- {format_value(self.std)}"
-        decimals = max(0, 2 - math.floor(math.log10(abs(scaled_mean))))
-        scaled_std = round(self.std * scaled_mean / self.mean, decimals)
-        return f"{scaled_mean:.{decimals}f} +/- {scaled_std:.{decimals}f}{space}{unit}" if scaled_std else text
+        """Return the statistics as text, like "1.20 +/- 0.03 s"."""
+        return format_mean_and_std(self.mean, self.std, format_value)
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import fields, replace
 from statistics import fmean
@@ -10,6 +9,7 @@ from statistics import fmean
 from geartrain.analysis.compare.seed_aggregation import SeedStatistics, Trial, group_trials
 from geartrain.analysis.compare.single_run import ComparisonRunResult
 from geartrain.analysis.predict.number_format import format_number
+from geartrain.analysis.report.summary import is_too_close_to_call
 from geartrain.common.units import format_size, format_time
 from geartrain.perf.trace.mean_step_times import MeanStepStatistics
 from geartrain.perf.trace.table_format import format_table_time
@@ -82,8 +82,7 @@ def _describe_time_to_target(trials: Sequence[Trial]) -> list[str]:
         return [f"{name} wins: it {reached}", "No other strategy reaches it in every run."]
     second, second_time = others[0]
     runner_up = f"{second.cell.strategy} in {second_time.format(format_time)}"
-    margin = max((_MAX_RATIO_FOR_TIE - 1) * time.mean, math.hypot(time.std or 0.0, second_time.std or 0.0))
-    if second_time.mean - time.mean <= margin:
+    if is_too_close_to_call(time.mean, second_time.mean, time.std, second_time.std):
         return [f"{name} and {second.cell.strategy} are too close to call", f"{name} {reached}, {runner_up}."]
     return [f"{name} wins: it {reached}", f"Next is {runner_up}."]
 

@@ -246,10 +246,20 @@ def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> It
     elif closest:
         yield Paragraph(f"No run fits in memory: the smallest {_describe_shortage(closest)}\n", "bold")
     yield from (predictions_table(predictions, details), Paragraph(""))
+    if fastest and len({str(run.spec.strategy) for run in predictions}) > 1:
+        yield from (Paragraph(text, label="Inexact") for text in describe_inexact_winners([fastest]))
     for run in predictions:
         if run.explanation and (details or run is fastest or run is closest):
             yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
             yield from _describe_remedy(run)
+
+
+def describe_inexact_winners(winners: Iterable[Prediction]) -> list[str]:
+    """Return a warning for each strategy among `winners` whose short steps may not mean faster training."""
+    names = dict.fromkeys(run.spec.strategy.name for run in winners if run.spec.strategy.effect != "exact")
+    return [
+        f"Learning changes with {name}, so it may need more steps; `geartrain compare` measures that." for name in names
+    ]
 
 
 def _describe_shortage(prediction: Prediction) -> str:

@@ -96,6 +96,7 @@ class LineSeries:
         dash_legend_label: Label for the dash pattern in a second legend, such as "4 workers". Set it on all lines or on
             none.
         markers: Whether to draw point markers.
+        thin: Whether to draw it thinner than the others, as for one run beside a mean.
         band: `(x, low, high)` triples of a shaded band behind the line, such as the range over seeds.
     """
 
@@ -105,6 +106,7 @@ class LineSeries:
     dash: int = 0
     dash_legend_label: str = ""
     markers: bool = True
+    thin: bool = False
     band: Sequence[tuple[float, float, float]] = ()
 
 
@@ -167,11 +169,13 @@ def display_unit(quantity: str, value: float) -> tuple[float, str]:
 def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: str = "") -> alt.LayerChart:
     """Return a line chart with a legend, and a shaded band for each series that has one."""
 
-    points, markers, bands = [], [], []
+    points, markers, bands, thin_lines = [], [], [], set()
     for index, line in enumerate(series):
         keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.dash_legend_label}
         rows = [{**keys, "x": px, "y": py} for px, py in line.points if _is_drawable(x, px) and _is_drawable(y, py)]
         points += rows
+        if line.thin:
+            thin_lines.add(index)
         label = f"{line.name}, {line.dash_legend_label}" if line.dash_legend_label else line.name
         for position, row in enumerate(rows[:: math.ceil(len(rows) / _MAX_TOOLTIPS) or 1]):
             # Staggered markers keep identical lines distinguishable.
@@ -209,8 +213,10 @@ def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: 
         "y": _axis_encoding("y", y, [row["y"] for row in points]),
         "color": _categorical_encoding("name", styles, PALETTE) | {"legend": {"labelExpr": _WRAP_LABEL_EXPRESSION}},
     }
+    width = {"condition": {"test": {"field": "line", "oneOf": sorted(thin_lines)}, "value": 0.6}, "value": 2}
+    stroke = {"strokeDash": dash} | ({"strokeWidth": width} if thin_lines else {})
     layers = [
-        _single_mark_chart(points, {"type": "line"}, detail={"field": "line"}, strokeDash=dash, **shared),
+        _single_mark_chart(points, {"type": "line"}, detail={"field": "line"}, **stroke, **shared),
         _single_mark_chart(
             markers, {"type": "point", "size": 45}, shape=shape, opacity=_unscaled_encoding("opacity"), **shared
         ),

@@ -25,14 +25,14 @@ class LineStyles:
 
     @classmethod
     def from_runs(cls, runs: Sequence[SavedRun]) -> LineStyles:
-        return cls(list(dict.fromkeys(run.strategy for run in runs)), sorted({run.workers for run in runs}))
+        return cls(list(dict.fromkeys(run.configuration for run in runs)), sorted({run.workers for run in runs}))
 
     def make_series(self, run: SavedRun, points: Sequence[tuple[float, float]]) -> LineSeries:
         """Return a chart line through `points`, colored by the run's strategy and dashed by its worker count."""
         return LineSeries(
-            name=run.strategy,
+            name=run.configuration,
             points=points,
-            color=self.strategies.index(run.strategy),
+            color=self.strategies.index(run.configuration),
             dash=self.worker_counts.index(run.workers),
             dash_legend_label=format_workers(run.workers) if len(self.worker_counts) > 1 else "",
         )
@@ -53,7 +53,7 @@ def step_time_bar(run: SavedRun, suffix: str = "", is_best: bool = False) -> Tim
 def step_breakdown_figure(group: RunGroup) -> FigureView:
     """Return a figure with a stacked bar for the mean step of each run."""
     title = _title("Step time breakdown", group)
-    runs = sorted(group.timed_runs, key=lambda run: run.workers)
+    runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
     if not runs:
         return FigureView(title, "No run has finished a step.")
     workers_vary = runs[0].workers != runs[-1].workers
@@ -66,7 +66,7 @@ def step_breakdown_figure(group: RunGroup) -> FigureView:
 def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
     """Return figures of step time and throughput against the number of workers."""
     time_title, throughput_title = _title("Step time vs. workers", group), _title("Throughput vs. workers", group)
-    runs = sorted(group.timed_runs, key=lambda run: run.workers)
+    runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
     if all(len({run.workers for run in runs if run.strategy == name}) < 2 for name in styles.strategies):
         return [FigureView(time_title, "Shown if a strategy ran with at least two worker counts.")]
     counts = sorted({run.workers for run in runs})
@@ -123,6 +123,7 @@ def loss_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
     by_step = [styles.make_series(run, [(point.step, point.loss) for point in curve]) for run, curve in curves]
     stride = max(_downsampling_stride(run.curve) for run in runs)
     smoothing = f" Each point is a mean over up to {stride} steps." if stride > 1 else ""
+    smoothing += " Each seed has its own line." if group.has_seeds else ""
     clock = "virtual time" if any(run.raw_json.get("virtual") for run in runs) else "time"
     y = ChartAxis(title="loss", include_zero=False)
     return [

@@ -8,7 +8,13 @@ from dataclasses import replace
 from geartrain.analysis.report.charts import PALETTE, TimeBar, stacked_time_chart
 from geartrain.analysis.report.comparison_figures import step_time_bar
 from geartrain.analysis.report.run_loader import SavedRun
-from geartrain.analysis.report.summary import RunGroup, format_workers, group_runs, time_per_sample
+from geartrain.analysis.report.summary import (
+    RunGroup,
+    format_time_to_target,
+    format_workers,
+    group_runs,
+    time_per_sample,
+)
 from geartrain.analysis.report.template_views import FigureView
 
 MAX_RANKING_BARS = 12
@@ -32,12 +38,13 @@ def best_runs(runs: Sequence[SavedRun]) -> list[SavedRun]:
 def ranking_figure(group: RunGroup) -> FigureView:
     """Return a bar chart that ranks runs by the time they took to reach the target loss or metric.
 
-    If none reached it, the chart ranks the runs at the largest world size by step time.
+    If none reached it, the chart ranks the runs at the largest world size by step time. Seeds are averaged.
     """
+    has_seeds, group = group.has_seeds, group.averaged_over_seeds()
     runs = [run for run in _sort_comparable_runs(group) if run in group.completed_runs]
     if group.runs_reaching_target:
         title, caption = "Time to target", "Training time until each run reached the target, shortest first."
-        bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.has_seeds) for run in runs]
+        bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.tied_at_target) for run in runs]
         if len({run.workers for run in runs}) == 1:
             bars = [replace(bar, label_suffix="") for bar in bars]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS], {"time to target": PALETTE[0]})
@@ -47,6 +54,8 @@ def ranking_figure(group: RunGroup) -> FigureView:
         caption = "Mean step of the slowest worker, fastest run first."
         bars = [step_time_bar(run, is_best=run is runs[0] and len(runs) > 1 and group.has_winner) for run in runs]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS])
+    if has_seeds:
+        caption += " Bars are means over the seeds."
     if len(bars) > MAX_RANKING_BARS:
         caption += f" {len(bars) - MAX_RANKING_BARS} more runs are in the table."
     return FigureView(title, caption, chart)
@@ -65,6 +74,6 @@ def _time_to_target_bar(run: SavedRun, is_best: bool) -> TimeBar:
         name=run.strategy,
         label_suffix=f", {format_workers(run.workers)}",
         segments=(run.time_to_target or 0.0,),
-        note="not reached" if run.time_to_target is None else "",
+        note=format_time_to_target(run),
         is_best=is_best,
     )

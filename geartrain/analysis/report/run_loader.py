@@ -57,6 +57,8 @@ class SavedRun:
     """A run loaded from its folder. Times are in seconds, and values that were not recorded are None.
 
     Attributes:
+        strategy: The run's label: its strategy, followed by its learning-rate scale and seed if those were varied.
+        seed: The seed, if it was varied.
         subject: Name of the task or workload.
         metric: The task's main metric on held-out data, named `metric_name`.
         step_time: Mean step time, the sum of `compute`, `exposed` (communication) and `wait`.
@@ -67,6 +69,7 @@ class SavedRun:
         bytes_sent, messages: Means per worker and step.
         max_bytes_sent: Bytes per step of the rank that sends the most, servers included.
         analytical_step_time: Step time according to the strategy's analytical model.
+        time_to_target_std: Standard deviation of `time_to_target`, if this is a mean over seeds.
         curve: The loss at each step.
         consensus_distances: `(step, mean over replicas of ||x_i - mean x||)` for the steps that logged it.
         ranks: Total times and traffic of each rank.
@@ -81,6 +84,7 @@ class SavedRun:
     engine: str
     cluster: str
     workers: int
+    seed: int | None = None
     subject: str = ""
     batch: float | None = None
     steps: int = 0
@@ -100,6 +104,7 @@ class SavedRun:
     metric: float | None = None
     metric_name: str = "metric"
     time_to_target: float | None = None
+    time_to_target_std: float | None = None
     analytical_step_time: float | None = None
     error: str | None = None
     curve: Sequence[LossPoint] = ()
@@ -110,6 +115,11 @@ class SavedRun:
     notes: Sequence[str] = ()
     raw_json: JsonObject = field(default_factory=dict)
     folder: Path | None = None
+
+    @property
+    def configuration(self) -> str:
+        """The run's label without its seed."""
+        return self.strategy.removesuffix(f", seed {self.seed}")
 
     @property
     def has_target(self) -> bool:
@@ -259,6 +269,7 @@ def _parse_run_summary(summary: JsonObject) -> dict[str, Any]:
     variation = "".join(f", {name} {summary[name]}" for name in ("lr_scale", "seed") if name in summary)
     return {
         "strategy": summary.get("strategy", "run") + variation,
+        "seed": summary.get("seed"),
         "engine": summary.get("engine") or "",
         "cluster": summary.get("cluster") or "",
         "workers": summary.get("ranks") or 0,

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean, stdev
+from typing import Any
 
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.common.units import format_size
@@ -17,6 +20,22 @@ _MAX_NAMED_STRATEGIES = 3
 
 _BOTTLENECK_FRACTION = 0.5
 """Fraction of the step time above which a phase counts as the bottleneck."""
+
+_FIELDS_AVERAGED_OVER_SEEDS = (
+    "step_time",
+    "compute",
+    "exposed",
+    "wait",
+    "bytes_sent",
+    "messages",
+    "max_bytes_sent",
+    "time_to_target",
+)
+
+
+def is_too_close_to_call(best: float, second: float, *deviations: float | None) -> bool:
+    """Return whether the lead of the time `best` is within 5%, or within the combined standard deviation."""
+    return second - best <= max(_TIE_TOLERANCE * best, math.hypot(*(value or 0.0 for value in deviations)))
 
 
 @dataclass(frozen=True)
@@ -44,7 +63,27 @@ class RunGroup:
     @property
     def has_seeds(self) -> bool:
         """Whether the runs repeat configurations with several seeds, so that the best single run may be chance."""
-        return any("seed" in (run.raw_json.get("summary") or ()) for run in self.runs)
+        return any(run.seed is not None for run in self.runs)
+
+    def averaged_over_seeds(self) -> RunGroup:
+        """Return the group with one mean run in place of the runs that differ only in their seed."""
+        if not self.has_seeds:
+            return self
+        trials: dict[tuple[str, int], list[SavedRun]] = {}
+        for run in self.runs:
+            trials.setdefault((run.configuration, run.workers), []).append(run)
+        return RunGroup(self.title, [_mean_run(runs) for runs in trials.values()])
+
+    @property
+    def tied_at_target(self) -> list[SavedRun]:
+        """The first run to reach the target and the next with another strategy, if they are too close to call."""
+        ranked = sorted(self.runs_reaching_target, key=lambda run: run.time_to_target or 0.0)
+        rivals = [run for run in ranked if run.strategy.split(", ")[0] != ranked[0].strategy.split(", ")[0]]
+        pair = [*ranked[:1], *rivals[:1]]
+        if len(pair) < 2:
+            return []
+        best, second = (run.time_to_target or 0.0 for run in pair)
+        return pair if is_too_close_to_call(best, second, *(run.time_to_target_std for run in pair)) else []
 
     @property
     def has_winner(self) -> bool:
@@ -54,7 +93,22 @@ class RunGroup:
         """
         runs = self.completed_runs
         is_decided = bool(self.runs_reaching_target) or not any(run.changes_convergence for run in runs)
-        return len(runs) > 1 and is_decided and not self.has_seeds
+        return len(runs) > 1 and is_decided and not (self.has_seeds or self.tied_at_target)
+
+
+def _mean_run(runs: Sequence[SavedRun]) -> SavedRun:
+    """Average the times and traffic of several seeds. A value that one lacks is None, so as not to flatter the rest."""
+    values = {name: [getattr(run, name) for run in runs] for name in _FIELDS_AVERAGED_OVER_SEEDS}
+    means: dict[str, Any] = {name: None if None in seeds else fmean(seeds) for name, seeds in values.items()}
+    has_spread = len(runs) > 1 and means["time_to_target"] is not None
+    return replace(
+        runs[0],
+        **means,
+        strategy=runs[0].configuration,
+        seed=None,
+        time_to_target_std=stdev(values["time_to_target"]) if has_spread else None,
+        error=next((run.error for run in runs if run.error), None),
+    )
 
 
 def group_runs(runs: Sequence[SavedRun]) -> list[RunGroup]:
@@ -93,7 +147,8 @@ def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
 
     Sentences about all runs are appended to the last group.
     """
-    paragraphs = [_summarize_comparable_runs(group) for group in group_runs(runs) if group.completed_runs] or [
+    groups = [group for group in group_runs(runs) if group.averaged_over_seeds().completed_runs]
+    paragraphs = [_summarize_comparable_runs(group.averaged_over_seeds(), group.has_seeds) for group in groups] or [
         ["No run finished, so there is nothing to compare."]
     ]
     paragraphs[-1] += [
@@ -102,7 +157,7 @@ def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
     return paragraphs
 
 
-def _summarize_comparable_runs(group: RunGroup) -> list[str]:
+def _summarize_comparable_runs(group: RunGroup, is_averaged: bool) -> list[str]:
     """Describe which run reached the target loss or metric first, and which is fastest at the largest world size."""
     max_workers = max(run.workers for run in group.completed_runs)
     candidates = sorted((run for run in group.completed_runs if run.workers == max_workers), key=time_per_sample)
@@ -123,26 +178,39 @@ def _summarize_comparable_runs(group: RunGroup) -> list[str]:
         names += f" and {len(tied) - _MAX_NAMED_STRATEGIES} more" if len(tied) > _MAX_NAMED_STRATEGIES else ""
         sentences.append(f"About as fast: {names}.")
     if not group.runs_reaching_target and any(run.has_target for run in group.completed_runs):
-        sentences.append("No run reached the target.")
-    if group.has_seeds:
-        sentences.append("This page shows single runs; `geartrain compare` prints the means over seeds.")
-    elif len(candidates) > 1 and not group.has_winner:
+        sentences.append("None reached the target with every seed." if is_averaged else "No run reached the target.")
+    if is_averaged:
+        sentences.append("These are means over the seeds. The table lists the single runs.")
+    if len(candidates) > 1 and not (group.has_winner or group.runs_reaching_target):
         sentences.append("Some of these strategies change learning, so step time does not decide which is best.")
     for run in slower[:1] + slower[1:][-1:]:
         sentences.append(_describe_slowdown(fastest, run))
-    return [*_describe_time_to_target(group, cluster_label), *sentences, _describe_bottleneck(fastest)]
+    return [*_describe_time_to_target(group, cluster_label, is_averaged), *sentences, _describe_bottleneck(fastest)]
 
 
-def _describe_time_to_target(group: RunGroup, cluster_label: str) -> list[str]:
+def _describe_time_to_target(group: RunGroup, cluster_label: str, is_averaged: bool) -> list[str]:
     """Return a sentence on the run that reached the target loss or metric first, or an empty list if none did."""
     if not group.runs_reaching_target:
         return []
+    count = f"{len(group.runs_reaching_target)} of {len(group.runs)}"
+    count += " reach it with every seed." if is_averaged else " runs reach it."
+    if tied := group.tied_at_target:
+        names, times = (
+            " and ".join(texts) for texts in ([run.strategy for run in tied], map(format_time_to_target, tied))
+        )
+        return [f"{names} are too close to call on {cluster_label}: they reach the target after {times}. {count}"]
     best = min(group.runs_reaching_target, key=lambda run: run.time_to_target or 0.0)
     return [
         f"{best.strategy} reaches the target first on {cluster_label}: "
-        f"after {format_table_time(best.time_to_target or 0.0)}, "
-        f"with {format_workers(best.workers)}. {len(group.runs_reaching_target)} of {len(group.runs)} runs reach it."
+        f"after {format_time_to_target(best)}, with {format_workers(best.workers)}. {count}"
     ]
+
+
+def format_time_to_target(run: SavedRun) -> str:
+    """Format a run's time to target, with its standard deviation if it is a mean over seeds."""
+    if run.time_to_target is None:
+        return "not reached"
+    return format_mean_and_std(run.time_to_target, run.time_to_target_std, format_table_time)
 
 
 def time_per_sample(run: SavedRun) -> float:
@@ -157,6 +225,20 @@ def _throughput_suffix(run: SavedRun) -> str:
 def format_count(value: float) -> str:
     """Format a number with three significant digits, or from 100 up as an integer with commas."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def format_mean_and_std(mean: float, std: float | None, format_value: Callable[[float], str]) -> str:
+    """Return "mean +/- std" with equal decimals, like "1.20 +/- 0.03 s". A negligible std is omitted."""
+    text = format_value(mean)
+    number, space, unit = text.partition(" ")
+    if not std:
+        return text
+    scaled_mean = float(number.replace(",", ""))
+    if not scaled_mean or "e" in number:
+        return f"{text} +/- {format_value(std)}"
+    decimals = max(0, 2 - math.floor(math.log10(abs(scaled_mean))))
+    scaled_std = round(std * scaled_mean / mean, decimals)
+    return f"{scaled_mean:.{decimals}f} +/- {scaled_std:.{decimals}f}{space}{unit}" if scaled_std else text
 
 
 def format_workers(count: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
+from geartrain.analysis.predict.prediction import describe_inexact_winners
 from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
 from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, Crossover, SweepGrid, SweepPoint
 
@@ -16,7 +17,15 @@ def summarize_sweep(grid: SweepGrid) -> list[str]:
     """Return sentences on which strategy is fastest as the first swept parameter varies, and when one node wins."""
     slices = list(grid.slices())
     shown = slices if len(slices) <= MAX_SUMMARIZED_SLICES else [slices[0], slices[len(slices) // 2], slices[-1]]
-    return [sentence for fixed, points in shown for sentence in _summarize_along_first_axis(grid, fixed, points)]
+    sentences = [sentence for fixed, points in shown for sentence in _summarize_along_first_axis(grid, fixed, points)]
+    winners = [
+        point.predictions[index]
+        for _, points in slices
+        for point in points
+        if (index := point.fastest_strategy_index) is not None
+    ]
+    contested = [run for run in winners if len(grid.strategies) > 1 and not isinstance(run, str)]
+    return [*sentences, *describe_inexact_winners(contested)]
 
 
 def _summarize_along_first_axis(

@@ -118,7 +118,23 @@ class Task(Cloudpickled):
     kind: TaskKind | None = None
     batch_per_worker: int = 32
     sample_kind: str = "samples"
-    lower_is_better: frozenset[str] = frozenset({"bits_per_byte", "error", "loss", "perplexity"})
+    lower_is_better: frozenset[str] = frozenset(
+        {
+            "bits_per_byte",
+            "cer",
+            "error",
+            "eval_loss",
+            "loss",
+            "mae",
+            "mse",
+            "nll",
+            "perplexity",
+            "ppl",
+            "rmse",
+            "val_loss",
+            "wer",
+        }
+    )
     static_graph: bool = False
     compute_dtype: torch.dtype | None = None
     max_grad_norm: float | None = None
@@ -165,6 +181,10 @@ class Task(Cloudpickled):
             static_graph=static_graph or self.static_graph,
             lower_is_better=self.lower_is_better | set(lower_is_better),
         )
+
+    def meets_target(self, metric: str, value: float, target: float) -> bool:
+        """Return whether `value` of the named metric is at least as good as `target`."""
+        return value <= target if metric in self.lower_is_better else value >= target
 
     def __init_subclass__(cls) -> None:
         """Reject a subclass method like `loss` or `model` that would never be called.

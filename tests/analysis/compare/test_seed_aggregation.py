@@ -13,6 +13,7 @@ from geartrain.analysis.compare.runner import run_grid
 from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
+from tests.training.task.parts import INPUTS, LABELS, make_task
 
 
 def compare(lr=0.01, **options):
@@ -113,3 +114,9 @@ def test_time_to_target_decides_among_strategies_that_change_learning(lossy, exa
     strategies = (FakeLossyStrategy(), FakeTimedStrategy(time=2.0))
     verdict = run_grid(grid(engine=FakeEngine(reach), strategies=strategies, seeds=(0, 1)), RecordingProgress()).verdict
     assert expected in verdict and ("wins" in verdict) == ("wins" in expected)
+
+
+def test_target_that_the_untrained_model_meets_is_rejected():
+    task = make_task(eval_data=[(INPUTS[0], LABELS[0])], metrics=lambda model, batch: {"distance": 5.0})
+    with pytest.raises(ConfigurationError, match=r"already meets(.|\n)*lower_is_better=\['distance'\]"):
+        gt.compare(task=task, strategies="ddp", workers=1, target_metric=0.2)

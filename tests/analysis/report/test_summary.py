@@ -1,5 +1,7 @@
 from dataclasses import replace
 
+import pytest
+
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.analysis.report.summary import group_runs, report_title, summarize_runs
 
@@ -80,6 +82,25 @@ def test_first_run_to_reach_the_target_is_named():
     assert summary_sentences(*runs)[0] == (
         "parameter_server reaches the target first on ethernet-1g: after 2 s, with 4 workers. 2 of 2 runs reach it."
     )
+
+
+def with_seeds(run, *times):
+    return [
+        replace(run, strategy=f"{run.strategy}, seed {seed}", seed=seed, time_to_target=time)
+        for seed, time in enumerate(times)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("times", "answer"),
+    [
+        ((1, 5, 6), "synchronous and parameter_server are too close to call"),
+        ((1, 1, None), "synchronous reaches the target first on ethernet-1g: after 3.00 +/- 1.00 s"),
+        ((1, 1, 1), "parameter_server reaches the target first on ethernet-1g: after 1 s,"),
+    ],
+)
+def test_seeds_are_averaged_so_that_a_lucky_one_does_not_win(times, answer):
+    assert summary_sentences(*with_seeds(FAST, 2, 3, 4), *with_seeds(SLOW, *times))[0].startswith(answer)
 
 
 def test_unreached_target_is_reported():
