@@ -17,7 +17,14 @@ pytestmark = [
     pytest.mark.skipif(importlib.util.find_spec("mkdocs") is None, reason="mkdocs is not installed"),
 ]
 
-SAMPLE_PAGES = ("tutorials/plan", "reference/papers", "reference/strategies/gear")
+SAMPLE_PAGES = (
+    "index",
+    "tutorials/plan",
+    "how-to/write-a-strategy",
+    "reference/api",
+    "reference/papers",
+    "reference/strategies/gear",
+)
 # Frames set the width, because a browser window cannot be as narrow as a phone.
 OVERFLOW_PROBE = """<script>
 onload = () => document.querySelectorAll("iframe").forEach(frame => {

@@ -20,13 +20,13 @@ from geartrain.common.usercode.trust_policy import trust_data_files
 app = typer.Typer(
     cls=CommandGroup,
     pretty_exceptions_enable=False,
-    rich_markup_mode="rich",
+    rich_markup_mode=None,
     help="Train, compare, plan and check distributed PyTorch jobs, on real or simulated clusters.",
     epilog="`geartrain COMMAND --help` shows the options of a command, with examples.",
 )
 
 # Everything after the script name is passed to the script, even if it looks like one of our flags.
-_SCRIPT_CONTEXT_SETTINGS = {"allow_extra_args": True, "allow_interspersed_args": False, "ignore_unknown_options": True}
+_SCRIPT_CONTEXT_SETTINGS = {"allow_interspersed_args": False}
 
 TrustFlag = Annotated[
     bool,
@@ -82,12 +82,12 @@ def _print_version_or_help(
 @app.command(
     epilog=(
         "Examples:\n\n"
+        "geartrain compare --task my_task.py:task --cluster ethernet-1g --ranks 4 --strategies ddp,local_sgd,powersgd "
+        "--target-metric 0.9 --seeds 0,1,2 --plot loss.pdf --keep-models --out runs/a\n\n"
         "geartrain compare --task digits --engine real --ranks 2,4 --steps 100\n\n"
-        "geartrain compare --task digits --cluster ethernet-1g,ethernet-10g --ranks 2,4,8\n\n"
-        "geartrain compare --task characters --target-loss 2.5 --checkpoint-every 50 --jobs 2 --out runs/a\n\n"
         "geartrain compare --resume runs/a\n\n"
-        "geartrain compare --workload resnet50 --cluster ethernet-10g --ranks 2,4,8,16 "
-        "--strategies parameter_server:servers=4,peer_to_peer:kind=broadcast,synchronous:exchange=ring --json\n\n"
+        "geartrain compare --workload resnet50 --cluster ethernet-1g,ethernet-10g "
+        "--strategies parameter_server:servers=4,overlap=true,ddp:exchange=ring\n\n"
         "A strategy is NAME or NAME:KEY=VALUE,KEY=VALUE; between commas, an item with = and no : before it belongs to "
         "the strategy on its left. `geartrain strategies` lists the names."
     )
@@ -140,7 +140,8 @@ def compare(
     ] = None,
     seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 0,
     seeds: Annotated[
-        str | None, typer.Option(metavar="LIST", help="Repeat every run with these seeds; report mean and spread.")
+        str | None,
+        typer.Option(metavar="LIST", help="Repeat every run with these seeds, like 0,1,2, and report the spread."),
     ] = None,
     lr_scales: Annotated[
         str | None,
@@ -161,7 +162,7 @@ def compare(
     batch_split: predict.BatchSplitFlag = None,
     out: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Write run.json, steps.jsonl and trace.json.gz of every run there."),
+        typer.Option(metavar="DIR", help="Write report.html there, and a folder of logs for each run."),
     ] = None,
     resume: Annotated[
         Path | None,
@@ -267,7 +268,7 @@ def simulate(
     cluster: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file. Default: local."
+            metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file. (default: local)"
         ),
     ] = None,
     gpu: Annotated[
@@ -300,7 +301,7 @@ def simulate(
     ] = False,
     seed: Annotated[
         int | None,
-        typer.Option(metavar="N", help="Random seed. Default: a new one each time."),
+        typer.Option(metavar="N", help="Random seed. (default: a new one each time)"),
     ] = None,
     repeatable: Annotated[
         bool, typer.Option("--repeatable", help="Give the same times in every run: measure no host work, fix the seed.")
@@ -516,8 +517,8 @@ def report(
     folders: Annotated[
         list[Path],
         typer.Argument(
-            metavar="DIR",
-            help="Folders that compare --out or validate --out wrote: runs, grids or validations.",
+            metavar="DIR...",
+            help="Folders that compare --out or validate --out wrote.",
             show_default=False,
         ),
     ],
@@ -544,7 +545,7 @@ def report(
 )
 def export(
     folders: Annotated[
-        list[Path], typer.Argument(metavar="DIR", help="Folders that compare --out wrote.", show_default=False)
+        list[Path], typer.Argument(metavar="DIR...", help="Folders that compare --out wrote.", show_default=False)
     ],
     to: Annotated[
         str,
@@ -563,7 +564,7 @@ def export(
         typer.echo(name)
 
 
-app.command(epilog=check.HELP_EPILOG, context_settings={"allow_interspersed_args": False})(check.check)
+app.command(epilog=check.HELP_EPILOG, context_settings=_SCRIPT_CONTEXT_SETTINGS)(check.check)
 app.command(epilog=train.HELP_EPILOG)(train.train)
 app.command(epilog=predict.HELP_EPILOG)(predict.predict)
 app.command(epilog=sweep.HELP_EPILOG)(sweep.sweep)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import errno
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, NoReturn
 
 import typer
 from typer.core import TyperGroup
 
 from geartrain.cli.help_layout import COMMAND_GROUPS, format_command_help
-from geartrain.cli.output import print_error
+from geartrain.cli.output import print_error, print_notes
 from geartrain.cli.resume import fill_default_resume_folder
 from geartrain.common.cli_flags_in_errors import keep_flag_names_in_errors
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
@@ -20,6 +21,19 @@ from geartrain.common.usercode.exit_guard import intercept_os_exit
 
 _SCRIPT_ARGS_PARAM = "args"
 """Name of the CLI parameter that holds the arguments for a user's script, where empty strings are allowed."""
+
+_ADVICE_BY_FOREIGN_FLAG = {
+    **dict.fromkeys(
+        ("--nproc-per-node", "--nnodes", "--world-size", "--workers", "--gpus", "--num-gpus", "--num-processes"),
+        "give the total number of processes as --ranks N",
+    ),
+    "--model": "give the model as --workload NAME or --task NAME",
+    "--lora": "add it to the model, like --workload llama3-8b:tuning=lora",
+    "--seq-len": "add it to the model, like --workload llama3-8b:seq_len=2048",
+}
+"""Advice for flags that users know from other tools, and that no similar spelling would lead to."""
+
+_USAGE_ERROR: Any = typer.BadParameter.__base__  # Typer does not export click's UsageError
 
 
 class CommandGroup(TyperGroup):
@@ -33,7 +47,7 @@ class CommandGroup(TyperGroup):
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
         """Parse the command line, exiting with code 130 on Ctrl-C."""
-        with _exit_on_interrupt():
+        with _exit_on_interrupt(), _reword_usage_errors():
             return super().make_context(*args, **extra)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
@@ -42,13 +56,13 @@ class CommandGroup(TyperGroup):
         if command is not None:
             if any("--resume" in parameter.opts for parameter in command.params):
                 remaining = fill_default_resume_folder(remaining)
-            reject_empty_args(command, name, ctx, remaining)
+            check_args(command, name, ctx, remaining)
         return name, command, remaining
 
     def invoke(self, ctx: Any) -> Any:
         """Run a command. Ctrl-C becomes exit code 130, an exit in a user's file a ConfigurationError."""
         try:
-            with intercept_os_exit(), keep_flag_names_in_errors(), _exit_on_interrupt():
+            with intercept_os_exit(), keep_flag_names_in_errors(), _exit_on_interrupt(), _reword_usage_errors():
                 return super().invoke(ctx)
         except SystemExit as exit_error:
             if isinstance(exit_error.__context__, BrokenPipeError):  # the reader closed the pipe
@@ -71,8 +85,23 @@ def _exit_on_interrupt() -> Iterator[None]:
         raise typer.Exit(130) from error
 
 
-def reject_empty_args(command: Any, name: str | None, parent: Any, args: list[str]) -> None:
-    """Raise `ConfigurationError` if an argument of the command is an empty string.
+@contextmanager
+def _reword_usage_errors() -> Iterator[None]:
+    """Report the parser's errors like all others: the problem first, and then what to do."""
+    try:
+        yield
+    except _USAGE_ERROR as error:
+        flag = getattr(error, "option_name", "")
+        if advice := _ADVICE_BY_FOREIGN_FLAG.get(flag.replace("_", "-")):
+            problem = f"No such option: {flag}\n  {advice}"
+        else:
+            problem = error.format_message()
+        command = error.ctx.command_path if error.ctx else "geartrain"
+        raise ConfigurationError(f"{problem}\n  see `{command} --help`") from error
+
+
+def check_args(command: Any, name: str | None, parent: Any, args: list[str]) -> None:
+    """Raise `ConfigurationError` if an argument of the command is empty, and warn of options after a script's name.
 
     Python treats an empty path as the current directory, so `--out "$DIR"` would write there if DIR is unset.
 
@@ -81,7 +110,7 @@ def reject_empty_args(command: Any, name: str | None, parent: Any, args: list[st
         parent: The context of the command's group.
         args: The arguments after the command name.
     """
-    ctx = command.context_class(command, info_name=name, parent=parent)
+    ctx = command.context_class(command, info_name=name, parent=parent, **command.context_settings)
     try:
         parsed, _, _ = command.make_parser(ctx).parse_args(list(args))
     except Exception:  # reported when the command itself parses them
@@ -90,6 +119,18 @@ def reject_empty_args(command: Any, name: str | None, parent: Any, args: list[st
         values = value if isinstance(value, list | tuple) else [value]
         if parameter != _SCRIPT_ARGS_PARAM and any(isinstance(item, str) and not item.strip() for item in values):
             raise ConfigurationError(f"{_display_name(command, parameter)} is empty: is a shell variable not set?")
+    _warn_of_misplaced_options(command, parsed.get("script"), parsed.get(_SCRIPT_ARGS_PARAM))
+
+
+def _warn_of_misplaced_options(command: Any, script: object, script_args: object) -> None:
+    """Warn if a script is given one of the command's options, and its source does not mention that name."""
+    if not (isinstance(script, str) and isinstance(script_args, list | tuple)):
+        return
+    flags = {flag for param in command.params for flag in param.opts if flag.startswith("--")}
+    with suppress(OSError, ValueError):
+        for flag in (arg.partition("=")[0] for arg in script_args):
+            if flag in flags and flag.encode() not in Path(script).read_bytes():
+                print_notes(f"warning: {flag} is passed to {script}; options of geartrain go before the script")
 
 
 def _display_name(command: Any, name: str) -> str:

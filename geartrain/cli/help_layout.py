@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -41,15 +42,15 @@ COMMAND_GROUPS = {
     },
 }
 
-_UNGROUPED = "Options"
+_UNGROUPED = "Other options"
 _OPTION_GROUPS = {
-    "Arguments": "",
-    "Model and strategy": "task workload strategy strategies framework layer-groups vary",
+    "Arguments": "module",
+    "Model and strategy": "task workload strategy strategies framework layer-groups vary runs",
     "Hardware": "gpu cluster ranks engine device price",
-    "Training": "steps tokens batch batch-per-worker batch-split seed seeds lr-scales",
+    "Training": "steps completed-steps tokens batch batch-per-worker batch-split seed seeds lr-scales",
     "Goals": "target-loss target-metric max-time min-efficiency statistics",
     "Evaluation": "evaluate evaluate-every charge-evaluation",
-    "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only fake-cuda",
+    "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only share-ranks fake-cuda",
     "Resuming and failures": "checkpoint-every resume trust max-restarts timeout",
     "Output": "out to emit plot keep-models profile trace overwrite details json",
     _UNGROUPED: "",
@@ -70,11 +71,14 @@ def format_command_help(command: Any, ctx: Any, subcommands: Mapping[str, Mappin
     options: dict[str, dict[str, str]] = {group: {} for group in _OPTION_GROUPS}
     for param in command.get_params(ctx):
         if record := param.get_help_record(ctx):
-            is_option = param.param_type_name == "option"
-            group = _GROUP_BY_FLAG.get(param.opts[0], _UNGROUPED) if is_option else "Arguments"
-            options[group][record[0]] = " ".join(record[1].split())
+            text = re.sub(r"\[(default: .*|required)\]$", r"(\1)", " ".join(record[1].split()))
+            if param.param_type_name == "option":
+                options[_GROUP_BY_FLAG.get(max(param.opts, key=len), _UNGROUPED)][record[0]] = text
+            else:
+                options["Arguments"][param.metavar] = text
+    arguments = [param.metavar for param in command.params if param.param_type_name != "option"]
     blocks = [
-        f"Usage: {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}",
+        " ".join(["Usage:", ctx.command_path, *(["COMMAND"] if subcommands else []), "[OPTIONS]", *arguments]),
         *(wrap_text(" ".join(text.split())) for text in inspect.cleandoc(command.help).split("\n\n")),
         *_format_sections(subcommands),
         *_format_sections(options),

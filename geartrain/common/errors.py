@@ -28,6 +28,8 @@ import difflib
 from collections.abc import Iterable
 from typing import Any
 
+_MAX_LISTED_NAMES, _NUM_SIMILAR_NAMES = 32, 8
+
 
 class GeartrainError(Exception):
     """Base class for all geartrain exceptions."""
@@ -44,6 +46,8 @@ class UnitError(ConfigurationError, ValueError):
 class UnknownNameError(ConfigurationError, ValueError):
     """Raised when a lookup by name fails. The message suggests the closest match.
 
+    It lists all valid names, or the most similar ones if there are many. Forms such as "hf:ID" are always listed.
+
     Args:
         kind: The kind of object looked up, e.g. "strategy".
         given: The requested name.
@@ -55,7 +59,16 @@ class UnknownNameError(ConfigurationError, ValueError):
         self.kind, self.given, self.known = kind, given, tuple(names)
         suggestion = closest_name(given, names)
         hint = f"; did you mean {suggestion!r}?" if suggestion else ""
-        super().__init__(f"no {kind} is called {given!r}{hint}\n  known: {', '.join(names) or 'none'}")
+        if given.endswith(".py"):
+            hint, advice = "", f"to use a definition in that file, add its name: {given}:NAME"
+        elif len(names) > _MAX_LISTED_NAMES:
+            similar = _similar_names(given, names, _NUM_SIMILAR_NAMES, cutoff=0)
+            forms = [name for name in names if ":" in name and name.rpartition(":")[2].isupper()]
+            advice = f"most similar: {', '.join(name for name in similar if name not in forms)}"
+            advice += f"\n  or give {' or '.join(forms)}" if forms else ""
+        else:
+            advice = f"known: {', '.join(names) or 'none'}"
+        super().__init__(f"no {kind} is called {given!r}{hint}\n  {advice}")
 
     def __reduce__(self) -> tuple[type[UnknownNameError], tuple[str, str, tuple[str, ...]]]:
         return (UnknownNameError, (self.kind, self.given, self.known))
@@ -158,5 +171,10 @@ class OutputError(RunError):
 
 def closest_name(given: str, known: Iterable[str]) -> str | None:
     """Return the name in `known` that is most similar to `given`, or None if none is close."""
-    matches = difflib.get_close_matches(given, list(known), n=1, cutoff=0.5)
-    return matches[0] if matches else None
+    return next(iter(_similar_names(given, known, 1, cutoff=0.5)), None)
+
+
+def _similar_names(given: str, known: Iterable[str], count: int, cutoff: float) -> list[str]:
+    """Return up to `count` names, most similar first. Case is ignored."""
+    by_lowercase = {name.lower(): name for name in known}
+    return [by_lowercase[match] for match in difflib.get_close_matches(given.lower(), by_lowercase, count, cutoff)]

@@ -116,4 +116,4 @@ def _build_workload(text: str, transformer_dtype: str, mtime: int) -> Workload:
     path, _, function = name.rpartition(":")
     if path.endswith(".py"):
         return user_workload(Path(path), function, options, name=text)
-    raise UnknownNameError("workload", name, [*WORKLOADS, "hf:ID", "path/file.py:function"])
+    raise UnknownNameError("workload", name, [*WORKLOADS, "hf:ID", "FILE.py:FUNCTION"])

@@ -65,6 +65,9 @@ def parse_workload_name(text: str) -> tuple[str, WorkloadOptions]:
         UnknownNameError: If a common option has an unknown value.
     """
     name, colon, tail = text.rpartition(":")
+    for key, allowed in COMMON_OPTIONS.items():
+        if colon and tail in allowed and not name.endswith(".py"):
+            raise ConfigurationError(f"{text}: options are written as key=value, like {name}:{key}={tail}")
     if not colon or "=" not in tail:
         return text, WorkloadOptions()
     pairs = parse_key_values(tail, text, ConfigurationError)
@@ -76,7 +79,9 @@ def parse_workload_name(text: str) -> tuple[str, WorkloadOptions]:
         if key in pairs and pairs[key] not in allowed:
             raise UnknownNameError(f"{key} of a workload", pairs[key], allowed)
     common: dict[str, Any] = {key: pairs.pop(key) for key in COMMON_OPTIONS if key in pairs}
-    if "lora_rank" in pairs and common.get("tuning", "full") != "full":
+    if "lora_rank" in pairs:
+        if common.get("tuning", "full") == "full":
+            raise ConfigurationError(f"{name}: lora_rank needs tuning=lora or tuning=qlora")
         rank = {"lora_rank": _parse_value(pairs.pop("lora_rank"))}
         common |= resolve_model_options(name, rank, {"lora_rank": WorkloadOptions.lora_rank})
     return name, WorkloadOptions(**common, model_options={key: _parse_value(value) for key, value in pairs.items()})
@@ -117,7 +122,7 @@ def resolve_model_options(
     values = {key: default[0] if isinstance(default, tuple) else default for key, default in defaults.items()}
     for key, value in overrides.items():
         if key not in defaults:
-            raise UnknownNameError(f"option of workload {name!r}", key, [*COMMON_OPTIONS, *defaults])
+            raise UnknownNameError(f"option of workload {name!r}", key, {*COMMON_OPTIONS, "lora_rank", *defaults})
         default = defaults[key]
         if isinstance(default, tuple):
             if value not in default:

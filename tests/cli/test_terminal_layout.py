@@ -29,7 +29,7 @@ FIRST_LINES = {
     f"sweep {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
     f"plan {DIGITS} --ranks 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
     f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
-    "check --task digits --steps 2": r"\d+ passed",
+    "check --task digits --steps 2": r"\d+ checks passed",
     "validate --quick --only network": "All checked accuracy targets are met",
     "calibrate --engine simulated --cluster ethernet-1g --ranks 2 --quick": "Links: ",
     "doctor": "Nothing wrong was found",
@@ -67,6 +67,31 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
     monkeypatch.setenv("COLUMNS", "200")
     details = ["--details" for param in COMMANDS[name].params if param.name == "details"]
     assert re.match(FIRST_LINES[command], run_within_80_columns(capsys, name, *details, *args))
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("simulate --nproc_per_node 2 train.py", "--ranks N"),
+        ("simulate --rank 2 train.py", "Possible options: --ranks"),
+        ("compare --task mine.py", "mine.py:NAME"),
+        ("compare --task digits --seeds 3", "--seeds 0,1,2"),
+        ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),
+        ("predict --workload phi-99", "hf:ID"),
+        ("predict --workload llama3-8b:lora", "llama3-8b:tuning=lora"),
+        ("predict --workload gpt2:rank=8", "did you mean 'lora_rank'"),
+    ],
+)
+def test_common_mistakes_get_short_advice(command, advice, capsys):
+    text = run_within_80_columns(capsys, *command.split())
+    assert advice in " ".join(text.split()) and len(text.splitlines()) <= 6
+
+
+@pytest.mark.parametrize(("source", "warns"), [("pass", True), ("'--gpu'", False)])
+def test_option_after_the_script_is_pointed_out(source, warns, capsys, workdir):
+    (workdir / "train.py").write_text(source)
+    text = run_within_80_columns(capsys, "simulate", "--cluster", "unknown", "train.py", "--gpu", "h100")
+    assert ("--gpu is passed to train.py" in text) == warns
 
 
 def test_help_lists_each_command_and_option_once(capsys):

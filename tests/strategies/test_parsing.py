@@ -104,7 +104,11 @@ def test_bare_option_belongs_to_preceding_strategy():
     [
         ("synchronos", UnknownNameError, ["no strategy is called 'synchronos'", "did you mean 'synchronous'"]),
         ("", UnknownNameError, ["no strategy"]),
-        ("synchronous:overlp=true", UnknownNameError, ["no key of strategy 'synchronous'", "did you mean 'overlap'"]),
+        (
+            "synchronous:overlp=true",
+            UnknownNameError,
+            ["no option of strategy 'synchronous'", "did you mean 'overlap'"],
+        ),
         ("synchronous:bucket_size=25", StrategyError, ["bucket_size='25'", "has no unit"]),
         ("synchronous:bucket_size=25 apples", StrategyError, ["unknown unit 'apples'"]),
         ("synchronous:bucket_size=0B", StrategyError, ["too small", "1 or more"]),

@@ -32,6 +32,7 @@ from geartrain.cli.resume import resolve_run_folder
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import validate_data
 from geartrain.models.tasks import check_saved_task_is_trusted, get_task
+from geartrain.training.checkpoint.final_model import MODEL_DIR
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,6 +83,11 @@ def compare(options: CompareOptions, as_json: bool, details: bool, explicit_flag
 
 
 def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_flags: Collection[str]) -> int:
+    if options.seeds and options.seeds.isdigit():
+        raise ConfigurationError(
+            f"--seeds {options.seeds} is not a list\n"
+            f"  for three seeds give --seeds 0,1,2, and for one --seed {options.seeds}"
+        )
     folder = resolve_run_folder(options.out, options.resume)
     if folder and options.out and not options.overwrite and not (folder / COMPARISON_CONFIG_FILE).exists():
         options = replace(options, resume=None)
@@ -103,10 +109,17 @@ def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_fla
     print_notes(*comparison.footnotes(details or as_json))
     write_ok = try_write(lambda: write_html_report(grid, comparison)) and not comparison.write_errors
     if plot and any(all(run.loss_curve for run in trial.runs) for trial in comparison.trials):
-        write_ok &= try_write(lambda: write_plot(comparison.plot(), plot))
+        write_ok &= try_write(lambda: _write_figure(comparison, plot))
+    if grid.keep_models and grid.out and any(grid.out.glob(f"*/{MODEL_DIR}")):
+        print_notes(f"weights: {grid.out / '*' / MODEL_DIR}")
     if comparison.interrupted:
         return 130
     return 0 if write_ok and not (comparison.failed or comparison.baseline_failed) else 1
+
+
+def _write_figure(comparison: Comparison, path: Path) -> None:
+    write_plot(comparison.plot(), path)
+    print_notes(f"figure: {path}")
 
 
 def write_html_report(grid: ComparisonGrid, comparison: Comparison) -> None:

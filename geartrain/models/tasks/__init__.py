@@ -77,7 +77,7 @@ def get_task(name: str) -> Task:
     path, separator, attribute = name.rpartition(":")
     if separator and path.endswith(".py"):
         return _load_user_task(Path(path), attribute)
-    raise UnknownNameError("task", name, [*TASKS, *WORKLOADS])
+    raise UnknownNameError("task", name, TASKS)
 
 
 def check_saved_task_is_trusted(name: str) -> None:

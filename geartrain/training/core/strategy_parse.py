@@ -48,7 +48,7 @@ def build_strategy(strategy_cls: type[_StrategyT], options: Mapping[str, Any]) -
     values = {}
     for key, raw_value in options.items():
         if key not in types_by_name:
-            raise UnknownNameError(f"key of strategy {strategy_cls.name!r}", key, types_by_name)
+            raise UnknownNameError(f"option of strategy {strategy_cls.name!r}", key, types_by_name)
         values[key] = _parse_option_value(strategy_cls.name, key, raw_value, types_by_name[key])
     return strategy_cls(**values)
 
