@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.distributed.parallel.sharp.scheduler import LongestRemainingFirst
 from tests.distributed.parallel.apply_layout import test_offloading as offloading
 
@@ -103,6 +103,63 @@ def test_updates_overlap_with_other_models_unless_they_draw_random_numbers():
     }
     assert overlapped == {"plain"}
     assert_equals_solo_run(trained.results["noisy"])
+
+
+class OptimisticSGD(torch.optim.Optimizer):
+    """Assigns to `p.data` and keeps `p.grad`, as hand-written optimizers often do."""
+
+    def __init__(self, parameters, lr, momentum):
+        super().__init__(parameters, {"lr": lr})
+
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            p.data = p.data - self.param_groups[0]["lr"] * (2 * p.grad - self.state[p].get("previous", p.grad))
+            self.state[p]["previous"] = p.grad
+
+
+@pytest.mark.parametrize("options", [{"layer_groups": 2}, {"strategy": "fsdp:cpu_offload=true"}])
+def test_optimizer_that_replaces_tensors_equals_a_plain_loop(options):
+    task = make_task(0.1, dropout=0.0, optimizer=OptimisticSGD)
+    model = task.build_model(0)
+    optimizer = task.build_optimizer(model)
+    scheduler = task.build_scheduler(optimizer)
+    for batch in SAMPLES.split(4)[:3]:
+        optimizer.zero_grad()
+        (model(batch) - batch).square().mean().backward()
+        optimizer.step()
+        scheduler.step()
+    trained = gt.train_many({"a": task}, steps=3, batch=4, **options, **SIMULATED).results["a"]
+    torch.testing.assert_close(trained.model.state_dict(), model.state_dict())
+
+
+class MovingCodebook(nn.Linear):
+    def forward(self, inputs):
+        self.bias.data = self.bias.data.lerp(inputs.detach().mean(0), 0.1)
+        return super().forward(inputs)
+
+
+@pytest.mark.parametrize(
+    ("options", "layer", "change", "message"),
+    [
+        ({"layer_groups": 2}, nn.Linear, lambda p: p.requires_grad_(False), "changes requires_grad of 0.weight"),
+        ({"layer_groups": 2}, nn.Linear, lambda p: p.register_hook(torch.neg), "gradient hook"),
+        ({"strategy": "fsdp:cpu_offload=true"}, nn.Linear, lambda p: p.register_hook(torch.neg), "gradient hook"),
+        ({"strategy": "fsdp:cpu_offload=true"}, MovingCodebook, lambda p: None, "modifies 0.bias"),
+    ],
+)
+def test_changes_that_offloaded_parameters_would_miss_are_rejected(options, layer, change, message):
+    def make_optimizer(model):
+        change(model[0].weight)
+        return torch.optim.SGD(model.parameters())
+
+    task = gt.Task(
+        model=lambda: nn.Sequential(layer(4, 4), nn.Linear(4, 4)),
+        train_data=list(SAMPLES),
+        loss=lambda model, batch: model(batch).mean(),
+        optimizer=make_optimizer,
+    )
+    with pytest.raises(StrategyError, match=message):
+        gt.train_many({"a": task}, steps=1, batch=4, **options, **SIMULATED)
 
 
 @pytest.mark.parametrize("options", [{"layer_groups": 2}, {"strategy": "fsdp:cpu_offload=true", "workers": 2}])

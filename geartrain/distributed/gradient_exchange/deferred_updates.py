@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import RunError
+from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import (
     Bucket,
     BucketLayout,
@@ -165,7 +166,7 @@ class DeferredUpdateReducer(ABC):
         originals = [dict(current) for current in groups]
         for current, hyperparameters in zip(groups, self._hyperparameters, strict=True):
             current.update(hyperparameters)
-        self._optimizer.step()
+        step_in_place(self._optimizer)
         for current, before in zip(groups, originals, strict=True):
             current.update(before)
         for parameter, _ in gradients:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_gradient_unused, trainable_parameters
 from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_supports_split
 from geartrain.training.core.optimizer_step import OptimizerStep
@@ -191,7 +192,7 @@ class ShardOptimizer(OptimizerStep):
             {**group, "params": [p for p in parameters if self._group_index.get(p) == index]}
             for index, group in enumerate(groups)
         ]
-        self.optimizer.step()
+        step_in_place(self.optimizer)
         self.optimizer.param_groups = groups
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from geartrain.common.torch_compat import run_backward
+from geartrain.common.torch_compat import has_step_hooks, run_backward
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, cache_op_costs, uncharged
 from geartrain.perf.compute.offload import host_update_cost
 from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
@@ -35,11 +36,39 @@ def step_optimizer(task: Task, optimizer: Optimizer) -> None:
     cost.
     """
     if not task.static_graph:
-        optimizer.step()
+        step_in_place(optimizer)
         return
     has_grad = tuple(parameter.grad is not None for group in optimizer.param_groups for parameter in group["params"])
     with cache_op_costs(optimizer, len(optimizer.state), has_grad):
+        step_in_place(optimizer)
+
+
+def step_in_place(optimizer: Optimizer) -> None:
+    """Call `optimizer.step()`, and keep each parameter in its memory even if the optimizer assigns to `p.data`.
+
+    Strategies give optimizers views of shards, buckets and shared memory. An assignment would detach the parameter from
+    those, and state that refers to `p.grad` would be overwritten by the next gradient.
+    """
+    if type(optimizer).__module__.startswith("torch.optim.") and not has_step_hooks(optimizer):
         optimizer.step()
+        return
+    parameters = (p for group in optimizer.param_groups for p in group["params"] if _has_local_memory(p))
+    originals = {parameter: parameter.data for parameter in parameters}
+    optimizer.step()
+    with uncharged(), torch.no_grad():
+        for parameter, original in originals.items():
+            moved = parameter.data_ptr() != original.data_ptr()
+            reused = (parameter.grad, original if moved else None)
+            addresses = {tensor.data_ptr() for tensor in reused if _has_local_memory(tensor)}
+            for key, value in (state := optimizer.state.get(parameter, {})).items():
+                if _has_local_memory(value) and value.data_ptr() in addresses:
+                    state[key] = value.clone()
+            if moved:
+                parameter.data = original.copy_(parameter)
+
+
+def _has_local_memory(value: Any) -> TypeGuard[Tensor]:
+    return type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided and not value.is_meta
 
 
 def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: float | None = None) -> None:

@@ -99,10 +99,13 @@ def test_unsupported_runs_are_rejected_before_they_start(options, task, message)
         gt.train(task, strategy=f"table_wise:{options}", workers=2, batch=7, steps=1, **SIMULATED)
 
 
-def test_penalty_on_table_weights_is_rejected():
+@pytest.mark.parametrize(
+    "weights", [nn.Module.parameters, lambda model: (m.weight for m in model.modules() if hasattr(m, "padding_idx"))]
+)
+def test_penalty_on_table_weights_is_rejected(weights):
     class PenalizedDLRM(DLRM):
         def forward(self, *inputs):
-            return super().forward(*inputs) + sum(parameter.norm() for parameter in self.parameters())
+            return super().forward(*inputs) + sum(parameter.norm() for parameter in weights(self))
 
     with pytest.raises(StrategyError, match="weight directly"):
         gt.train(

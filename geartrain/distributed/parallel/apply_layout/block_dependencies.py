@@ -61,7 +61,7 @@ class ForwardTrace:
         params_used_outside_block: Parameters that are used outside their own block.
         outside_blocks: Those of them that are used outside all blocks.
         changed_buffers: Buffers that the pass updates.
-        changed_parameters: Parameters that it modifies in place.
+        changed_parameters: Parameters that it modifies in place or replaces.
     """
 
     calls: list[BlockCall] = field(default_factory=list)
@@ -121,6 +121,7 @@ def preserved_module_counters(model: nn.Module) -> Iterator[None]:
 def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Tensor]) -> ForwardTrace:
     """Run `loss()` once and record the order of block calls and what each reads. The model is left unchanged."""
     tracker = _DependencyTracker(model)
+    originals = {name: parameter.detach() for name, parameter in model.named_parameters()}
     with (
         preserved_module_counters(model),
         preserved_buffers(model) as changed,
@@ -129,6 +130,12 @@ def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Te
     ):
         tracker.trace.loss_dependencies = tracker.dependencies(loss())
     tracker.trace.changed_buffers = changed
+    for name, parameter in model.named_parameters():  # assigning to `parameter.data` runs no operator
+        original, current = originals.get(name), parameter.detach()
+        if original is None or tensor_storages_in(current) == tensor_storages_in(original):
+            continue
+        if not current.equal(original.to(current)):
+            tracker.trace.changed_parameters.add(name)
     return tracker.trace
 
 

@@ -96,9 +96,14 @@ class DeferredModel:
         self.loaders, self._eager_weights = {}, None
 
 
-def _check_parameter_shardable(name: str, parameter: nn.Parameter) -> None:
+def reject_gradient_hooks(name: str, parameter: nn.Parameter) -> None:
+    """Raise `StrategyError` if `parameter` has a gradient hook. The copies that backward runs on would lack it."""
     if has_gradient_hooks(parameter):
         raise StrategyError(f"the parameter {name} has a gradient hook, which sharding would drop.\n  use ddp")
+
+
+def _check_parameter_shardable(name: str, parameter: nn.Parameter) -> None:
+    reject_gradient_hooks(name, parameter)
     if not is_plain_tensor(parameter) or parameter.is_meta:
         raise StrategyError(
             f"the parameter {name} is not an initialized dense tensor, so it cannot be sharded.\n"

@@ -8,6 +8,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.torch_compat.sharding import has_gradient_hooks
+from geartrain.distributed.parallel.apply_layout.deferred_init import reject_gradient_hooks
 from geartrain.training.core.local_shards import LocalShards, as_dtensor_like, is_dtensor, local_tensor
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.task.definition import Task
@@ -31,7 +33,10 @@ class ShardOptimizerStep(OptimizerStep):
         norm_group: dist.ProcessGroup | None,
         norm_exclude: Iterable[Tensor],
     ) -> None:
+        sharded = {name: p for name, p in parameters.items() if is_dtensor(p) and not has_gradient_hooks(p)}
         super().__init__(task, model, norm_group=norm_group, norm_exclude=norm_exclude)
+        for name, parameter in sharded.items():  # the task's optimizer function may have added hooks
+            reject_gradient_hooks(name, parameter)
         self._held, self.shards = parameters, LocalShards(parameters)
         local, state = self.shards.local, self.optimizer.state
         state.update({shard: _dtensors_to_local(state[p]) for p, shard in local.items() if p in state})

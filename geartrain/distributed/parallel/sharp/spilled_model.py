@@ -62,7 +62,7 @@ def check_layer_groups(task: Task, num_groups: int) -> None:
         reason = str(error).splitlines()[0].partition("; give")[0]
         raise StrategyError(
             f"{task.name} does not split into {num_groups} layer groups: {reason}\n"
-            "  give fewer --layer-groups, or --strategy fsdp:cpu_offload=true instead"
+            "  give fewer --layer-groups, or leave that option out to keep each model on one device"
         ) from error
 
 

@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.apply_layout.deferred_init import reject_gradient_hooks
 from geartrain.distributed.parallel.host_stream import HostStream
 from geartrain.distributed.parallel.sharp.scheduler import LongestRemainingFirst, ModelTurn
 from geartrain.distributed.parallel.sharp.spilled_model import SpilledModel, StepInProgress
@@ -198,6 +200,13 @@ class _SpilledModelWorker(Worker):
             if name in spilled.state:
                 tensor.data = spilled.state[name].copy_(tensor.detach())
         self._optimizer = _SpilledOptimizerStep(task, self.model)
+        for name, parameter in self.model.named_parameters():  # the devices run a model that has no optimizer
+            reject_gradient_hooks(name, parameter)
+            if parameter.requires_grad != (name in spilled.gradients):
+                raise StrategyError(
+                    f"the optimizer function changes requires_grad of {name}, which the layer groups would not see.\n"
+                    "  set it in the model function"
+                )
         self.is_update_deterministic: bool | None = None
 
     def step(self, batches: Batches) -> StepResult:

@@ -24,6 +24,24 @@ from geartrain.training.strategy_api import Context, StrategyError
 NUM_REQUEST_PARTS = 3
 """A request consists of bag lengths, indices and per-sample weights, all with 8-byte elements."""
 
+_DIRECT_READ_MESSAGE = (
+    "the loss reads an embedding table's weight directly, but with table_wise only one rank has it.\n"
+    "  only call the table, and replace a penalty by the optimizer's weight_decay; or use ddp"
+)
+_EARLY_READ_MESSAGE = (
+    "TorchScript or a C++ extension read an embedding table's result before table_wise had fetched it.\n"
+    "  call .clone() on the result first"
+)
+
+
+class RemoteTable(nn.EmbeddingBag):
+    """The class of a table while only another rank has its weight."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "weight":
+            raise StrategyError(_DIRECT_READ_MESSAGE)
+        return super().__getattr__(name)
+
 
 class _PendingLookup(Tensor):
     """A result that is filled in when an operator first uses it."""
@@ -65,7 +83,8 @@ class ShardedTableLookups:
             self._run_queued_lookups()
         parts = _encode_request(self._tables[index], input, offsets, per_sample_weights)
         leaf = input.new_zeros(len(parts[0]), self._tables[index].embedding_dim, dtype=self._dtype).requires_grad_()
-        request = self._queued[index] = _LookupRequest(parts, leaf, leaf.clone())
+        # Compiled code can read the result without triggering the lookup. It must not get plausible values.
+        request = self._queued[index] = _LookupRequest(parts, leaf, leaf + torch.nan)
 
         def wait_for_result() -> Tensor:
             if self._queued.get(index) is request:
@@ -119,10 +138,9 @@ class ShardedTableLookups:
     def backward_into_tables(self) -> None:
         """Send the gradients of this step's results to the owners, and accumulate them in the tables."""
         if any(self._tables[index].weight.grad is not None for index in self._tables_by_rank[self._ctx.rank]):
-            raise StrategyError(
-                "the loss reads an embedding table's weight directly, but with table_wise only one rank has it.\n"
-                "  replace a penalty on the weights by the optimizer's weight_decay, or use ddp"
-            )
+            raise StrategyError(_DIRECT_READ_MESSAGE)
+        if any(request.leaf.grad is not None for request in self._queued.values()):
+            raise StrategyError(_EARLY_READ_MESSAGE)
         self._queued = {}
         while self._completed:
             requests, outputs = self._completed.pop()
@@ -131,6 +149,8 @@ class ShardedTableLookups:
             received = self._all_to_all(sent, [[output.numel() for output in row] for row in outputs], self._dtype)
             for vectors, grads in zip(zip(*outputs, strict=True), zip(*received, strict=True), strict=True):
                 if not all(map(is_gradient_unused, grads)):
+                    if not vectors[0].requires_grad:  # the simulator triggered the lookup from inside an operator
+                        raise StrategyError(_EARLY_READ_MESSAGE)
                     torch.autograd.backward(vectors, list(map(Tensor.view_as, grads, vectors)))
 
     @torch.no_grad()

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.sparse.table_wise_embeddings.lookup import ShardedTableLookups
+from geartrain.strategies.sparse.table_wise_embeddings.lookup import RemoteTable, ShardedTableLookups
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
@@ -82,7 +82,7 @@ class _TableWiseHooks(GradientSyncHooks):
 
 
 class TableWiseWorker(TaskWorker):
-    """Trains a model in which the tables of other ranks have `weight = None`.
+    """Trains a model in which the tables of other ranks are `RemoteTable`s without a weight.
 
     Args:
         assign_tables: Maps the tables' parameter counts to their ranks.
@@ -127,21 +127,23 @@ class TableWiseWorker(TaskWorker):
     def _release_remote_tables(self) -> None:
         for index, (table, owner) in enumerate(zip(self._tables, self._owners, strict=True)):
             vars(table)["forward"] = partial(self._lookups.queue_lookup, index)
-            if owner != self._ctx.rank:
+            if owner != self._ctx.rank and not isinstance(table, RemoteTable):
                 table.register_parameter("weight", None)
+                table.__class__ = RemoteTable
 
     def step(self, batches: Batches) -> StepResult:
         self._release_remote_tables()
         return super().step(batches)
 
     def _clip_and_step(self, locally_unused: Sequence[Tensor]) -> None:
-        weights = {table.weight for table in self._tables}
+        weights = {weight for table in self._tables for weight in table.parameters()}
         super()._clip_and_step([parameter for parameter in locally_unused if parameter not in weights])
 
     def gather_full_model(self) -> None:
         for table, owner in zip(self._tables, self._owners, strict=True):
             vars(table).pop("forward", None)
             if owner != self._ctx.rank:
+                table.__class__ = nn.EmbeddingBag
                 shape = table.num_embeddings, table.embedding_dim
                 table.weight = nn.Parameter(torch.empty(shape, dtype=self._dtype, device=self._ctx.device))
             dist.broadcast(table.weight.data, group=self._ctx.workers, group_src=owner)
