@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any
 
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate, parse_token_count
+from geartrain.analysis.planner.out_of_memory import no_plan_error
 from geartrain.analysis.planner.plan_types import Plan
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
 from geartrain.analysis.planner.search import search
@@ -65,7 +66,8 @@ class PlanManyResult(Result):
         for row in sorted(self.records(), key=lambda row: (row["start_time"], row["gpus"])):
             gpus = f"GPUs {row['gpus'][0]}-{row['gpus'][-1]}" if row["gpus"][1:] else f"GPU {row['gpus'][0]}"
             start = format_duration(row["start_time"]) if row["start_time"] else "the start"
-            yield Paragraph(f"\n{row['workload']}: {gpus}, from {start} to {format_duration(row['end_time'])}")
+            tight = "; memory is tight" if row["memory"] == "tight" else ""
+            yield Paragraph(f"\n{row['workload']}: {gpus}, from {start} to {format_duration(row['end_time'])}{tight}")
             steps = f"--steps {row['steps']}{' --resume' if row['completed_steps'] else ''}"
             yield Paragraph(f"  --batch {row['batch']} {steps} --strategy {row['strategy']}", "code")
         saving = 1 - self.total_time / self.job_queue_time
@@ -82,6 +84,7 @@ class PlanManyResult(Result):
                 "end_time": trial.end,
                 "strategy": str(job.plan.best.strategy),
                 "batch": job.plan.best.batch,
+                "memory": job.plan.best.analytical.verdict,
                 "steps": job.num_steps,
                 "completed_steps": completed,
             }
@@ -186,5 +189,5 @@ def _jobs_by_gpu_count(options: PlanOptions, gpu: str, workers: int, progress: P
         if candidates := search(Predictor(request, progress), count, batches=()):
             jobs[count] = JobEstimate(Plan(request=request, best=candidates[0]), options.tokens)
     if not jobs:
-        raise ConfigurationError(f"{options.workload} does not fit on {workers} x {gpu}; plan it alone to see why")
+        raise no_plan_error(Predictor(request, progress))
     return jobs

@@ -61,6 +61,8 @@ class LayoutSearchRunner:
     def _reason_to_skip(self, search: LayoutSearch) -> str | None:
         if self._predict.request.uniform_only:
             return "several GPU types or counts were compared; give one --gpu and one --ranks"
+        if not self._predict.request.may_split_tensors:
+            return f"it splits tensors, which {self._spec.workload.recipe.optimizer} updates whole"
         if self._spec.ranks > _MAX_RANKS:
             return f"there are over {_MAX_RANKS} devices; `predict --strategies {search.name}` runs it"
         if isinstance(search, DTFM):

@@ -88,7 +88,8 @@ class MeshSearch:
             "pp": divisors(self._ranks, min(_MAX_PIPELINE_STAGES, max(1, len(self._workload.blocks) // 2))),
             "ep": divisors(math.gcd(experts, self._ranks), experts),
         }
-        return {axis: values if axis in self._space.axes else [1] for axis, values in degrees.items()}
+        axes = [axis for axis in self._space.axes if axis == "pp" or self._predict.request.may_split_tensors]
+        return {axis: values if axis in axes else [1] for axis, values in degrees.items()}
 
     def _initial_layouts(self) -> Iterator[LayoutChoice]:
         """Yield a layout for each tensor and pipeline degree, with the least context parallelism that works."""
@@ -121,7 +122,7 @@ class MeshSearch:
             max_microbatches = max(max_microbatches, keeping_size)
         return replace(
             mesh,
-            dp_shard=mesh.dp,
+            dp_shard=mesh.dp if self._predict.request.may_split_tensors else 1,
             sequence_parallel=mesh.tp > 1 and bool(self._workload.sequence_blocks),
             num_microbatches=divisors(self._batch // mesh.dp, max_microbatches)[-1],
             schedule=mesh.schedule if mesh.pp > 1 else "1f1b",

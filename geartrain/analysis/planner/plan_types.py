@@ -10,10 +10,12 @@ from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.strategies.model_parallel.layout_choices import LayoutChoice, LayoutSpace
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.optimizer_shardability import updates_whole_tensors
 from geartrain.training.core.strategy import Strategy
 
 DEFAULT_CHECKPOINTING = ""
@@ -60,6 +62,12 @@ class PlanRequest:
     layouts_only: bool = False
     uniform_only: bool = False
     gpu: str | None = None
+
+    @property
+    def may_split_tensors(self) -> bool:
+        """False if geartrain's trainer would refuse to shard the workload's optimizer within a tensor."""
+        is_eager = load_framework(self.framework or "eager").is_eager
+        return not (is_eager and updates_whole_tensors(self.workload.recipe.optimizer))
 
     def checkpointed_workload(self, checkpointing: str) -> Workload:
         """Return the workload with the given activation checkpointing option.

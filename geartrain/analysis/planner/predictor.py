@@ -8,6 +8,8 @@ from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING, PlanReq
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.common.errors import ConfigurationError
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
 from geartrain.training.core.strategy import Strategy
 
 ProgressFn = Callable[[str], None]
@@ -45,7 +47,20 @@ class Predictor:
     def _predict(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str) -> Prediction | None:
         self.progress(f"{self.request.cluster.name} with {ranks} worker(s) and {batch} samples: {strategy}")
         try:
+            if not self.request.may_split_tensors and _splits_tensors(strategy, ranks):
+                self.reject(
+                    strategy, f"it splits tensors, which {self.request.workload.recipe.optimizer} updates whole"
+                )
+                return None
             return predict(self.request.run_spec(strategy, ranks, batch, checkpointing))
         except ConfigurationError as error:
             self.reject(strategy, str(error).splitlines()[0])
             return None
+
+
+def _splits_tensors(strategy: Strategy, ranks: int) -> bool:
+    if isinstance(strategy, ParallelPreset):
+        strategy = strategy.parallel(ranks)
+    if isinstance(strategy, Parallel):
+        return any(plan.optim_shard or plan.tensor or plan.expert for plan in strategy.layout(ranks).plans)
+    return strategy.optimizer_split_granularity == "element"

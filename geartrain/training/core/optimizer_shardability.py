@@ -63,6 +63,11 @@ def check_optimizer_supports_split(optimizer: Optimizer, scope: OptimizerScope, 
         )
 
 
+def updates_whole_tensors(name: str) -> bool:
+    """Return whether the optimizer with this lower-case class name is known not to work on slices of tensors."""
+    return name.endswith("8bit") or name in map(str.lower, _PER_TENSOR_OPTIMIZERS)
+
+
 def optimizer_supports_split(optimizer: Optimizer, scope: OptimizerScope) -> bool:
     """Return whether `optimizer` gives the same update when sharded at granularity `scope`, such as by element.
 

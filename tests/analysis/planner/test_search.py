@@ -6,7 +6,10 @@ import pickle
 import re
 
 import pytest
+import torch
+from torch import nn
 
+import geartrain as gt
 from geartrain.analysis.planner import (
     explain_ranking,
     plan_explanation,
@@ -308,3 +311,15 @@ def test_parameter_server_partition_is_searched():
     messages = []
     plan(builders.plan_request(batch=8), messages.append)
     assert any("parameter_server" in message and "partition=" in message for message in messages)
+
+
+def test_plan_for_an_optimizer_that_needs_whole_tensors_trains_as_printed():
+    task = gt.Task(
+        model=lambda: nn.Sequential(*(nn.Linear(512, 512) for _ in range(4))),
+        train_data=list(torch.ones(8, 512)),
+        loss=lambda model, batch: model(batch).square().mean(),
+        optimizer=lambda model: torch.optim.Adafactor(model.parameters()),
+    )
+    plan = gt.plan(task=task, gpu="a100", workers=2, batch=8).plan
+    for candidate in (plan.best, *plan.runners_up):
+        gt.train(task, strategy=candidate.strategy, workers=2, batch=8, steps=1, engine="simulated")
