@@ -1,4 +1,4 @@
-"""Four ways to choose which activations to recompute, with their saved bytes and FLOPs. Uses only PyTorch.
+"""Five ways to choose which activations to recompute or swap, with their saved bytes and FLOPs. Uses only PyTorch.
 
 Run it with `python examples/rematerialization.py`.
 """
@@ -15,6 +15,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint_sequential
 
 WIDTHS = (64, 256, 32, 192, 128, 48, 320, 96, 64)
+FLOPS_PER_COPIED_BYTE = 125  # an A100 on PCIe 4 has 12,500, but real layers are about 100 times as wide
 
 
 def make_layers():
@@ -98,6 +99,48 @@ class DynamicRematerializer:
         return sum(self.costs[start:stop]) / (self.outputs[index].nbytes * (self.clock - self.last_use[index]))
 
 
+def plan_swaps(flops, nbytes, budget, flops_per_copied_byte):
+    """Return "keep", "swap" or "recompute" for each layer's output, so that at most `budget` bytes are kept.
+
+    As in Capuchin (Peng et al., ASPLOS 2020), each choice frees memory at the least cost per byte. A swap is free while
+    the copies to the host and back take less time than the later layers' forward and backward passes.
+    """
+    plan = ["keep"] * len(nbytes)
+
+    def total_bytes(action):
+        return sum(size for size, planned in zip(nbytes, plan, strict=True) if planned == action)
+
+    def cost_per_byte(choice):
+        index, action = choice
+        if action == "swap":
+            copy_flops = 2 * flops_per_copied_byte * (total_bytes("swap") + nbytes[index])
+            return max(0, copy_flops - 3 * sum(flops[index + 1 :])) / nbytes[index]
+        start = max((other for other in range(index) if plan[other] != "recompute"), default=-1) + 1
+        return sum(flops[start : index + 1]) / nbytes[index]
+
+    while total_bytes("keep") > budget:
+        kept = (index for index, action in enumerate(plan) if action == "keep")
+        index, plan[index] = min(itertools.product(kept, ("swap", "recompute")), key=cost_per_byte)
+    return plan
+
+
+class PlannedSwapper(DynamicRematerializer):
+    """Follows the result of `plan_swaps`. Its copies are synchronous; a runtime would prefetch them on a stream."""
+
+    def __init__(self, layers, plan):
+        super().__init__(layers, budget=math.inf)
+        self.plan, self.on_host = plan, {}
+
+    def load_output(self, index):
+        return self.on_host[index].to(self.inputs.device) if index in self.on_host else super().load_output(index)
+
+    def store_output(self, index, tensor):
+        if self.plan[index] == "keep":
+            super().store_output(index, tensor)
+        elif self.plan[index] == "swap":
+            self.on_host[index] = tensor.to("cpu", copy=True)
+
+
 def measure_step(forward, layers, inputs):
     """Return the activation bytes that autograd saves, the matmul FLOPs and the gradients of one step."""
     storages = {}
@@ -126,9 +169,16 @@ def compare_methods(fraction=0.5):
     }
     for solver in ("ilp", "greedy"):
         steps[solver] = measure_step(compile_with_budget(layers, inputs, fraction, solver), layers, inputs)
-    dynamic = DynamicRematerializer(layers, fraction * steps["none"].nbytes)
-    steps["dynamic"] = measure_step(dynamic, layers, inputs)
-    steps["dynamic"].nbytes += dynamic.peak_bytes
+    budget = fraction * steps["none"].nbytes
+    flops = [2 * len(inputs) * math.prod(pair) for pair in itertools.pairwise(WIDTHS)]
+    nbytes = [len(inputs) * width * inputs.element_size() for width in WIDTHS[1:]]
+    plan = plan_swaps(flops, nbytes, budget, FLOPS_PER_COPIED_BYTE)
+    for name, runner in {
+        "dynamic": DynamicRematerializer(layers, budget),
+        "swap": PlannedSwapper(layers, plan),
+    }.items():
+        steps[name] = measure_step(runner, layers, inputs)
+        steps[name].nbytes += runner.peak_bytes
     return steps
 
 

@@ -62,7 +62,19 @@ def test_rematerialization_keeps_the_gradients_and_the_budget():
     for name, step in steps.items():
         assert_close(step.gradients, plain.gradients)
         assert 0 < step.nbytes <= (2 / 3 if name == "sqrt" else 0.5) * plain.nbytes, name
-        assert plain.flops < steps["ilp"].flops <= step.flops, name
+        assert plain.flops < steps["ilp"].flops <= step.flops or name == "swap", name
+    assert steps["swap"].flops < steps["ilp"].flops
+
+
+def test_swap_planner_swaps_only_what_the_link_can_hide():
+    example = load_example("rematerialization")
+    layers, inputs = example.make_layers()[:4], torch.randn(8, 64)
+    expected = torch.autograd.grad(layers(inputs).sum(), list(layers.parameters()))
+    for copy_cost, counts in {0: (3, 0), 3: (1, 2), 99: (0, 3)}.items():
+        plan = example.plan_swaps([1, 1, 1, 1], [1, 1, 1, 1], 1, copy_cost)
+        assert (plan.count("swap"), plan.count("recompute")) == counts
+        loss = example.PlannedSwapper(layers, plan)(inputs).sum()
+        assert_close(torch.autograd.grad(loss, list(layers.parameters())), expected, rtol=0, atol=0)
 
 
 def test_dynamic_rematerialization_frees_what_it_evicts():
