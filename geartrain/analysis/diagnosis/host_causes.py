@@ -64,7 +64,7 @@ def _remove_category(run: RecordedRun, category: TimeCategory, events: _RankEven
     waits = [entry for entry in events if entry[1].action == "wait_mark"]
     batches = [event for _, event in events if event.action == "batch"]
     if batches:
-        workers, seconds = max(event.ref[1] for event in batches) + 1, fmean(event.host for event in batches)
+        workers, seconds = max(event.ref[2] for event in batches), fmean(event.host for event in batches)
         return replace(removal, detail=f"a batch takes {format_time(seconds)}; num_workers={workers}")
     if category is TimeCategory.HOST_SYNC and waits:
         return replace(removal, detail=_count_per_step(run, waits))

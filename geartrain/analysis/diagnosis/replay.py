@@ -91,7 +91,7 @@ class _RankReplay:
             case "post":
                 self._post_transfer(event)
             case "start_epoch":
-                self._loaders[event.ref[0]] = PrefetchQueue(self.now, event.ref[1])
+                self._loaders[event.ref[0]] = PrefetchQueue(self.now, *event.ref[1:])
             case "batch":
                 self.now = self._loaders[event.ref[0]].take_batch(self.now, event.ref[1], event.host)
             case "update":

@@ -21,6 +21,7 @@ _EFFECT_SENTENCES: Mapping[PlaceholderEffect, str] = {
     "shape": "A placeholder decided a tensor's size at {}.",
     "mask": "The attention mask is unknown, and timed as causal, at {}.",
     "read": "Python read a placeholder, and may branch on it, at {}.",
+    "pickle": "Large tensors were pickled without their data, so sending them takes too little time, at {}.",
     "checkpoint": "Nothing was saved at {}.",
 }
 

@@ -43,8 +43,8 @@ EventAction = Literal[
     "wait_mark",  # `stream` waits for mark `ref`, or for all streams if `ref` is None.
     "post",  # Start communication operation `ref` when `stream` reaches this point.
     "wait_comm",  # `stream` waits for communication operation `ref`.
-    "start_epoch",  # A loader's workers start to prefetch. `ref` is (loader ID, batches in flight).
-    "batch",  # Wait for a batch that takes a worker `host` seconds. `ref` is (loader ID, worker ID).
+    "start_epoch",  # A loader's workers start to prefetch. `ref` is (loader ID, *options of `PrefetchQueue`).
+    "batch",  # Wait for a batch that takes a worker `host` seconds. `ref` is (loader ID, worker ID, workers).
     "update",  # An optimizer update has been launched on `stream`.
     "step",  # The last update ended a training step.
 ]
@@ -114,15 +114,21 @@ class PrefetchQueue:
 
     The loader requests `depth` batches at time `start`, and one more whenever the script takes a batch. Each worker
     loads its batches one after another.
+
+    The first batches of all workers arrive together, which hides a slow loader from a run of only a few steps. With
+    `steady_state`, they arrive at the long-run rate instead.
     """
 
-    def __init__(self, start: float, depth: int) -> None:
+    def __init__(self, start: float, depth: int, num_workers: int, steady_state: bool) -> None:
+        self.num_workers, self._steady_state = num_workers, steady_state
         self._request_times = deque([start] * depth)
         self._busy_until: dict[int, float] = {}
 
     def take_batch(self, now: float, worker: int, seconds: float) -> float:
         """Return when the script gets the next batch, which it asks for at `now` and `worker` loads in `seconds`."""
         ready = max(self._request_times.popleft(), self._busy_until.get(worker, 0.0)) + seconds
+        if self._steady_state and self._busy_until and worker not in self._busy_until:
+            ready = max(self._busy_until.values()) + seconds / self.num_workers
         self._busy_until[worker] = ready
         self._request_times.append(max(now, ready))
         return max(now, ready)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-PlaceholderEffect = Literal["routing", "branch", "shape", "mask", "read", "checkpoint"]
+PlaceholderEffect = Literal["routing", "branch", "shape", "mask", "read", "pickle", "checkpoint"]
 
 
 @dataclass(frozen=True)
@@ -16,7 +16,7 @@ class PlaceholderUse:
 
     Attributes:
         effect: It was ranked, as by a router; decided a condition; decided a tensor's size; was an attention mask;
-            was read into Python; or was not saved.
+            was read into Python; was pickled without its data; or was not saved.
     """
 
     effect: PlaceholderEffect

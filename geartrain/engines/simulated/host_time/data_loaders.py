@@ -113,10 +113,10 @@ class _LoaderEpoch(NamedTuple):
 
 
 class DataLoaderTiming:
-    """Charges a rank for the time that it waits for its data loaders."""
+    """Charges a rank for the time that it waits for its data loaders. `PrefetchQueue` explains `steady_state`."""
 
-    def __init__(self, host: SimulatedHost) -> None:
-        self._host, self._loader_ids = host, count()
+    def __init__(self, host: SimulatedHost, steady_state: bool) -> None:
+        self._host, self._steady_state, self._loader_ids = host, steady_state, count()
         self._epochs: weakref.WeakKeyDictionary[Any, _LoaderEpoch] = weakref.WeakKeyDictionary()
 
     def install(self) -> None:
@@ -136,8 +136,9 @@ class DataLoaderTiming:
             host.spend_time(workers * WORKER_STARTUP_SECONDS, TimeCategory.WORKER_STARTUP)
         loader_id, depth = next(self._loader_ids), workers * loader.prefetch_factor
         workers_per_core = max(1.0, workers / (host.resources.cores or workers))
-        self._epochs[iterator] = _LoaderEpoch(loader_id, PrefetchQueue(host.thread.now, depth), workers_per_core)
-        host.record_event(ActivityEvent("start_epoch", ref=(loader_id, depth)))
+        options = depth, workers, self._steady_state
+        self._epochs[iterator] = _LoaderEpoch(loader_id, PrefetchQueue(host.thread.now, *options), workers_per_core)
+        host.record_event(ActivityEvent("start_epoch", ref=(loader_id, *options)))
 
     def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
         host = self._host
@@ -174,7 +175,7 @@ class DataLoaderTiming:
             cpu_seconds = batch.cpu_seconds if host.measures else 0.0
             host.count_as_measured(TimeCategory.DATA_LOADER, cpu_seconds)
             seconds = cpu_seconds * epoch.workers_per_core + batch.sleep_seconds
-            ref = epoch.loader_id, batch.worker
+            ref = epoch.loader_id, batch.worker, epoch.queue.num_workers
             event = ActivityEvent("batch", TimeCategory.DATA_LOADER, current_script_line(), seconds, ref=ref)
             host.advance_to(epoch.queue.take_batch(host.thread.now, batch.worker, seconds), event)
         return batch

@@ -13,6 +13,7 @@ import weakref
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from types import FrameType
 from typing import Any
 
 import torch
@@ -123,7 +124,9 @@ class GpuMemoryProfile:
             allocation = self._made_by_backward.pop()
             if allocation.category == "activations":
                 allocation.category = "gradients"
-        return "temporaries" if self._steps.in_update else "activations"
+        if self._steps.in_update:
+            return "temporaries"
+        return "communication" if not self._steps.num_updates and _is_ddp_bucket(sys._getframe()) else "activations"
 
     def _allocations_of(self, values: Iterable[Any]) -> list[_GpuAllocation]:
         storages = (storage for value in values if isinstance(value, Tensor) for storage in tensor_storages(value))
@@ -175,3 +178,10 @@ class GpuMemoryProfile:
             if total >= peak:
                 peak, self._at_peak = total, current.copy()
         peaks |= current
+
+
+def _is_ddp_bucket(frame: FrameType | None) -> bool:
+    """Return whether DDP's reducer is allocating. Its buckets may fill the GPU before their first collective."""
+    while frame is not None and frame.f_code.co_name != "_ddp_init_helper":
+        frame = frame.f_back
+    return frame is not None

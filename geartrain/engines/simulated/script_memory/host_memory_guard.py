@@ -12,6 +12,7 @@ from geartrain.common.units import format_size
 
 SHAPES_ONLY_ADVICE = "add --shapes-only, which gives step time and GPU memory without storing large tensors"
 
+_ADVICE_WITH_SHAPES_ONLY = "load less data, load weights from safetensors files, or simulate fewer ranks"
 _POLL_SECONDS = 0.1
 _MAX_RESERVE_BYTES = 1 << 30
 _RESERVE_FRACTION = 0.1
@@ -27,7 +28,7 @@ def guard_host_memory(
     """
     initially_free, finished = available_memory_bytes() or 0, threading.Event()
     reserve = min(_MAX_RESERVE_BYTES, initially_free * _RESERVE_FRACTION)
-    advice = "load less data, or build the model without loading its weights" if shapes_only else SHAPES_ONLY_ADVICE
+    advice = _ADVICE_WITH_SHAPES_ONLY if shapes_only else SHAPES_ONLY_ADVICE
 
     def poll_free_memory() -> None:
         while not finished.wait(_POLL_SECONDS):

@@ -62,7 +62,9 @@ class MirroredGroupState(SimulatedGroupState):
         lacks_root = call.kind in ("broadcast", "scatter") and not self.is_running(call.root)
         if lacks_root and not all(item.outputs[0].is_floating_point() for item in call.items):
             root = self.ranks[call.root]
-            raise MoreRanksNeeded(f"Rank {root} is the source of a {call.kind}", self._symmetry.with_running_rank(root))
+            raise MoreRanksNeeded(
+                f"Rank {root} is the source of a {call.kind}", self._symmetry.with_source(root, self.ranks)
+            )
         collective.calls = [collective.calls[index] for index in self._mirrored]
         super()._on_last_entry(collective, group_rank)
 

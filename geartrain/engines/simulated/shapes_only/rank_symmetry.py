@@ -65,6 +65,15 @@ class RankSymmetry:
         """Return a partition in which `rank` runs too."""
         return replace(self, required_ranks=self.required_ranks | {rank})
 
+    def with_source(self, rank: int, group: Sequence[int]) -> RankSymmetry:
+        """Return a partition in which `rank`, the source of a broadcast or scatter in `group`, runs too.
+
+        If the group's first two ranks were sources already, its ranks take turns. Then all of them run, instead of
+        starting again for each.
+        """
+        takes_turns = len(group) > 2 and rank == group[2] and self.classes.keys() >= set(group[:2])
+        return replace(self, required_ranks=self.required_ranks.union(group if takes_turns else [rank]))
+
     def with_message(self, rank: int, peer: int, groups: Iterable[Sequence[int]]) -> RankSymmetry:
         """Return a partition in which `peer` runs too, along with the rest of its pipeline.
 

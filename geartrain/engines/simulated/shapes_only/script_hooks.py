@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future
+import threading
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload
 from geartrain.engines.simulated.fake_cuda import storages
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
-from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.fake_cuda.kernels import KernelWrappers
 from geartrain.engines.simulated.shapes_only import storage
+from geartrain.engines.simulated.shapes_only.checkpoints import install_checkpoint_hooks
 from geartrain.engines.simulated.shapes_only.operators import shapes_only_kernel
 from geartrain.engines.simulated.shapes_only.placeholder_values import note_placeholder_use
 
@@ -70,8 +70,8 @@ def install_script_hooks(gpu_kernels: KernelWrappers | None) -> None:
     )
     untyped_storage.clone = lambda self: _clone_dataless(self) if hasattr(self, "uniform_value") else clone(self)
     tensor.tolist, tensor.numpy = _note_reads(tensor.tolist), _note_reads(tensor.numpy)
-    torch.save = _skip_placeholder_saves(torch.save)
-    patch_on_import({"safetensors.torch": _patch_safetensors, "torch.distributed.checkpoint": _patch_checkpoint})
+    install_checkpoint_hooks()
+    _apply_mode_to_new_threads()
 
 
 def _clone_dataless(original: Any) -> Any:
@@ -93,41 +93,17 @@ def _note_reads(read: Callable[..., Any]) -> Callable[..., Any]:
     return read_and_note
 
 
-def _contains_placeholder(value: Any) -> bool:
-    if isinstance(value, Tensor):
-        return type(value) not in _PLAIN_TYPES or storage.is_placeholder(value)
-    if isinstance(value, nn.Module):
-        value = list(value.parameters())
-    items = value.values() if isinstance(value, Mapping) else value if isinstance(value, list | tuple) else ()
-    return any(map(_contains_placeholder, items))
+def _apply_mode_to_new_threads() -> None:
+    """Dispatch modes are thread-local, but libraries such as Transformers convert weights in a thread pool."""
+    thread: Any = threading.Thread
+    bootstrap = thread._bootstrap_inner
 
+    def bootstrap_in_mode(self: threading.Thread) -> None:
+        mode = ShapesOnlyCpuMode()
+        mode.show()  # unlike entering it, this leaves PyTorch's global flags alone
+        try:
+            bootstrap(self)
+        finally:
+            mode.hide()
 
-def _skip_placeholder_saves(save: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a function that saves tensors, so that made-up weights neither fill the disk nor replace a checkpoint."""
-
-    @functools.wraps(save)
-    def save_unless_placeholder(*args: Any, **kwargs: Any) -> None:
-        if _contains_placeholder((args, kwargs)):
-            note_placeholder_use("checkpoint")
-        else:
-            save(*args, **kwargs)
-
-    return save_unless_placeholder
-
-
-def _patch_safetensors(module: Any) -> None:
-    module.save_file = _skip_placeholder_saves(module.save_file)
-
-
-def _patch_checkpoint(module: Any) -> None:
-    def skip_save(*args: Any, **kwargs: Any) -> None:
-        note_placeholder_use("checkpoint")
-
-    def skip_async_save(*args: Any, **kwargs: Any) -> Future[None]:
-        skip_save()
-        future = Future[None]()
-        future.set_result(None)
-        return future
-
-    for owner in (module, module.state_dict_saver):
-        owner.save, owner.save_state_dict, owner.async_save = skip_save, skip_save, skip_async_save
+    thread._bootstrap_inner = bootstrap_in_mode

@@ -31,11 +31,17 @@ class LazyFuture(Future[Any]):
 
     def __init__(self, resolve: Callable[[], None]) -> None:
         super().__init__()
-        self._resolve_fn = resolve
+        self._resolve_fn: Callable[[], None] | None = resolve
+
+    def set_result(self, result: Any) -> None:
+        super().set_result(result)
+        # Both refer to the operation, whose GPU buffers would stay allocated until the next garbage collection.
+        self._resolve_fn = None
+        _future_watcher.entries.pop(id(self), None)
 
     def wait(self) -> Any:
-        if not self.done():
-            self._resolve_fn()
+        if (resolve := self._resolve_fn) is not None and not self.done():
+            resolve()
         return super().wait()
 
     def value(self) -> Any:
@@ -59,7 +65,7 @@ class _FutureWatcher:
     """Tracks the unresolved futures that a rank's threads may block on."""
 
     def __init__(self) -> None:
-        self.entries: list[tuple[Callable[[], None], Future[Any], SchedulerClient, int]] = []
+        self.entries: dict[int, tuple[Callable[[], None], SchedulerClient, int]] = {}  # by `id` of the future
         self.has_entries = threading.Event()
         self.thread: threading.Thread | None = None
 
@@ -71,31 +77,32 @@ class _FutureWatcher:
         previous_markers: dict[int, str] = {}
         while True:
             real_sleep(BLOCKED_CHECK_SECONDS)
-            entries = self.entries = [entry for entry in self.entries if not entry[1].done()]
-            if not entries:
-                self.has_entries.clear()
+            self.has_entries.clear()
+            if not self.entries:
                 self.has_entries.wait()
-            markers = {
-                thread: thread_sleep_fingerprint(thread)
-                for _, _, client, thread in entries
-                if not client.awaiting_reply
-            }
-            stuck = {thread for thread, marker in markers.items() if marker and previous_markers.get(thread) == marker}
-            previous_markers = markers
-            for resolve, _, client, thread in entries:
-                if thread in stuck:
-                    watcher_thread = get_client().sim_thread
-                    watcher_thread.now = max(watcher_thread.now, client.sim_thread.now)
-                    resolve()
-                    client.sim_thread.now = max(client.sim_thread.now, watcher_thread.now)
+            previous_markers = self._resolve_blocked(previous_markers)
+
+    def _resolve_blocked(self, previous_markers: dict[int, str]) -> dict[int, str]:
+        entries = list(self.entries.values())
+        markers = {
+            thread: thread_sleep_fingerprint(thread) for _, client, thread in entries if not client.awaiting_reply
+        }
+        stuck = {thread for thread, marker in markers.items() if marker and previous_markers.get(thread) == marker}
+        for resolve, client, thread in entries:
+            if thread in stuck:
+                watcher_thread = get_client().sim_thread
+                watcher_thread.now = max(watcher_thread.now, client.sim_thread.now)
+                resolve()
+                client.sim_thread.now = max(client.sim_thread.now, watcher_thread.now)
+        return markers
 
 
 _future_watcher = _FutureWatcher()
 
 
-def resolve_future_if_blocked(resolve: Callable[[], None], future: Future[Any]) -> None:
+def resolve_future_if_blocked(resolve: Callable[[], None], future: LazyFuture) -> None:
     """Call `resolve` from the watcher thread if the caller blocks on `future` in native code."""
-    _future_watcher.entries.append((resolve, future, get_client(), threading.get_native_id()))
+    _future_watcher.entries[id(future)] = resolve, get_client(), threading.get_native_id()
     _future_watcher.has_entries.set()
     if _future_watcher.thread is None:
         _future_watcher.thread = threading.Thread(target=_future_watcher.watch, name="futures", daemon=True)

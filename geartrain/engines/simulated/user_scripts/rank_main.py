@@ -233,7 +233,7 @@ def _reset_exit_handlers() -> None:
 
 
 def _time_host_work(host: SimulatedHost, shapes_only: bool) -> None:
-    DataLoaderTiming(host).install()
+    DataLoaderTiming(host, steady_state=shapes_only).install()
     time_checkpoint_writes(host, shapes_only)
     time_garbage_collection(host)
     if host.measures:

@@ -41,6 +41,51 @@ while True:
     optimizer.step()
     optimizer.zero_grad(set_to_none=False)
 """
+CHECKPOINTS = """import concurrent.futures, os, pickle, sys, psutil, safetensors, torch
+resident = psutil.Process().memory_info().rss
+with safetensors.safe_open(sys.argv[1], "pt") as file, concurrent.futures.ThreadPoolExecutor() as pool:
+    weight = pool.submit(lambda: file.get_slice("weight")[...].float()).result()
+torch.save({"weight": weight.cuda(), "step": 7}, sys.argv[1] + ".tmp")
+os.replace(sys.argv[1] + ".tmp", sys.argv[1])
+state = torch.load(sys.argv[1], map_location="cpu")
+assert state["step"] == 7 and state["weight"].is_cpu and state["weight"].shape == (2**14, 2**14)
+assert pickle.loads(pickle.dumps(weight)).shape == weight.shape
+assert psutil.Process().memory_info().rss - resident < 2**28
+"""
+DDP_WITH_SLOW_LOADER = """import gc, time, torch
+gc.disable()
+torch.distributed.init_process_group("nccl")
+layers = torch.nn.Sequential(*(torch.nn.Linear(2**14, 2**14, bias=False) for _ in range(2)))
+model = torch.nn.parallel.DistributedDataParallel(layers.cuda())
+optimizer = torch.optim.SGD(model.parameters())
+def collate(_):
+    time.sleep(0.4)
+    return torch.ones(1, 2**14)
+for batch in torch.utils.data.DataLoader(range(4), num_workers=4, collate_fn=collate):
+    model(batch.cuda()).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+def test_checkpoints_take_no_memory_and_replace_no_file(simulate, tmp_path):
+    pytest.importorskip("safetensors")
+    path = tmp_path / "model.safetensors"
+    header = json.dumps({"weight": {"dtype": "BF16", "shape": [2**14, 2**14], "data_offsets": [0, 2**29]}}).encode()
+    with path.open("wb") as file:
+        file.write(len(header).to_bytes(8, "little") + header)
+        size = file.truncate(8 + len(header) + 2**29)  # a sparse file
+    record = simulate(CHECKPOINTS, str(path), ranks=1, cluster=CLUSTER, shapes_only=True)
+    assert [(use.line, use.effect) for use in record.placeholder_uses] == [(5, "checkpoint"), (9, "pickle")]
+    assert path.stat().st_size == size
+
+
+def test_three_steps_show_the_steady_state_of_ddp_and_its_loader(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(DDP_WITH_SLOW_LOADER)
+    run = gt.simulate(script, gpu="h100", workers=8, shapes_only=True, repeatable=True)
+    assert run.step_time == pytest.approx(0.4 / 4, rel=0.01)
+    assert run.memory.total == pytest.approx(3 * 2**31, rel=0.01)  # parameters, gradients and one set of buckets
 
 
 def test_placeholders_keep_a_script_on_its_usual_path_and_are_noted(simulate, tmp_path):

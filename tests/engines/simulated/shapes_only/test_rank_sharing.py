@@ -41,3 +41,9 @@ def test_sibling_groups_tile_their_stage():
 def test_absent_ranks_contribute_to_collectives_and_a_source_gets_a_process(simulate):
     assert list(simulate(SCRIPT, ranks=64, shapes_only=True).equivalent_ranks) == [0, 63]
     assert len(simulate(SCRIPT, ranks=3, shapes_only=True, share_ranks=False).logs) == 3
+
+
+def test_ranks_that_broadcast_in_turn_all_run_after_the_second_restart():
+    symmetry = RankSymmetry(8).with_source(1, range(8))
+    assert list(symmetry.classes) == [0, 1]
+    assert list(symmetry.with_source(2, range(8)).classes) == list(range(8))
