@@ -4,7 +4,10 @@ from dataclasses import dataclass
 
 from torchtitan.components.data import ConcatThenSplitPackingConfig
 from torchtitan.components.data.text_datasets import DATASETS
+from torchtitan.config.transform import AsyncTensorParallelTransform, apply_transforms
 from torchtitan.distributed.activation_remat import ActivationRematConfig
+from torchtitan.models.llama3 import build_model_config
+from torchtitan_recipes.data import c4_document_capacity
 from torchtitan_recipes.models.llama3 import llama3_8b, llama3_70b
 
 SEQ_LEN = 8192
@@ -30,11 +33,6 @@ def with_local_data(config):
     return config
 
 
-def stock_8b():
-    """The recipe as shipped, with one sequence of 131,072 tokens per GPU."""
-    return with_local_data(llama3_8b())
-
-
 def default_8b():
     """Today's defaults at the published batch size."""
     config = with_local_data(llama3_8b(SEQ_LEN))
@@ -57,6 +55,24 @@ def eager_8b():
     config = compiled_8b()
     config.model.local_compile_regions.clear()
     return config
+
+
+def tensor_parallel_8b():
+    """The published run with eight-way tensor and sequence parallelism, at 12 sequences per replica."""
+    config = compiled_8b()
+    config.parallelism.tensor_parallel_degree = 8
+    regions = config.model.local_compile_regions
+    config.model = build_model_config("8B", seq_len=SEQ_LEN, parallelism=config.parallelism)
+    config.model.local_compile_regions = regions
+    config.training.num_tokens_per_microbatch_per_dp_rank = 12 * SEQ_LEN
+    config.dataloader.max_num_documents = c4_document_capacity(12 * SEQ_LEN)
+    return config
+
+
+def async_tensor_parallel_8b():
+    """The same, with collectives that overlap their matmuls."""
+    transform = AsyncTensorParallelTransform(enable_sequence_parallel=True, disable_inplace_wgrad_accum=True)
+    return apply_transforms(tensor_parallel_8b(), [transform])
 
 
 def pipelined_70b():
