@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-PlaceholderEffect = Literal["routing", "branch", "shape", "mask", "read", "pickle", "checkpoint"]
+PlaceholderEffect = Literal["routing", "branch", "shape", "mask", "read", "pickle", "checkpoint", "custom_op"]
 
 
 @dataclass(frozen=True)
@@ -16,7 +16,8 @@ class PlaceholderUse:
 
     Attributes:
         effect: It was ranked, as by a router; decided a condition; decided a tensor's size; was an attention mask;
-            was read into Python; was pickled without its data; or was not saved.
+            was read into Python; was pickled without its data; was not saved; or came from a custom operator
+            whose work is unknown.
     """
 
     effect: PlaceholderEffect

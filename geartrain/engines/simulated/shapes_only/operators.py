@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.flop_counter import flop_registry
 
 from geartrain.common.torch_compat import without_dispatch_modes
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
@@ -28,6 +29,7 @@ MAX_CPU_FLOAT_BYTES = 1 << 20
 _METADATA_OPS = frozenset({"set_", "_unsafe_view", "record_stream", "is_pinned", "is_set_to", "is_same_size", "lift"})
 _VALUE_PRESERVING_OPS = frozenset({"_to_copy", "clone", "any", "all", "tril", "triu"})
 _LOSSES_REDUCED_IN_PLACE = ("mse_loss", "smooth_l1_loss")  # their scalar keeps the storage of the unreduced loss
+_KNOWN_NAMESPACES = ("aten", "fsdp", "geartrain")
 _MAX_CACHED_SIGNATURES = 4096
 _META = torch.device("meta")
 _Arguments = tuple[Any, ...]
@@ -70,6 +72,7 @@ class ShapesOnlyOperator:
         self._is_elementwise = torch.Tag.pointwise in op.tags or self._name in _VALUE_PRESERVING_OPS
         self._returns_number = torch.Tag.data_dependent_output in op.tags
         self._has_dynamic_shape = torch.Tag.dynamic_output_shape in op.tags
+        self._is_custom = on_gpu and op.namespace not in _KNOWN_NAMESPACES and op.overloadpacket not in flop_registry
         self._meta_results: dict[Hashable, Any] = {}
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -77,6 +80,8 @@ class ShapesOnlyOperator:
             tensors = _collect_tensors((*args, *kwargs.values()))
             if any(tensor.layout is not torch.strided or tensor.is_meta for tensor in tensors):
                 return self._kernel(*args, **kwargs)
+            if self._is_custom:
+                note_placeholder_use("custom_op")
             inputs = [] if self._is_factory else tensors
             placeholders = [tensor for tensor in inputs if is_placeholder(tensor)]
             if inputs and not placeholders and not self._on_gpu:

@@ -115,3 +115,26 @@ def test_memory_by_category_and_out_of_memory(tmp_path):
         gt.simulate(script, [2**18], gpu="h100", shapes_only=True)
     with pytest.raises(ConfigurationError, match="no effect"):
         gt.simulate(script, share_ranks=False)
+
+
+FUSED_OPERATORS = """import time, torch, torch.distributed as dist, torch.distributed._symmetric_memory
+dist.init_process_group("nccl")
+shard, weight = torch.ones(2**11, 2**14).cuda(), torch.ones(2**14, 2**14).cuda()
+torch.cuda.synchronize()
+start = time.perf_counter()
+torch.ops.symm_mem.fused_all_gather_matmul(shard, [weight], 0, dist.group.WORLD.group_name)
+torch.cuda.synchronize()
+assert time.perf_counter() - start > 2 * 2**42 / 67e12  # the matmul at the GPU's fp32 peak
+project = torch.library.custom_op("demo::project", torch.mm, mutates_args=(), device_types="cpu",
+                                  schema="(Tensor x, Tensor weight) -> Tensor")
+project.register_fake(lambda x, weight: x @ weight)
+project(shard, weight)
+"""
+
+
+def test_fused_operators_are_timed_or_reported(tmp_path):
+    script = tmp_path / "fused.py"
+    script.write_text(FUSED_OPERATORS)
+    record = gt.simulate(script, gpu="h100", workers=8, shapes_only=True).record
+    assert [(use.line, use.effect) for use in record.placeholder_uses] == [(12, "custom_op")]
+    assert "async tensor parallelism (timed without overlap)" in " ".join(record.notes)

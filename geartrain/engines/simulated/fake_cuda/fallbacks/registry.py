@@ -20,6 +20,7 @@ from geartrain.engines.simulated.fake_cuda.fallbacks.flash_attn import (
     replace_flash_implementations,
     replace_hub_kernels,
 )
+from geartrain.engines.simulated.fake_cuda.fallbacks.symmetric_memory import register_unfused_kernels
 from geartrain.engines.simulated.fake_cuda.fallbacks.triton_kernels import (
     hide_triton_from_transformers,
     reject_triton_launches,
@@ -37,6 +38,7 @@ def install_library_fallbacks() -> None:
         {
             "deepspeed.ops.op_builder.builder": patch_deepspeed_builder,
             "kernels": replace_hub_kernels,
+            "torch.distributed._symmetric_memory": register_unfused_kernels,
             "torch.nn.attention": replace_flash_implementations,
             "transformers.utils.import_utils": hide_triton_from_transformers,
             "triton": reject_triton_launches,
