@@ -25,6 +25,7 @@ Each message states what was wrong, what was expected, and how to fix it.
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -49,7 +50,8 @@ class UnknownNameError(ConfigurationError, ValueError):
     It lists all valid names, or the most similar ones if there are many. Forms such as "hf:ID" are always listed.
 
     Args:
-        kind: The kind of object looked up, e.g. "strategy".
+        kind: The kind of object looked up, e.g. "strategy" or "option of task 'digits'". A part that starts with
+            "of" or "in" follows the name in the message.
         given: The requested name.
         known: The valid names.
     """
@@ -68,7 +70,8 @@ class UnknownNameError(ConfigurationError, ValueError):
             advice += f"\n  or give {' or '.join(forms)}" if forms else ""
         else:
             advice = f"known: {', '.join(names) or 'none'}"
-        super().__init__(f"no {kind} is called {given!r}{hint}\n  {advice}")
+        noun, *scope = re.split(r"(?= of | in )", kind, maxsplit=1)
+        super().__init__(f"unknown {noun} {given!r}{''.join(scope)}{hint}\n  {advice}")
 
     def __reduce__(self) -> tuple[type[UnknownNameError], tuple[str, str, tuple[str, ...]]]:
         return (UnknownNameError, (self.kind, self.given, self.known))

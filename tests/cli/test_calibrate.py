@@ -61,7 +61,7 @@ def test_a_preset_is_shown_without_origins(capsys):
         (["--sizes", "0 B"], "no bandwidth"),
         (["--out", "found.txt"], r"ends in \.toml"),
         ([*OFFICE[1:], "--ranks", "7"], "use at most 6 workers"),
-        (["--engine", "emulated", "--cluster", "absent"], "no cluster preset is called"),
+        (["--engine", "emulated", "--cluster", "absent"], "unknown cluster preset"),
     ],
 )
 def test_invalid_options_are_rejected(args, message, capsys):

@@ -110,13 +110,13 @@ def test_workload_string_splits_into_name_and_options():
         (
             "gpt2:seq_lne=8",
             UnknownNameError,
-            "no option of workload 'gpt2' is called 'seq_lne'; did you mean 'seq_len'",
+            "unknown option 'seq_lne' of workload 'gpt2'; did you mean 'seq_len'",
         ),
-        ("gpt2:dtype=bf61", UnknownNameError, "no dtype of a workload is called 'bf61'; did you mean 'bf16'"),
+        ("gpt2:dtype=bf61", UnknownNameError, "unknown dtype 'bf61' of a workload; did you mean 'bf16'"),
         (
             "gpt2:attention=fuse",
             UnknownNameError,
-            "no attention of workload 'gpt2' is called 'fuse'; did you mean 'fused'",
+            "unknown attention 'fuse' of workload 'gpt2'; did you mean 'fused'",
         ),
         ("dlrm:skew=much", ConfigurationError, "dlrm: skew='much' is invalid; expected a number"),
         (
@@ -233,7 +233,7 @@ def test_user_model_file_is_traced(own):
 @pytest.mark.parametrize(
     ("text", "error", "says"),
     [
-        ("own.py:built", UnknownNameError, "no function in 'own.py' is called 'built'; did you mean 'build'"),
+        ("own.py:built", UnknownNameError, "unknown function 'built' in 'own.py'; did you mean 'build'"),
         ("own.py:nothing", TaskError, "own.py:nothing returned int; expected a geartrain.Model("),
         ("own.py:build:wide=3", TaskError, "own.py:build cannot be called with wide=3"),
         ("own.py:branches", TaskError, 'own.py:24: "if x.sum() > 0:" branches on the values of a tensor'),

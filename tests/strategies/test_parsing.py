@@ -102,12 +102,12 @@ def test_bare_option_belongs_to_preceding_strategy():
 @pytest.mark.parametrize(
     ("text", "error", "words"),
     [
-        ("synchronos", UnknownNameError, ["no strategy is called 'synchronos'", "did you mean 'synchronous'"]),
-        ("", UnknownNameError, ["no strategy"]),
+        ("synchronos", UnknownNameError, ["unknown strategy 'synchronos'", "did you mean 'synchronous'"]),
+        ("", UnknownNameError, ["unknown strategy"]),
         (
             "synchronous:overlp=true",
             UnknownNameError,
-            ["no option of strategy 'synchronous'", "did you mean 'overlap'"],
+            ["unknown option 'overlp' of strategy 'synchronous'", "did you mean 'overlap'"],
         ),
         ("synchronous:bucket_size=25", StrategyError, ["bucket_size='25'", "has no unit"]),
         ("synchronous:bucket_size=25 apples", StrategyError, ["unknown unit 'apples'"]),
@@ -165,7 +165,7 @@ def test_toml_path_parses_as_strategy(workdir):
         ('name = "synchronous"\noverlp = true', "plan.toml describes no strategy.*did you mean 'overlap'"),
         ('name = "synchronos"', "plan.toml describes no strategy.*did you mean 'synchronous'"),
         ('cluster = "local"', "plan.toml describes no strategy.*needs a name"),
-        ('rank = 2\n[strategy]\nname = "single"', "no top-level key of a plan file .*did you mean 'ranks'"),
+        ('rank = 2\n[strategy]\nname = "single"', "unknown top-level key 'rank' of a plan file.*did you mean 'ranks'"),
     ],
 )
 def test_invalid_files_raise(workdir, text, words):

@@ -322,7 +322,7 @@ def synthetic_workload(table: Mapping[str, Any]) -> Workload:
     numel, tensors = table.get("parameters"), table.get("tensors", 1)
     if not (isinstance(numel, int) and isinstance(tensors, int) and 1 <= tensors <= numel):
         raise ConfigurationError(
-            f"a workload needs positive integer numbers of parameters and tensors, got {numel!r} and {tensors!r}"
+            f"a workload's parameters and tensors must be positive integers, got {numel!r} and {tensors!r}"
         )
     forward = parse_flop(table.get("forward", "0 FLOP"))
     backward = parse_flop(table["backward"]) if "backward" in table else 2 * forward

@@ -260,7 +260,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
         ConfigurationError: If the model has no blocks or an index is out of range.
     """
     if not is_checkpointing_mode(mode):
-        raise UnknownNameError("choice of checkpointing", mode, [*CHECKPOINTING_MODES, "0-11+20"])
+        raise UnknownNameError("checkpointing mode", mode, [*CHECKPOINTING_MODES, "0-11+20"])
     if mode == "none":
         return workload
     segments = _recompute_segments(workload.layers, everything=mode == "all")

@@ -126,7 +126,7 @@ def test_traffic_factor_and_bus_bandwidth_match_ring_formulas():
 @pytest.mark.parametrize(
     ("changes", "error", "words"),
     [
-        ({"rank": 4}, UnknownNameError, "no setting key is called 'rank'; did you mean 'ranks'"),
+        ({"rank": 4}, UnknownNameError, "unknown setting key 'rank'; did you mean 'ranks'"),
         ({"strategy": "synchronos"}, UnknownNameError, "did you mean 'synchronous'"),
         ({"workload": "resnet51"}, UnknownNameError, "did you mean 'resnet50'"),
         ({"strategy": "single"}, StrategyError, "one process"),
@@ -140,7 +140,7 @@ def test_invalid_setup_raises(changes, error, words):
 def test_missing_or_unknown_arguments_are_named():
     with pytest.raises(ConfigurationError, match="missing: ranks, batch"):
         step_time(**RING)
-    with pytest.raises(UnknownNameError, match="no scaling is called 'week'"):
+    with pytest.raises(UnknownNameError, match="unknown scaling 'week'"):
         speedup(scaling="week", **SETUP)
     with pytest.raises(UnknownNameError, match="traffic scope"):
         bytes_per_step(of="server", **SETUP)

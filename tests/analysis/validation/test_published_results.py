@@ -180,7 +180,7 @@ def test_unknown_strategy_counts_as_miss(tmp_path):
     )
     write(tmp_path, text)
     section = check_published_results(tmp_path)
-    assert section.rows[0][VERDICT].startswith("cannot be predicted: no strategy is called 'not_yet'")
+    assert section.rows[0][VERDICT].startswith("cannot be predicted: unknown strategy 'not_yet'")
     assert section.rows[0][BY] == "commands"
     assert section.missed == 1
 

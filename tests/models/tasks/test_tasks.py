@@ -77,7 +77,7 @@ def test_task_options_are_parsed_from_name():
         ("digits:hidden", TaskError, "key=value"),
         ("digits:hidden_size=1,hidden_size=2", TaskError, "given twice"),
         ("packages-text:sparse=1", TaskError, "true or false"),
-        ("characters:width=3", UnknownNameError, "option of task 'characters'"),
+        ("characters:width=3", UnknownNameError, "option 'width' of task 'characters'"),
     ],
 )
 def test_invalid_task_options_raise(name, error, words):

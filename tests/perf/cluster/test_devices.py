@@ -106,9 +106,9 @@ def test_cluster_file_accepts_device_file_path(tmp_path):
 
 
 def test_unknown_device_suggests_closest_name():
-    with pytest.raises(UnknownNameError, match="no device is called 'h100-sxm4'; did you mean 'h100-sxm5'"):
+    with pytest.raises(UnknownNameError, match="unknown device 'h100-sxm4'; did you mean 'h100-sxm5'"):
         load_device("h100-sxm4")
-    with pytest.raises(ClusterError, match=r"nodes\[0\].device: no device is called 'h100-sxm4'; did you mean"):
+    with pytest.raises(ClusterError, match=r"nodes\[0\].device: unknown device 'h100-sxm4'; did you mean"):
         parse_cluster(CLUSTER.replace("DEVICE", '"h100-sxm4"'))
 
 

@@ -85,8 +85,11 @@ def test_cluster_with_faults_round_trips():
         (['at = "1 s"', 'link = "node-3"', 'action = "dies"'], "'dies' applies to a `node`, but a `link` is given"),
         (['at = "1 s"', 'node = "node-3"', 'action = "loses 1 %"'], "applies to a `link`, but a `node` is given"),
         (['every = "1 s"', 'node = "node-3"', 'action = "joins"'], "a machine can join only once"),
-        (['at = "1 s"', 'node = "noode-3"', 'action = "dies"'], "events[0].node: no node of cluster 'ethernet-1g'"),
-        (['at = "1 s"', 'link = "node-3.left"', 'action = "loses 1 %"'], "events[0].link: no node of cluster"),
+        (
+            ['at = "1 s"', 'node = "noode-3"', 'action = "dies"'],
+            "events[0].node: unknown node 'noode-3' of cluster 'ethernet-1g'",
+        ),
+        (['at = "1 s"', 'link = "node-3.left"', 'action = "loses 1 %"'], "events[0].link: unknown node"),
         (['at = "1 s"', "node = 1", 'action = "dies for 1 s"', 'for = "2 s"'], "has two durations"),
         (['att = "1 s"', "node = 1", 'action = "dies"'], "unknown key (did you mean 'at'?)"),
     ],

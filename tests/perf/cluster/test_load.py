@@ -102,7 +102,7 @@ def test_ethernet_presets_have_ideal_links(gigabits):
 def test_unknown_preset_suggests_closest_name():
     with pytest.raises(UnknownNameError) as caught:
         load_cluster("ethernet-52g")
-    assert "no cluster preset is called 'ethernet-52g'; did you mean 'ethernet-25g'?" in str(caught.value)
+    assert "unknown cluster preset 'ethernet-52g'; did you mean 'ethernet-25g'?" in str(caught.value)
     assert "v100x8-25g" in str(caught.value)
 
 
@@ -257,9 +257,9 @@ def test_empty_or_misplaced_node_groups_are_reported():
     [
         (
             'nodes]]\nnode = "nod-1"',
-            "overrides.nodes[0].node: no node of cluster 'pair' is called 'nod-1'; did you mean",
+            "overrides.nodes[0].node: unknown node 'nod-1' of cluster 'pair'; did you mean",
         ),
-        ("nodes]]\nnode = 2", "overrides.nodes[0].node: no node of cluster 'pair' is called '2'"),
+        ("nodes]]\nnode = 2", "overrides.nodes[0].node: unknown node '2' of cluster 'pair'"),
         ("nodes]]\nnode = -1", "overrides.nodes[0].node: -1 is not a node; give an index from 0, a name like"),
         ("nodes]]\nnode = 1\ndevice = 1", "overrides.nodes[0].device: there is no device 1; the nodes of group 'node'"),
         ("nodes]]\nnode = 1\nspeed = 0", "overrides.nodes[0].speed: input should be greater than 0; given: 0"),

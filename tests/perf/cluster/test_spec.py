@@ -39,7 +39,7 @@ def test_values_are_frozen():
 
 def test_flops_of_returns_rate_or_raises():
     assert DEVICE.flops_of("fp32") == 1e12
-    with pytest.raises(UnknownNameError, match=r"no compute rate of d is called 'fp16'; did you mean 'fp32'"):
+    with pytest.raises(UnknownNameError, match=r"unknown compute rate 'fp16' of d; did you mean 'fp32'"):
         DEVICE.flops_of("fp16")
 
 
@@ -53,7 +53,7 @@ def test_nodes_are_numbered_over_all_groups():
     with pytest.raises(ClusterError, match=r"cluster 'c' has no node 5; it has 5, numbered from 0"):
         cluster.node(5)
     for ref in ("small-3", "small-01", 5, "tall"):
-        with pytest.raises(UnknownNameError, match="no node of cluster 'c' is called"):
+        with pytest.raises(UnknownNameError, match=r"unknown node .* of cluster 'c'"):
             cluster.find(ref)
 
 

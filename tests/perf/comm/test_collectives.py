@@ -257,7 +257,7 @@ def test_selected_algorithm_is_fastest_for_small_and_large_sizes(alpha: float, n
 def test_unknown_name_error_lists_alternatives() -> None:
     with pytest.raises(UnknownNameError, match="did you mean 'all_reduce'"):
         choose_algorithm("allreduce", 4, 100)
-    with pytest.raises(UnknownNameError, match=r"algorithm of all_gather.*\n.*ring"):
+    with pytest.raises(UnknownNameError, match=r"algorithm 'tree' of all_gather.*\n.*ring"):
         plan_collective("all_gather", 4, 100, algorithm="tree")
 
 

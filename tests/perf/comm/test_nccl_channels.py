@@ -100,7 +100,7 @@ def test_a_node_has_children_in_one_tree_only(size):
 
 
 def test_unknown_algorithm_raises():
-    with pytest.raises(UnknownNameError, match="multi-channel all_gather algorithm is called 'double_tree'"):
+    with pytest.raises(UnknownNameError, match="multi-channel all_gather algorithm 'double_tree'"):
         build_channel_pattern("all_gather", "double_tree", (0, 1))
 
 

@@ -104,7 +104,7 @@ def test_tf32_applies_only_to_matmuls():
 def test_invalid_dtype_conversion_raises():
     plain = traced(nn.Linear(4, 2), torch.empty(1, 4))
     assert with_dtype(plain, "fp32") is plain
-    with pytest.raises(UnknownNameError, match="no workload dtype is called 'bf61'; did you mean 'bf16'"):
+    with pytest.raises(UnknownNameError, match="unknown workload dtype 'bf61'; did you mean 'bf16'"):
         with_dtype(plain, "bf61")
     with pytest.raises(ConfigurationError, match="is already in bf16; only an fp32 workload can be converted to fp16"):
         with_dtype(with_dtype(plain, "bf16"), "fp16")
@@ -211,7 +211,7 @@ def test_invalid_checkpointing_raises():
     assert with_activation_checkpointing(plain, "none") is plain
     with pytest.raises(ConfigurationError, match="small has no blocks to checkpoint"):
         with_activation_checkpointing(plain, "blocks")
-    with pytest.raises(UnknownNameError, match="no choice of checkpointing is called 'block'; did you mean 'blocks'"):
+    with pytest.raises(UnknownNameError, match="unknown checkpointing mode 'block'; did you mean 'blocks'"):
         with_activation_checkpointing(plain, "block")
 
 
