@@ -118,7 +118,7 @@ class OptionType:
         if abs(value) > self.max_magnitude:
             return "is too large; give a smaller number"
         if math.isnan(value):
-            return "is not a finite number"
+            return "is not a finite number; give a finite value"
         return f"is too {'small' if error_type.startswith('greater') else 'large'}; give {self.range}"
 
 

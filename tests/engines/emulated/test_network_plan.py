@@ -128,8 +128,11 @@ def test_services_are_assigned_to_requested_hosts():
 @pytest.mark.parametrize(
     ("topology", "says"),
     [
-        (Star(link=LinkSpec(bandwidth="100 Gbit/s", latency="0 s")), r"node-0.up carries 100 Gbit/s .*10 Gbit/s"),
-        (Star(link=LinkSpec(bandwidth="10 kbit/s", latency="0 s")), r"node-0.up carries 10 kbit/s"),
+        (
+            Star(link=LinkSpec(bandwidth="100 Gbit/s", latency="0 s")),
+            r"node-0.up has a payload bandwidth of 100 Gbit/s.*10 Gbit/s",
+        ),
+        (Star(link=LinkSpec(bandwidth="10 kbit/s", latency="0 s")), r"node-0.up has a payload bandwidth of 10 kbit/s"),
         (Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="0 s", mtu="70000 B")), r"topology.link has an mtu of"),
     ],
 )
