@@ -53,7 +53,9 @@ def _wrap_line(line: str, prefix: str) -> str:
     indent = len(line) - len(line.lstrip())
     hanging = " " * min(len(prefix) + (indent + 2 if indent else 0), TERMINAL_WIDTH // 2)
     room = TERMINAL_WIDTH - len(hanging)
-    line = re.sub(rf"\S{{{room + 1},}}", lambda word: " ".join(_pack_pieces(re.split("(?<=,)", word[0]), room)), line)
+    line = re.sub(
+        rf"\S{{{room + 1},}}", lambda word: " ".join(_pack_pieces(re.split("(?<=[,+])", word[0]), room)), line
+    )
     line = _UNBREAKABLE_PHRASE.sub(lambda m: m[0].replace(" ", _NO_BREAK_SPACE) if len(m[0]) < room - 2 else m[0], line)
     wrapper = textwrap.TextWrapper(TERMINAL_WIDTH, prefix, hanging, break_long_words=False, break_on_hyphens=False)
     return wrapper.fill(line).replace(_NO_BREAK_SPACE, " ")

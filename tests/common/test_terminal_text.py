@@ -37,3 +37,8 @@ def test_table_cells_break_between_options():
 def test_plurals_follow_the_count_and_code_is_unchanged():
     text = "1 worker(s), 21 more process(es), a.py:3 print(s)"
     assert resolve_plurals(text) == "1 worker, 21 more processes, a.py:3 print(s)"
+
+
+def test_long_list_of_layers_is_broken_after_plus_signs():
+    lines = wrap_text("overrides=" + "+".join(f"block{i}.attention" for i in range(9)), "Layout    ").splitlines()
+    assert max(map(len, lines)) <= 80 and lines[0].endswith("+")
