@@ -62,7 +62,8 @@ def _remove_category(run: RecordedRun, category: TimeCategory, events: _RankEven
     change = _rewrite_category(category, lambda _: None)
     removal = CandidateFix(category.name.lower(), category.value, _FIX_BY_CATEGORY[category], change, spent)
     waits = [entry for entry in events if entry[1].action == "wait_mark"]
-    batches = [event for _, event in events if event.action == "batch"]
+    slow_ranks = spent.main_ranks()
+    batches = [event for rank, event in events if event.action == "batch" and rank in slow_ranks]
     if batches:
         workers, seconds = max(event.ref[2] for event in batches), fmean(event.host for event in batches)
         return replace(removal, detail=f"a batch takes {format_time(seconds)}; num_workers={workers}")

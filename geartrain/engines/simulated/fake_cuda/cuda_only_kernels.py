@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+_HALF_DTYPES = (torch.float16, torch.bfloat16)
+
 # --- RMSNorm ---
 
 
@@ -47,7 +49,7 @@ def _sum_per_channel(batch: Tensor) -> Tensor:
 
 def batch_norm_stats(batch: Tensor, eps: float) -> tuple[Tensor, Tensor]:
     """Mean, and 1 / sqrt(variance + eps), of each channel."""
-    upcast = batch.float() if batch.dtype in (torch.float16, torch.bfloat16) else batch
+    upcast = batch.float() if batch.dtype in _HALF_DTYPES else batch
     dims = [dim for dim in range(batch.dim()) if dim != 1]
     variance, mean = torch.var_mean(upcast, dims, correction=0)
     return mean, torch.rsqrt(variance + eps)
@@ -119,6 +121,38 @@ def batch_norm_backward_elemt(
 # --- dtypes that only CUDA supports ---
 
 
+_CUDA_ONLY_IN_HALF = (
+    "avg_pool3d",
+    "avg_pool3d_backward",
+    "_upsample_bilinear2d_aa",
+    "_upsample_bilinear2d_aa_backward",
+    "_upsample_bicubic2d_aa",
+    "_upsample_bicubic2d_aa_backward",
+    "multi_margin_loss",
+    "multi_margin_loss_backward",
+    "multilabel_margin_loss_forward",
+    "multilabel_margin_loss_backward",
+)
+
+
+def _with_half_support(kernel: Callable[..., Any]) -> Callable[..., Any]:
+    """Compute in fp32 if the first argument is in half precision."""
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        dtype = args[0].dtype
+        if dtype not in _HALF_DTYPES:
+            return kernel(*args, **kwargs)
+        return _convert(kernel(*_convert(args, dtype, torch.float32), **kwargs), torch.float32, dtype)
+
+    return run
+
+
+def _convert(value: Any, source: torch.dtype, target: torch.dtype) -> Any:
+    if isinstance(value, tuple):
+        return tuple(_convert(item, source, target) for item in value)
+    return value.to(target) if isinstance(value, Tensor) and value.dtype is source else value
+
+
 def _with_out_dtype(matmul: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def run(*args: Any, **kwargs: Any) -> Tensor:
         *tensors, dtype = args
@@ -145,6 +179,7 @@ KERNELS: dict[str, Callable[..., Any]] = {
         for name in ("mm", "bmm", "addmm", "baddbmm")
         for overload in ("dtype", "dtype_out")
     },
+    **{f"aten::{name}": _with_half_support(getattr(torch.ops.aten, name).default) for name in _CUDA_ONLY_IN_HALF},
     "aten::record_stream": lambda tensor, stream: None,
 }
 """CPU implementations of CUDA-only kernels, keyed by operator name and overload."""

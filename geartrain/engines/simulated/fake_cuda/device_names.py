@@ -19,6 +19,7 @@ _OriginalDevice = torch.device
 _TensorBase: Any = torch_c.TensorBase
 _original_device_getter, _device_index = _TensorBase.device.__get__, _TensorBase.get_device
 _has_compatible_type = torch._has_compatible_shallow_copy_type
+_original_set_default_type = torch_c._set_default_tensor_type
 _cuda_devices: list[torch.device] = [_OriginalDevice("cuda", index) for index in range(_MAX_DEVICES)]
 
 
@@ -160,6 +161,26 @@ def install_legacy_tensor_types() -> None:
             setattr(
                 torch.cuda, name, _LegacyTensorType(name, (), {"__module__": "torch.cuda", "dtype": original.dtype})
             )
+    torch_c._set_default_tensor_type = _set_default_tensor_type
+
+
+def _set_default_tensor_type(tensor_type: Any) -> None:
+    """Implement `torch.set_default_tensor_type`, which for a CUDA type also affects `torch.Tensor(...)`."""
+    tensor: Any = Tensor
+    if isinstance(tensor_type, _LegacyTensorType):
+        torch.set_default_dtype(tensor_type.dtype)
+        torch.set_default_device("cuda")
+        tensor.__new__ = staticmethod(_new_cuda_tensor)
+        return
+    _original_set_default_type(tensor_type)
+    if "__new__" in vars(Tensor):
+        torch.set_default_device(None)
+        del tensor.__new__
+
+
+def _new_cuda_tensor(cls: type, *args: Any, **kwargs: Any) -> Any:
+    tensor = _TensorBase.__new__(cls, *args, **kwargs)
+    return tensor.cuda() if cls is Tensor else tensor
 
 
 def _can_assign_tensor_data(input: Tensor, from_: Tensor) -> bool:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import warnings
+from collections import defaultdict
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -57,6 +59,13 @@ def hide_host_gpus() -> None:
     del os.environ["CUDA_VISIBLE_DEVICES"]
 
 
+class _CurrentStreams(threading.local):
+    """The calling thread's current stream ID on each device."""
+
+    def __init__(self) -> None:
+        self.by_device: dict[int, int] = defaultdict(int)
+
+
 class FakeCudaDriver:
     """Manages the fake CUDA devices of one rank.
 
@@ -68,6 +77,7 @@ class FakeCudaDriver:
         index: Index of the current device.
         used: Whether the script has used a GPU.
         available: Whether PyTorch reports GPUs. A cluster without GPUs has them only once the script demands CUDA.
+        sync_debug_mode: The level of `torch.cuda.set_sync_debug_mode`.
         on_synchronize: Callbacks that complete pending communication before the host waits for a device.
     """
 
@@ -78,7 +88,8 @@ class FakeCudaDriver:
         self.index, self.used, self._on_first_use = 0, False, on_first_use
         self.available = devices.name != "cpu"
         self.on_synchronize: list[Callable[[], None]] = []
-        self._current_streams: dict[int, int] = {}
+        self.sync_debug_mode = 0
+        self._current_streams, self._main_thread_id = _CurrentStreams(), threading.get_ident()
 
     def install(self, generators: tuple[Any, ...]) -> None:
         """Install the fake bindings in `torch._C` and `torch.cuda`.
@@ -154,7 +165,8 @@ class FakeCudaDriver:
                 "numbered from 0 on each machine: use LOCAL_RANK, not RANK"
             )
         self.index = index
-        self.streams.current = (index, self._current_streams.get(index, 0))
+        if threading.get_ident() == self._main_thread_id:  # a prefetching thread must not redirect its kernels
+            self.streams.current = (index, self._current_streams.by_device[index])
 
     def _set_device(self, index: int) -> None:
         """Select the current fake GPU and initialize CUDA, as `torch.cuda.set_device` does."""
@@ -177,10 +189,10 @@ class FakeCudaDriver:
         return self._exchange_device(index)
 
     def _current_stream(self, index: int) -> tuple[int, int, int]:
-        return self._current_streams.get(index, 0), index, events.CUDA_DEVICE_TYPE
+        return self._current_streams.by_device[index], index, events.CUDA_DEVICE_TYPE
 
     def _set_stream(self, stream_id: int, device_index: int, device_type: int) -> None:
-        self._current_streams[device_index] = stream_id
+        self._current_streams.by_device[device_index] = stream_id
         self.select_device(device_index)
 
     def _synchronize(self, index: int | None = None) -> None:
@@ -188,6 +200,20 @@ class FakeCudaDriver:
         for callback in self.on_synchronize:
             callback()
         self.streams.synchronize(self.index if index is None else index)
+
+    def report_implicit_sync(self) -> None:
+        """Warn or raise about an operator that waits for the GPU, if `torch.cuda.set_sync_debug_mode` asks for it."""
+        if self.sync_debug_mode == 1:
+            warnings.warn("called a synchronizing CUDA operation", stacklevel=1)
+        elif self.sync_debug_mode:
+            raise RuntimeError("called a synchronizing CUDA operation")
+
+    def _empty_cache(self) -> None:
+        """Release cached memory. `cudaFree` waits for the device, which drains the queue of launched kernels."""
+        stats = self.memory.device_stats(self.index)
+        if stats.reserved > stats.current and graph_state.capture is None:
+            self.streams.synchronize(self.index)
+        stats.empty_cache()
 
     # --- bindings ---
 
@@ -205,14 +231,14 @@ class FakeCudaDriver:
             "_cuda_canDeviceAccessPeer": lambda device, peer: device != peer,
             "_cuda_getArchFlags": lambda: "sm_{}{}".format(*self.devices.capability),
             "_cuda_getCurrentStream": self._current_stream,
-            "_cuda_getCurrentRawStream": lambda index: self._current_streams.get(index, 0),
+            "_cuda_getCurrentRawStream": lambda index: self._current_streams.by_device[index],
             "_cuda_getDefaultStream": lambda index: (0, index, events.CUDA_DEVICE_TYPE),
             "_cuda_setStream": self._set_stream,
             "_cuda_isCurrentStreamCapturing": lambda: graph_state.capture is not None,
             "_cuda_synchronize": self._synchronize,
             "_cuda_sleep": lambda cycles: self.streams.launch(0.0, cycles / 1.4e9),
             "_cuda_ipc_collect": lambda: None,
-            "_cuda_emptyCache": lambda: device_stats(self.index).empty_cache(),
+            "_cuda_emptyCache": self._empty_cache,
             "_cuda_getAllocatorBackend": lambda: "native",
             "_cuda_memoryStats": lambda index: device_stats(index).stats(),
             "_cuda_CUDAAllocator_AllocatorState": object,  # `torch.compiler.reset` imports this and the next
@@ -224,10 +250,10 @@ class FakeCudaDriver:
             "_cuda_resetAccumulatedMemoryStats": lambda index: device_stats(index).reset_accumulated(),
             "_cuda_resetPeakHostMemoryStats": lambda: None,
             "_cuda_resetAccumulatedHostMemoryStats": lambda: None,
-            "_cuda_setMemoryFraction": lambda fraction, index: None,
-            "_cuda_getMemoryFraction": lambda index: 1.0,
-            "_cuda_get_sync_debug_mode": lambda: 0,
-            "_cuda_set_sync_debug_mode": lambda mode: None,
+            "_cuda_setMemoryFraction": lambda fraction, index: setattr(device_stats(index), "fraction", fraction),
+            "_cuda_getMemoryFraction": lambda index: device_stats(index).fraction,
+            "_cuda_get_sync_debug_mode": lambda: self.sync_debug_mode,
+            "_cuda_set_sync_debug_mode": lambda mode: setattr(self, "sync_debug_mode", mode),
             "_cuda_record_memory_history": lambda *args, **kwargs: None,
             "_cuda_memorySnapshot": lambda *args: {"segments": [], "device_traces": []},
             "_nccl_version": lambda: NCCL_VERSION[0] << 32 | NCCL_VERSION[1] << 16 | NCCL_VERSION[2],
@@ -242,7 +268,7 @@ class FakeCudaDriver:
             "_accelerator_setStream": lambda stream: torch.cuda.set_stream(stream),
             "_accelerator_synchronizeDevice": self._synchronize,
             "_accelerator_isAllocatorInitialized": lambda: True,
-            "_accelerator_emptyCache": lambda: device_stats(self.index).empty_cache(),
+            "_accelerator_emptyCache": self._empty_cache,
             "_accelerator_emptyHostCache": lambda: None,
             "_accelerator_getDeviceStats": lambda index: device_stats(index).stats(),
             "_accelerator_resetPeakStats": lambda index: device_stats(index).reset_peak(),

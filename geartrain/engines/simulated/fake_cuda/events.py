@@ -17,6 +17,9 @@ from geartrain.engines.simulated.fake_cuda.graphs.capture import (
 
 CUDA_DEVICE_TYPE = 1  # PyTorch's number for CUDA
 
+_POLL_SECONDS = 2e-6
+"""Host time of a query that finds the GPU busy. Without it, a polling loop would never end."""
+
 _stream_ids = itertools.count(1)
 timeline: GpuTimeline  # set by `install`
 
@@ -30,6 +33,14 @@ def install(streams: GpuTimeline) -> None:
     for owner in (cuda, cuda.streams, namespace):
         owner.Stream, owner.Event = Stream, Event
     cuda.ExternalStream = cuda.streams.ExternalStream = ExternalStream
+
+
+def _has_passed(time: float) -> bool:
+    """Return whether the host has reached virtual `time`. If not, charge it for asking."""
+    if time <= timeline.host.now:
+        return True
+    timeline.host.now += _POLL_SECONDS
+    return False
 
 
 class Stream(torch.Stream):
@@ -77,7 +88,7 @@ class Stream(torch.Stream):
         return event
 
     def query(self) -> bool:
-        return timeline.end_time(self.key) <= timeline.host.now
+        return _has_passed(timeline.end_time(self.key))
 
     def synchronize(self) -> None:
         check_not_capturing("synchronize()")
@@ -133,7 +144,7 @@ class Event(torch.Event):
             timeline.wait(self.time, None if stream is None else stream.key, self._cause)
 
     def query(self) -> bool:
-        return self.time is None or self.time <= timeline.host.now
+        return self.time is None or _has_passed(self.time)
 
     def synchronize(self) -> None:
         check_not_capturing("synchronize()")

@@ -143,4 +143,5 @@ def install(
     patches.allow_cpu_synchronize()
     patches.patch_profiler()
     patches.patch_cudnn()
+    patches.answer_nvidia_smi(lambda: "\n".join(f"GPU {i}: {devices.name} (simulated)" for i in range(devices.count)))
     return FakeCudaReport(driver, memory, wrappers)

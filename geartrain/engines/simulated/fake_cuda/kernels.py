@@ -21,14 +21,15 @@ from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     capturable_kernel,
 )
 from geartrain.engines.simulated.fake_cuda.memory import FakeCudaMemory
+from geartrain.engines.simulated.fake_cuda.sparse import DENSE_TO_SPARSE_OPS
 from geartrain.engines.simulated.fake_cuda.tensor_device_override import DeviceRelabeler
 
 KernelFn = Callable[..., Any]
 OpCallback = Callable[[Any, tuple[Any, ...], dict[str, Any], Any], None]
 """Callback that receives (op, args, kwargs, result), as a dispatch mode would see them."""
 
-PASSTHROUGH_OPS = ("detach", "lift")
-"""Operators that touch only tensor metadata and run unchanged on any device."""
+PASSTHROUGH_OPS = ("detach", "lift", "_pack_padded_sequence")
+"""Operators that keep PyTorch's own kernel: they touch only metadata, or return a CPU tensor beside a GPU tensor."""
 
 _METADATA_OPS = ("aten::set_", "aten::resize_", "aten::resize_as_")
 _DISPATCH_KEYS = ("PrivateUse1", "CUDA")  # "CUDA" covers device arguments that arrive untranslated
@@ -127,7 +128,7 @@ class FakeCudaKernels:
                 composed = has_kernel(name, "CompositeImplicitAutograd") and not has_kernel(name, "CPU")
                 if (
                     namespace == "aten"
-                    and op_name not in PASSTHROUGH_OPS
+                    and op_name not in (*PASSTHROUGH_OPS, *DENSE_TO_SPARSE_OPS)
                     and (not composed or name in self._extra_kernels)
                 ):
                     for key in _DISPATCH_KEYS:

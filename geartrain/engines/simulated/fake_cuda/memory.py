@@ -120,7 +120,7 @@ class FakeCudaMemory:
 
     def _check_fits(self, index: int, nbytes: int) -> None:
         stats = self.device_stats(index)
-        if stats.current + stats.other_ranks_bytes + nbytes > self._total:
+        if stats.current + nbytes > min(self._total - stats.other_ranks_bytes, stats.fraction * self._total):
             raise self._oom_error(index, nbytes, stats) from None
 
     def _oom_error(self, index: int, nbytes: int, stats: _DeviceMemoryStats) -> torch.OutOfMemoryError:
@@ -128,6 +128,8 @@ class FakeCudaMemory:
             f"CUDA out of memory. Tried to allocate {_format_bytes(nbytes)}. GPU {index} has a total capacity of "
             f"{_format_bytes(self._total)}, of which {_format_bytes(stats.current)} is allocated by PyTorch."
         )
+        if stats.fraction < 1:
+            message += f" set_per_process_memory_fraction allows {_format_bytes(round(stats.fraction * self._total))}."
         if stats.other_ranks_bytes:
             message += (
                 f" Other ranks hold {_format_bytes(stats.other_ranks_bytes)} on this GPU: "
@@ -156,6 +158,7 @@ class _DeviceMemoryStats:
         self._bytes_by_rank, self._local_rank = bytes_by_rank, local_rank
         self.current = self.peak = self.reserved = self.reserved_peak = self.allocated = self.freed = 0
         self.count = self.count_peak = self.allocations = self.frees = 0
+        self.fraction = 1.0  # of the device's capacity that this process may use
 
     @property
     def other_ranks_bytes(self) -> int:

@@ -6,7 +6,7 @@ A test compares `PATCHED_ATTRIBUTES` with what `install` really replaces. These 
   virtual method of its own guard.
 * `kernels`, `sparse`, `autocast`, `pinned` and `patches` register dispatcher kernels.
 * `tensor_device_override` overwrites the device of tensors and generators in memory.
-* `patches` extends TorchScript's table of builtins.
+* `patches` extends TorchScript's table of builtins, and answers `nvidia-smi` in `subprocess`.
 * `driver` hides the host's GPUs, and `import_hooks` and `fallbacks` add finders to `sys.meta_path`.
 """
 
@@ -17,7 +17,7 @@ PATCHED_ATTRIBUTES = {
     "backend": {"torch": "simulated_cuda", "torch.utils.backend_registration": "_privateuse1_backend_name"},
     "device_names": {
         "torch": "device as_tensor compile _has_compatible_shallow_copy_type",
-        "torch._C": "_dispatch_key_for_device _group_tensors_by_device_and_dtype",
+        "torch._C": "_dispatch_key_for_device _group_tensors_by_device_and_dtype _set_default_tensor_type",
         "torch.cuda": "*Tensor",
         "torch.Tensor": "device is_cuda data to new_tensor cuda type _make_wrapper_subclass",
     },

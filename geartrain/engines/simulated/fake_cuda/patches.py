@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import subprocess
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from geartrain.common.errors import ScriptError
 from geartrain.engines.simulated.fake_cuda import pinned_memory, unsupported
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar
+from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
 
 
 def limit_data_parallel() -> None:
@@ -131,4 +133,26 @@ def patch_cudnn() -> None:
     cudnn: Any = torch.backends.cudnn
     cudnn.is_available = lambda: True
     cudnn.version = lambda: 91002
-    cudnn.is_acceptable = lambda tensor: False
+
+    def is_acceptable(tensor: torch.Tensor) -> bool:
+        if tensor.is_cuda:  # only recurrent layers ask
+            report_fallback("cuDNN's RNNs (timed step by step, which overstates launches)")
+        return False
+
+    cudnn.is_acceptable = is_acceptable
+
+
+def answer_nvidia_smi(describe_gpus: Callable[[], str]) -> None:
+    """Let a script log the output of `nvidia-smi`. Only a call without options, or with `-L`, gets an answer."""
+    popen: Any = subprocess.Popen
+    original = popen.__init__
+
+    @functools.wraps(original)
+    def start_process(self: Any, args: Any, *more: Any, **kwargs: Any) -> None:
+        words = args.split() if isinstance(args, str) else args
+        is_listing = isinstance(words, list | tuple) and list(words) in (["nvidia-smi"], ["nvidia-smi", "-L"])
+        if is_listing and torch.cuda.is_available():
+            args, kwargs = ["echo", describe_gpus()], kwargs | {"shell": False}
+        original(self, args, *more, **kwargs)
+
+    popen.__init__ = start_process

@@ -13,10 +13,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geartrain.common.errors import ScriptError
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar, torch_c
 from geartrain.engines.simulated.fake_cuda.tensor_device_override import DeviceRelabeler
+from geartrain.engines.simulated.fake_cuda.unsupported import unsupported_message
 
 DISPATCH_KEYS = ("SparsePrivateUse1", "SparseCUDA")
+DENSE_TO_SPARSE_OPS = (
+    "_to_sparse",
+    "_to_sparse.sparse_dim",
+    *(f"_to_sparse_{layout}" for layout in ("csr", "csc", "bsr", "bsc")),
+)
 
 _indices: Any = torch.ops.aten._indices.default._op
 _values: Any = torch.ops.aten._values.default._op
@@ -51,9 +58,14 @@ class SparseKernels:
         for key in DISPATCH_KEYS:
             others.fallback(key, self._run_op, False)
             for name in sparse_ops:  # a composite kernel would treat the tensors as dense
-                base, _, overload = name.removeprefix("aten::").partition(".")
-                op = getattr(getattr(torch.ops.aten, base), overload or "default")
-                aten.impl(name.removeprefix("aten::"), key, functools.partial(self._run_op, op), False)
+                self._register_op(aten, name.removeprefix("aten::"), key)
+        for name in DENSE_TO_SPARSE_OPS:
+            self._register_op(aten, name, "PrivateUse1")
+
+    def _register_op(self, aten: Any, name: str, key: str) -> None:
+        base, _, overload = name.partition(".")
+        op = getattr(getattr(torch.ops.aten, base), overload or "default")
+        aten.impl(name, key, functools.partial(self._run_op, op), False)
 
     def _run_op(self, op: Any, *args: Any, **kwargs: Any) -> Any:
         if op._schema.name in _ACCESSOR_OPS:
@@ -112,5 +124,7 @@ class SparseKernels:
                 for component in (_indices(result), _values(result)):
                     if _device_index(component) < 0:
                         self._relabeler.mark_cuda(component, index)
+            elif result.layout is not torch.strided:
+                raise ScriptError(unsupported_message(f"has a {result.layout} tensor on a GPU", "use the COO layout"))
             self._relabeler.mark_cuda(result, index)
         return result

@@ -193,6 +193,7 @@ class SimulatedGpu:
                 self._host.spend_time(seconds, TimeCategory.HOST_COPY)  # staging through the driver's pinned buffer
 
     def _synchronize_stream(self) -> None:
+        self.report.driver.report_implicit_sync()
         self.streams.block_until(self.streams.end_time())
         if self._op_times is not None and self._op_times.queued:
             self._host.spend_time(_SYNC_SECONDS, TimeCategory.HOST_SYNC)

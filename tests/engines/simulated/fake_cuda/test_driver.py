@@ -2,13 +2,16 @@
 
 import gc
 import os
+import subprocess
+import threading
+import warnings
 
 import pytest
 import torch
 
 from geartrain.engines.simulated.fake_cuda import FakeGpuSpec
 from geartrain.perf.cluster.load import load_cluster
-from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
+from tests.engines.simulated.fake_cuda.child_process import A100, with_fake_gpus
 
 pytestmark = pytest.mark.multi
 
@@ -177,3 +180,54 @@ def test_profiling_calls_are_noops():
     assert with_fake_gpus(work).startswith(
         "Simulated GPU: computing on the CPU, with the timing of NVIDIA A100-SXM4-80GB"
     )
+
+
+def test_default_tensor_type_can_be_a_cuda_type():
+    def work(rank):
+        devices = []
+        for tensor_type in ("torch.cuda.FloatTensor", torch.FloatTensor):
+            torch.set_default_tensor_type(tensor_type)
+            tensors = torch.zeros(1), torch.Tensor([1.0]), torch.nn.Linear(1, 1).weight
+            devices.append({tensor.device.type for tensor in tensors})
+        return devices
+
+    with warnings.catch_warnings(action="ignore"):  # the function is deprecated
+        assert with_fake_gpus(work) == [{"cuda"}, {"cpu"}]
+
+
+def test_memory_fraction_limits_allocations():
+    def work(rank):
+        torch.cuda.set_per_process_memory_fraction(2**20 / A100.memory)
+        with pytest.raises(torch.OutOfMemoryError, match=r"allows 1\.00 MiB"):
+            torch.empty(2**19, device="cuda")
+
+    with_fake_gpus(work)
+
+
+def test_polling_and_emptying_the_cache_wait_for_the_gpu():
+    def work(rank):
+        rank.streams.launch(0.0, 1e-3)
+        event = torch.cuda.current_stream().record_event()
+        assert any(event.query() for _ in range(10_000))
+        rank.streams.launch(0.0, 1.0)
+        torch.cuda.empty_cache()  # nothing is cached yet
+        before = rank.streams.host.now
+        torch.ones(1, device="cuda")
+        torch.cuda.empty_cache()
+        return before, rank.streams.host.now
+
+    assert with_fake_gpus(work) == pytest.approx((1e-3, 1.001), rel=0.01)
+
+
+def test_each_thread_has_its_own_current_stream():
+    def work(rank):
+        thread = threading.Thread(target=torch.cuda.set_stream, args=[torch.cuda.Stream()])
+        thread.start()
+        thread.join()
+        return torch.cuda.current_stream() == torch.cuda.default_stream(), rank.streams.current
+
+    assert with_fake_gpus(work) == (True, (0, 0))
+
+
+def test_nvidia_smi_lists_the_simulated_gpus():
+    assert f"GPU 1: {A100.name}" in with_fake_gpus(lambda rank: subprocess.getoutput("nvidia-smi"))

@@ -1,6 +1,7 @@
 """The fallbacks for fused kernels agree with PyTorch's CPU implementations, and are reported."""
 
 import functools
+import importlib.util
 
 import pytest
 import torch
@@ -159,3 +160,18 @@ def test_triton_launch_names_the_kernel():
             fill_kernel[(1,)](torch.ones(1).cuda())
 
     with_fake_gpus(work)
+
+
+def test_hub_layers_are_not_downloaded():
+    def work(rank):
+        import kernels
+
+        layer = kernels.use_kernel_forward_from_hub("Identity")(type("Layer", (torch.nn.Identity,), {}))()
+        repository = kernels.LayerRepository("missing/repository", layer_name="Identity", version=1)
+        with kernels.use_kernel_mapping({"Identity": {"cuda": repository}}):
+            kernels.kernelize(layer, mode=kernels.Mode.TRAINING, device="cuda")
+        return fallback_note()
+
+    if importlib.util.find_spec("kernels") is None:
+        pytest.skip("needs the kernels package")
+    assert "kernel hub" in with_fake_gpus(work)

@@ -27,6 +27,10 @@ OPERATIONS = {
         x[None], x[None], x[None], attn_mask=torch.ones(4, 4, dtype=torch.bool, device=x.device).tril()
     ),
     "loss": lambda x: F.cross_entropy(x.flatten(0, 1), torch.arange(12, device=x.device) % 6, label_smoothing=0.1),
+    "packed sequence": lambda x: nn.utils.rnn.pad_packed_sequence(nn.utils.rnn.pack_padded_sequence(x, [3, 2, 2, 1]))[
+        0
+    ],
+    "sparse product": lambda x: torch.sparse.mm(x[0].relu().to_sparse(), x[1].T),
     "complex": lambda x: torch.fft.rfft(x).abs(),
 }
 
@@ -111,6 +115,20 @@ def test_recurrent_layers():
 
     # A device adds the biases of a step in another order than the CPU.
     assert with_fake_gpus(work) < 1e-5
+
+
+def test_half_precision_kernels_that_the_cpu_lacks():
+    def work(rank):
+        for operation in (
+            lambda x: F.avg_pool3d(x[None], 2),
+            lambda x: F.interpolate(x[None], scale_factor=0.5, mode="bicubic", antialias=True),
+        ):
+            expected = _forward_and_backward(operation, "cpu")
+            output, grad = _forward_and_backward(lambda x, operation=operation: operation(x.half()), "cuda")
+            assert output.dtype is torch.float16
+            torch.testing.assert_close((output.float(), grad), expected, atol=2e-3, rtol=0)
+
+    with_fake_gpus(work)
 
 
 def test_out_argument_is_resized():

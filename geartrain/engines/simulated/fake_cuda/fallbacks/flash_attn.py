@@ -131,10 +131,16 @@ def replace_flash_implementations(attention: Any) -> None:
 
 
 def replace_hub_kernels(kernels: Any) -> None:
-    """Make Hugging Face's `kernels` package return this fallback instead of downloading a FlashAttention build."""
+    """Keep Hugging Face's `kernels` package from downloading CUDA builds of FlashAttention and of fused layers."""
     if not hasattr(kernels, "has_kernel"):
         return  # a module of the script with the same name
-    get_kernel, has_kernel = kernels.get_kernel, kernels.has_kernel
+    get_kernel, has_kernel, kernelize = kernels.get_kernel, kernels.has_kernel, kernels.kernelize
+
+    def kernelize_unless_cuda(model: Any, **options: Any) -> Any:
+        if not str(options.get("device") or next(model.parameters()).device).startswith("cuda"):
+            return kernelize(model, **options)
+        report_fallback("layers from Hugging Face's kernel hub (timed unfused)")
+        return model
 
     def get_or_replace(repo_id: str, *args: Any, **kwargs: Any) -> Any:
         if "flash-att" not in repo_id:
@@ -142,7 +148,7 @@ def replace_hub_kernels(kernels: Any) -> None:
         functions = FLASH_ATTN_MODULES["flash_attn_interface" if repo_id.endswith("3") else "flash_attn"]
         return SimpleNamespace(**functions, flash_attn_interface=SimpleNamespace(**functions))
 
-    kernels.get_kernel = get_or_replace
+    kernels.get_kernel, kernels.kernelize = get_or_replace, kernelize_unless_cuda
     kernels.has_kernel = lambda repo_id, *args, **kwargs: "flash-att" in repo_id or has_kernel(repo_id, *args, **kwargs)
 
 
