@@ -1,7 +1,9 @@
 """Runs PyTorch's own CUDA and NCCL tests on simulated GPUs, and prints the pass rate of each file.
 
     pip install expecttest
-    python benchmarks/pytorch_test_suite.py PYTORCH_CHECKOUT --sample 20 --log results.jsonl
+    python benchmarks/pytorch_test_suite.py [PYTORCH_CHECKOUT] --sample 20 --log results.jsonl
+
+Without a checkout, it runs the tests of collectives and DDP that are installed with PyTorch.
 
 Tests run unchanged, with simulated ranks in place of the processes that they would spawn. Consecutive tests share a
 simulated run until one ends it. Crashes and timeouts count as failures; skips are those that the tests request.
@@ -45,6 +47,10 @@ GPUS_BY_FILE = {
     "distributed/tensor/test_random_ops.py": 4,
     "distributed/tensor/test_redistribute.py": 4,
 }
+INSTALLED_TESTS = """
+from torch.testing._internal.distributed import distributed_test
+class TestNccl(distributed_test.TestDistBackend, distributed_test.DistributedTest._DistTestBase): ...
+"""
 SCRIPT = os.path.abspath(__file__)
 CPU_SECONDS_PER_TEST, WALL_SECONDS_PER_TEST = 5, 60
 CLUSTER = """
@@ -179,7 +185,7 @@ def format_counts(label: str, counts: Counter[str]) -> str:
 def main() -> None:
     """Run the selected files and print the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("checkout", type=Path, help="folder that contains PyTorch's test/ folder")
+    parser.add_argument("checkout", type=Path, nargs="?", help="folder that contains PyTorch's test/ folder")
     parser.add_argument("--files", nargs="+", default=list(GPUS_BY_FILE), help="files below test/")
     parser.add_argument("--match", nargs="+", default=[""], help="run only tests with one of these in their name")
     parser.add_argument("--sample", type=int, help="number of random tests per file (default: all)")
@@ -187,9 +193,12 @@ def main() -> None:
     parser.add_argument("--log", type=argparse.FileType("w"), default=os.devnull, help="write each result as JSON")
     options, total = parser.parse_args(), Counter[str]()
     default_to_loopback()
-    for file in options.files:
-        path, counts = options.checkout.resolve() / "test" / file, Counter[str]()
+    checkout = options.checkout and options.checkout.resolve()
+    for file in options.files if checkout else ["installed_tests.py"]:
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+            path, counts = checkout / "test" / file if checkout else Path(folder, file), Counter[str]()
+            if not checkout:
+                path.write_text(INSTALLED_TESTS)
             os.environ.update(BACKEND="nccl", TEMP_DIR=folder)
             link = '{ bandwidth = "100 GB/s", latency = "3 us" }'
             Path("cluster.toml").write_text(CLUSTER.format(gpus=GPUS_BY_FILE.get(file, 2), link=link))

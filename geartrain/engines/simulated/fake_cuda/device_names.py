@@ -10,7 +10,11 @@ import torch
 from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.backend import BACKEND_NAME, torch_c
+from geartrain.engines.simulated.fake_cuda.pinned_memory import add_current_gpu_index
 from geartrain.engines.simulated.fake_cuda.tensor_device_override import DeviceRelabeler
+
+FACTORIES_FROM_DATA = ("as_tensor", "asarray", "sparse_coo_tensor")
+"""Functions that build a tensor from Python data. They ask the C++ device guard for the GPU, which always says 0."""
 
 _MAX_DEVICES = 64
 _PLAIN_TENSOR_TYPES = (Tensor, torch.nn.Parameter)
@@ -66,13 +70,12 @@ class DeviceTranslator:
         tensor.device = _TensorProperty(_user_visible_device).standing_in_for(_TensorBase.device)
         tensor.is_cuda = property(_is_cuda)
         tensor.data = _TensorProperty(_TensorBase.data.__get__, self._set_tensor_data).standing_in_for(_TensorBase.data)
-        tensor.to, tensor.new_tensor = (
-            self._with_device_translation(_TensorBase.to),
-            self._with_device_translation(_TensorBase.new_tensor),
-        )
+        tensor.to = self._with_device_translation(_TensorBase.to)
+        tensor.new_tensor, tensor.new = self._make_new_tensor_method(), _legacy_new
         tensor.cuda, tensor.type = self._make_cuda_method(), _patched_tensor_type
         tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_TensorBase._make_wrapper_subclass))
-        torch.as_tensor = self._with_device_translation(torch.as_tensor)
+        for name in FACTORIES_FROM_DATA:
+            setattr(torch, name, _on_current_gpu(self._with_device_translation(getattr(torch, name))))
         namespace: Any = torch
         namespace._has_compatible_shallow_copy_type = _can_assign_tensor_data
         group, key_of = torch_c._group_tensors_by_device_and_dtype, torch_c._dispatch_key_for_device
@@ -95,6 +98,16 @@ class DeviceTranslator:
 
         return wrapper
 
+    def _make_new_tensor_method(self) -> Callable[..., Any]:
+        to_backend = self.to_backend_device
+
+        def new_tensor(self: Tensor, *args: Any, device: Any = None, **kwargs: Any) -> Any:
+            return _TensorBase.new_tensor(
+                self, *args, device=to_backend(self.device if device is None else device), **kwargs
+            )
+
+        return new_tensor
+
     def _make_cuda_method(self) -> Callable[..., Any]:
         to_backend = self.to_backend_device
 
@@ -115,6 +128,23 @@ class DeviceTranslator:
             if new_index >= 0:
                 self._relabeler.mark_cuda(tensor, new_index)
         _TensorBase.data.__set__(tensor, data)
+
+
+def _on_current_gpu(factory: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(factory)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        add_current_gpu_index(kwargs)
+        return factory(*args, **kwargs)
+
+    return wrapper
+
+
+def _legacy_new(self: Tensor, *args: Any, **kwargs: Any) -> Any:
+    """Implement `Tensor.new`, which C++ would place on the current GPU or on GPU 0."""
+    if type(self) not in _PLAIN_TENSOR_TYPES or not self.is_cuda or (args and isinstance(args[0], Tensor)):
+        return _TensorBase.new(self, *args, **kwargs)
+    with torch.cuda.device(self.device):
+        return _TensorBase.new(self, *args, **kwargs).to(self.device)
 
 
 def _user_visible_device(self: Tensor) -> torch.device:

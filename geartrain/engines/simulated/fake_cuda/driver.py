@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 import warnings
+import zlib
 from collections import defaultdict
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -110,6 +111,7 @@ class FakeCudaDriver:
         version: Any = torch.version
         version.cuda = version.cuda or CUDA_VERSION  # torchvision compares it with the version that built it
         fake_nccl_available()
+        torch_c._distributed_c10d._hash_tensors = _hash_tensors
 
     def device_count(self) -> int:
         """Return the number of devices visible to the script."""
@@ -301,6 +303,11 @@ class FakeCudaDriver:
             cudaMemGetInfo=self._memory_info,
             **dict.fromkeys(names, _return_cuda_success),
         )
+
+
+def _hash_tensors(tensors: list[torch.Tensor]) -> int:
+    """Hash byte tensors. With TORCH_DISTRIBUTED_DEBUG=DETAIL, NCCL's object collectives log this."""
+    return zlib.crc32(b"".join(bytes(tensor.tolist()) for tensor in tensors))
 
 
 def _return_cuda_success(*args: Any) -> int:

@@ -25,6 +25,7 @@ from geartrain.engines.simulated.fake_cuda import (
 )
 from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
 from geartrain.engines.simulated.fake_cuda.device_names import (
+    FACTORIES_FROM_DATA,
     DeviceTranslator,
     TorchDevicePatch,
     install_legacy_tensor_types,
@@ -109,7 +110,7 @@ def install(
         DeviceTranslator(relabeler, lambda: driver.index).install()
         storages.install(memory.on_resize)
         pinning.install()
-        patches.register_torchscript_builtins(["device", "as_tensor", *pinned_memory.TENSOR_FACTORIES])
+        patches.register_torchscript_builtins(["device", *FACTORIES_FROM_DATA, *pinned_memory.TENSOR_FACTORIES])
         extra_kernels: dict[str, Any] = {**attention.KERNELS, **cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
         FakeCudaKernels(
             relabeler, extra_kernels, memory, lambda: driver.index, on_op, generators.wrap_random_kernel, wrappers

@@ -16,10 +16,10 @@ PATCHED_ATTRIBUTES = {
     "autocast": {"torch": "set_autocast_enabled set_autocast_dtype clear_autocast_cache"},
     "backend": {"torch": "simulated_cuda", "torch.utils.backend_registration": "_privateuse1_backend_name"},
     "device_names": {
-        "torch": "device as_tensor compile _has_compatible_shallow_copy_type",
+        "torch": "device as_tensor asarray sparse_coo_tensor compile _has_compatible_shallow_copy_type",
         "torch._C": "_dispatch_key_for_device _group_tensors_by_device_and_dtype _set_default_tensor_type",
         "torch.cuda": "*Tensor",
-        "torch.Tensor": "device is_cuda data to new_tensor cuda type _make_wrapper_subclass",
+        "torch.Tensor": "device is_cuda data to new new_tensor cuda type _make_wrapper_subclass",
     },
     "driver": {
         "torch._C": "_cuda_* _accelerator_* _nccl_version* _get_accelerator _has_cuda _host_emptyCache "
@@ -27,6 +27,7 @@ PATCHED_ATTRIBUTES = {
         "torch.cuda": "_cudart _initialized _is_in_bad_fork _exchange_device _maybe_exchange_device _lazy_init "
         "_device_count_nvml _get_device_properties default_generators",
         "torch.cuda.nvtx": "_nvtx",
+        "torch._C._distributed_c10d": "_hash_tensors",
         "torch.distributed": "ProcessGroupNCCL",
         "torch.distributed.distributed_c10d": "ProcessGroupNCCL _NCCL_AVAILABLE",
         "torch.version": "cuda",
@@ -47,7 +48,7 @@ PATCHED_ATTRIBUTES = {
         "torch._dynamo.eval_frame": "_stance",
         "torch.autograd": "_engine_run_backward",
         "torch.autograd.graph": "_engine_run_backward",
-        "torch.autograd.profiler": "_supported_activities",
+        "torch.autograd.profiler": "_supported_activities emit_nvtx",
         "torch.backends.cudnn": "is_available is_acceptable version",
         "torch.cuda": "synchronize",
         "torch.distributed": "Reducer",

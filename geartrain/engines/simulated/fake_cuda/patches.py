@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import subprocess
 from collections.abc import Callable, Iterable
@@ -122,10 +123,11 @@ def register_torchscript_builtins(names: Iterable[str]) -> None:
 
 
 def patch_profiler() -> None:
-    """Let the profiler accept the CUDA activity without a warning. It records no GPU events."""
+    """Let the profiler accept the CUDA activity without a warning. It records no GPU events or NVTX ranges."""
     profiler: Any = torch.autograd.profiler
     activities: Any = profiler.ProfilerActivity
     profiler._supported_activities = lambda: {activities.CPU, activities.CUDA}
+    profiler.emit_nvtx = lambda *args, **kwargs: contextlib.nullcontext()
 
 
 def patch_cudnn() -> None:

@@ -12,7 +12,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _device as default_device
+from torch.overrides import _get_current_function_mode_stack
+from torch.utils._device import DeviceContext
 
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
@@ -105,11 +106,21 @@ def _mark_pinned(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def add_current_gpu_index(kwargs: dict[str, Any]) -> None:
+    """Name the current GPU in a factory's `kwargs` if they or the default device say "cuda". C++ would choose GPU 0."""
+    device = kwargs.get("device")
+    if device is None:
+        for mode in _get_current_function_mode_stack():
+            device = mode.device if isinstance(mode, DeviceContext) else device
+    if device is not None and str(device) == "cuda":
+        kwargs["device"] = torch.device("cuda", torch.cuda.current_device())
+
+
 def _wrap_factory_to_pin(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
     @functools.wraps(factory)
     def wrapper(*args: Any, **kwargs: Any) -> Tensor:
-        if factory.__name__ == "tensor" and str(kwargs.get("device") or default_device.CURRENT_DEVICE) == "cuda":
-            kwargs["device"] = torch.device("cuda", torch.cuda.current_device())  # C++ would choose GPU 0
+        if factory.__name__ == "tensor":
+            add_current_gpu_index(kwargs)
         return _mark_pinned(factory(*args, **kwargs)) if kwargs.pop("pin_memory", False) else factory(*args, **kwargs)
 
     return wrapper

@@ -270,9 +270,15 @@ class RankProxy:
             return IdenticalMetaTensorList([self._state.memory.view(packed[0])] * len(packed))
         return [view_shared_memory_tensor(self._state.memory, ref, self._state.freed_offsets) for ref in packed]
 
+    def _posted_work(self, work_id: int) -> SimulatedWork:
+        """Return an operation's handle. If another thread of the rank launched it, that request may still be queued."""
+        if work_id not in self._state.works:
+            self._fabric.scheduler.wait_for_real_world_event(lambda: work_id in self._state.works)
+        return self._state.works[work_id]
+
     def do_wait(self, work_id: int, timeout: float | None, log_blocked: bool) -> None:
         """Wait for a communication operation on the rank's behalf, and log the wait as idle time if `log_blocked`."""
-        work, sim_thread = self._state.works[work_id], self._sim_thread
+        work, sim_thread = self._posted_work(work_id), self._sim_thread
 
         def reply_early(now: float) -> None:
             sim_thread.on_wake_scheduled = None
@@ -329,7 +335,7 @@ class RankProxy:
             self._reply([])
 
     def do_poll(self, work_id: int) -> None:
-        done = self._state.works[work_id].is_completed()
+        done = self._posted_work(work_id).is_completed()
         self._reply(self._work_result(work_id) if done else None)
 
     def _work_result(self, work_id: int) -> WorkResult:

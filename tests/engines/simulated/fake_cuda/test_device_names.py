@@ -154,3 +154,17 @@ def test_jagged_tensors_have_gradients():
         return str(found.device), found.values().shape, layer.bias.grad.tolist()
 
     assert with_fake_gpus(work) == ("cuda:0", (7, 3), [7.0, 7.0, 7.0])
+
+
+def test_tensors_from_python_data_are_on_the_right_gpu():
+    def work(rank):
+        x = torch.ones(2, device="cuda:1")
+        tensors = [x.new_tensor([1]), x.new([1]), x.new(2), x[[0, 1]]]  # while the current device is 0
+        torch.cuda.set_device(1)
+        for factory in (torch.tensor, torch.as_tensor, torch.asarray):
+            tensors.append(factory([1], device="cuda"))
+            with torch.device("cuda"):
+                tensors.append(factory([1]))
+        return [tensor.get_device() for tensor in tensors]
+
+    assert with_fake_gpus(work) == [1] * 10
