@@ -94,6 +94,7 @@ class _FutureWatcher:
                 watcher_thread.now = max(watcher_thread.now, client.sim_thread.now)
                 resolve()
                 client.sim_thread.now = max(client.sim_thread.now, watcher_thread.now)
+                get_client().send("idle")  # this thread polls, so the scheduler would never see it blocked
         return markers
 
 

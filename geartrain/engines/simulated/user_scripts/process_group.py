@@ -403,6 +403,17 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         return work
 
 
+def keep_join_work_alive(join: Any) -> None:
+    """Patch `Join` to keep its latest all-reduce. DDP reads it from C++, which does not keep a Python `Work` alive."""
+    notify = join.Join.notify_join_context
+
+    def notify_and_keep(joinable: Any) -> Any:
+        work = joinable._latest_join_work = notify(joinable)
+        return work
+
+    join.Join.notify_join_context = staticmethod(notify_and_keep)
+
+
 def _charge_launch(work: SchedulerBackedWork, gpu: SimulatedGpu | None) -> None:
     stream, seconds = (None, 0.0) if gpu is None else (gpu.streams.current, gpu.collective_launch_seconds())
     get_client().shared.host.post_communication(work.number, stream, seconds)

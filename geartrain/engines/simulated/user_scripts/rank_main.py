@@ -44,7 +44,7 @@ from geartrain.engines.simulated.script_memory.gpu_profile import GpuMemoryProfi
 from geartrain.engines.simulated.shapes_only.placeholder_values import placeholder_uses
 from geartrain.engines.simulated.shapes_only.script_hooks import ShapesOnlyCpuMode, install_script_hooks
 from geartrain.engines.simulated.user_scripts.context import RankSetup, set_current_rank_setup
-from geartrain.engines.simulated.user_scripts.process_group import BACKEND
+from geartrain.engines.simulated.user_scripts.process_group import BACKEND, keep_join_work_alive
 from geartrain.engines.simulated.user_scripts.scheduler_client import (
     SchedulerClient,
     get_client,
@@ -214,6 +214,7 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
         for store in (TCPStore, FileStore):
             if hasattr(module, store.__name__):
                 setattr(module, store.__name__, store)
+    patch_on_import({"torch.distributed.algorithms.join": keep_join_work_alive})
     _track_training_steps(client)
     install_compile_hooks(None if program.real_clock else install_clock(client))
 

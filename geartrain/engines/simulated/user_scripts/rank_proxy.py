@@ -294,6 +294,12 @@ class RankProxy:
         if not self._replied:
             self._reply(self._work_result(work_id))
 
+    def do_idle(self) -> None:
+        """Let other simulated threads run until this thread sends its next request."""
+        if not self._replied:
+            self._reply(None)
+        self._fabric.scheduler.wait_for_real_world_event(self._has_request)
+
     def do_record_stall(self, work_id: int, begin: float, end: float) -> None:
         """Log that the rank's GPU stalled on an operation from `begin` to `end`."""
         op = self._state.ops[work_id]

@@ -62,6 +62,37 @@ print(dist.is_nccl_available(), model.module.weight.grad.tolist())
     assert capsys.readouterr().out.splitlines() == [f"[{rank}] True [[1.0, 1.0], [1.0, 1.0]]" for rank in (0, 1)]
 
 
+def test_ddp_can_step_the_optimizer_in_backward(simulate, capsys):
+    """Its hook waits for the all-reduce in C++, so another thread requests the result."""
+    text = """
+import warnings
+from torch.distributed.optim import _apply_optimizer_in_backward
+warnings.simplefilter("ignore")
+layer = nn.Linear(1, 1, bias=False).cuda()
+nn.init.zeros_(layer.weight)
+_apply_optimizer_in_backward(torch.optim.SGD, layer.parameters(), {"lr": 1.0})
+models = [nn.parallel.DistributedDataParallel(module) for module in (layer, nn.Linear(1, 1).cuda())]
+for model in 4 * models:
+    model(torch.full((1, 1), 1.0 + dist.get_rank()).cuda()).sum().backward()
+print(layer.weight.item())
+"""
+    simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
+    assert sorted(capsys.readouterr().out.splitlines()) == ["[0] -6.0", "[1] -6.0"]
+
+
+def test_ddp_join_averages_over_the_remaining_ranks(simulate, capsys):
+    text = """
+model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1, bias=False).cuda())
+with model.join(divide_by_initial_world_size=False):
+    for _ in range(1 + dist.get_rank()):
+        model.zero_grad()
+        model(torch.ones(1, 1).cuda()).sum().backward()
+        print(model.module.weight.grad.item())
+"""
+    simulate(PREAMBLE.format(backend="nccl") + text, cluster=CLUSTER, fake_cuda=True)
+    assert sorted(capsys.readouterr().out.splitlines()) == ["[0] 1.0", "[1] 1.0", "[1] 1.0"]
+
+
 def test_power_sgd_hook_matches_on_cpu_and_gpu(simulate, capsys):
     text = """
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
