@@ -169,7 +169,7 @@ class SchedulerBackedWork(dist.Work):
         """A future of the result. Inside backward it stays unresolved until the end of backward (DDP waits there)."""
         if self._future is None:
             self._future = LazyFuture(self._resolve_future)
-            if in_backward():
+            if in_backward() and not self.completion.is_set():
                 at_end_of_backward(self._resolve_future)
                 resolve_future_if_blocked(self._resolve_future, self._future)
             else:

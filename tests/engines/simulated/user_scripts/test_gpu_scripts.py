@@ -62,6 +62,7 @@ print(dist.is_nccl_available(), model.module.weight.grad.tolist())
     assert capsys.readouterr().out.splitlines() == [f"[{rank}] True [[1.0, 1.0], [1.0, 1.0]]" for rank in (0, 1)]
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit")  # from the import of torch.distributed.optim
 def test_ddp_can_step_the_optimizer_in_backward(simulate, capsys):
     """Its hook waits for the all-reduce in C++, so another thread requests the result."""
     text = """
