@@ -23,7 +23,7 @@ define run_tier
 	$(BIN)/pytest -q --tier $(1) -m "emu or gpu" $(call marked,emu|gpu) || [ $$? -eq 5 ]
 endef
 
-.PHONY: help test test-quick test-all test-extended test-cuda-build test-frameworks soak lint format demo docs constraints clean
+.PHONY: help test test-quick test-all test-extended test-cuda-build test-frameworks soak lint format demo docs benchmarks constraints clean
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
@@ -35,6 +35,7 @@ help:
 	@echo "make lint         check formatting, style, import layers and types"
 	@echo "make format       format the sources"
 	@echo "make docs         build the documentation in build/site"
+	@echo "make benchmarks   regenerate the published tables and figures (hours), or only NAMES=..."
 	@echo "make constraints  pin the versions that are installed in .venv"
 	@echo "make clean        remove environments, caches and builds"
 
@@ -109,6 +110,9 @@ soak: .venv/.all
 
 docs: .venv/.dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
+
+benchmarks: .venv/.dev
+	$(BIN)/python -m benchmarks $(or $(NAMES),all)
 
 demo: .venv/.base
 	@$(BIN)/python examples/demo.py

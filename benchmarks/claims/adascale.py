@@ -8,9 +8,10 @@ from statistics import fmean
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
-from tuned_metric import print_tuned_metric
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.tuning import format_mean, tuned_metric
 from geartrain.models.tasks.digits import Digits
 
 BASE_BATCH, BASE_STEPS = 8, 384
@@ -26,8 +27,8 @@ class CosineDigits(Digits):
         return CosineAnnealingLR(optimizer, self.total_steps)
 
 
-def print_accuracy(label: str, strategy: str, scale: int, steps: int, lr_scale: float) -> int:
-    """Print the mean test accuracy of three seeds at a fixed learning rate. Return the mean number of updates."""
+def train_three_seeds(strategy: str, scale: int, steps: int, lr_scale: float) -> tuple[int, list[float]]:
+    """Return the mean number of updates and the test accuracies at a fixed learning rate."""
     task = CosineDigits(total_steps=steps).with_lr_scale(lr_scale)
     runs = [
         gt.train(
@@ -43,25 +44,19 @@ def print_accuracy(label: str, strategy: str, scale: int, steps: int, lr_scale: 
         )
         for seed in range(3)
     ]
-    updates = round(fmean(run.steps for run in runs))
-    accuracy = fmean(run.metrics["accuracy"] for run in runs)
-    print(f"| {label}, scale {scale} | {updates} | {lr_scale:g} | {accuracy:.4f} |", flush=True)
-    return updates
+    return round(fmean(run.steps for run in runs)), [run.metrics["accuracy"] for run in runs]
 
 
-def main() -> None:
-    print("| method | updates | learning rate / 0.05 | test accuracy |\n|---|---:|---:|---:|")
-    lr_scale = print_tuned_metric(
-        "tuned SGD, scale 1", CosineDigits(), "single", workers=1, batch=BASE_BATCH, steps=BASE_STEPS
-    )
-    for scale in (8, 32):
-        updates = print_accuracy("AdaScale", f"adascale:num_microbatches={scale}", scale, BASE_STEPS, lr_scale)
-        print_accuracy("linear scaling", "single", scale, BASE_STEPS // scale, lr_scale * scale)
+def accuracy(quick: bool) -> Outputs:
+    steps, scales = (4, (2,)) if quick else (BASE_STEPS, (8, 32))
+    yield Header("method", "updates", "learning rate / 0.05", "test accuracy")
+    base_lr, values = tuned_metric(CosineDigits(total_steps=steps), "single", workers=1, batch=BASE_BATCH, steps=steps)
+    yield "tuned SGD, scale 1", steps, f"{base_lr:g}", format_mean(values)
+    for scale in scales:
+        updates, values = train_three_seeds(f"adascale:num_microbatches={scale}", scale, steps, base_lr)
+        yield f"AdaScale, scale {scale}", updates, f"{base_lr:g}", format_mean(values)
+        _, values = train_three_seeds("single", scale, steps // scale, base_lr * scale)
+        yield f"linear scaling, scale {scale}", steps // scale, f"{base_lr * scale:g}", format_mean(values)
         task = CosineDigits(total_steps=updates)
-        print_tuned_metric(
-            f"tuned SGD, scale {scale}", task, "single", workers=1, batch=scale * BASE_BATCH, steps=updates
-        )
-
-
-if __name__ == "__main__":
-    main()
+        lr, values = tuned_metric(task, "single", workers=1, batch=scale * BASE_BATCH, steps=updates)
+        yield f"tuned SGD, scale {scale}", updates, f"{lr:g}", format_mean(values)

@@ -1,14 +1,12 @@
-"""AMPNet: samples to a target accuracy against a tuned plain loop, and simulated throughput.
+"""AMPNet: samples to a target accuracy against a tuned plain loop, and simulated throughput."""
 
-python -m benchmarks.claims.ampnet {trees,graphs,sequences,throughput}
-"""
-
-import argparse
 from collections.abc import Callable
 from functools import cache, partial
 from statistics import fmean
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.tuning import best_rate
 from examples import dynamic_models
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
@@ -22,12 +20,12 @@ ENGINE = SimulatedEngine(DEFAULT_COMPUTE)
 BATCH, MAX_SAMPLES, TARGET_ACCURACY = 8, 640, 0.99
 
 
-def plain_samples_to_target(task: gt.Task, batch: int, lr_scale: float, seed: int) -> float:
+def plain_samples_to_target(task: gt.Task, batch: int, max_samples: int, lr_scale: float, seed: int) -> float:
     """Return the samples that a plain PyTorch loop needs, evaluating after every `BATCH` of them."""
     model, batches = task.build_model(seed), task.batches(0, 1, batch, seed)
     optimizer = task.build_optimizer(model)
     optimizer.param_groups[0]["lr"] *= lr_scale
-    for samples in range(batch, MAX_SAMPLES + 1, batch):
+    for samples in range(batch, max_samples + 1, batch):
         optimizer.zero_grad()
         task.compute_loss(model, batches.take()).mean.backward()
         optimizer.step()
@@ -36,12 +34,12 @@ def plain_samples_to_target(task: gt.Task, batch: int, lr_scale: float, seed: in
     return float("inf")
 
 
-def ampnet_samples_to_target(task: gt.Task, strategy: str, lr_scale: float, seed: int) -> float:
-    """Return the samples that `strategy` needs on three simulated GPUs."""
+def ampnet_samples_to_target(task: gt.Task, max_samples: int, lr_scale: float, seed: int) -> float:
+    """Return the samples that `ampnet` needs on three simulated GPUs."""
     trainer = Trainer(
-        strategy=parse(strategy),
+        strategy=parse("ampnet"),
         task=task.with_lr_scale(lr_scale),
-        steps=MAX_SAMPLES // BATCH,
+        steps=max_samples // BATCH,
         batch=BATCH,
         seed=seed,
         targets=StoppingTargets(metric=TARGET_ACCURACY, evaluate_every=1),
@@ -51,42 +49,33 @@ def ampnet_samples_to_target(task: gt.Task, strategy: str, lr_scale: float, seed
     return float(min(reached, default="inf"))
 
 
-def print_tuned_samples(label: str, samples_to_target: Callable[[float, int], float]) -> None:
-    """Double or halve the learning rate on seed 0 while that helps, and print the samples for three seeds."""
-    samples = cache(samples_to_target)
-    best = 2.0
-    while (better := min((best, best / 2, best * 2), key=lambda scale: samples(scale, 0))) != best:
-        best = better
-    counts = [samples(best, seed) for seed in range(3)]
-    print(f"| {label} | lr x {best:g} | {fmean(counts):.0f} | {counts} |", flush=True)
+def tune_and_count(samples_to_target: Callable[[float, int], float]) -> tuple[list[float], float]:
+    """Return the samples of three seeds, and the learning rate multiplier that is best on the first."""
+    count = cache(samples_to_target)
+    lr_scale = best_rate(lambda scale: count(scale, 0), 2.0)
+    return [count(lr_scale, seed) for seed in range(3)], lr_scale
 
 
-def print_throughput() -> None:
-    """Print the simulated samples per second of the tree model."""
-    task, batch = dynamic_models.trees(width=128), 16
-    runs = [("single", 1), ("ddp", 4)]
-    runs += [(f"ampnet:num_microbatches={batch},max_in_flight={count}", 4) for count in (1, 4)]
-    runs += [(f"ampnet:num_microbatches={batch},max_in_flight=8,grads_per_update=16", 4)]
-    for cluster in ("dgx-a100", "ethernet-10g"):
-        for strategy, workers in runs:
-            trainer = Trainer(strategy=parse(strategy), task=task, steps=2, batch=batch, evaluate=False)
-            step = ENGINE.run(trainer, load_cluster(cluster), workers=workers).logs[0].steps[-1]
-            print(f"| {cluster} | {strategy} | {batch / (step.end - step.begin):.0f} |", flush=True)
+def samples(quick: bool) -> Outputs:
+    max_samples = BATCH if quick else MAX_SAMPLES
+    yield Header("task", "plain loop, batch 1", f"plain loop, batch {BATCH}", "`ampnet`", "ratio to batch 1")
+    for name in ("sequences",) if quick else ("trees", "graphs", "sequences"):
+        task = getattr(dynamic_models, name)()
+        base_lr = task.build_optimizer(task.build_model(0)).param_groups[0]["lr"]
+        results = [tune_and_count(partial(plain_samples_to_target, task, batch, max_samples)) for batch in (1, BATCH)]
+        results.append(tune_and_count(partial(ampnet_samples_to_target, task, max_samples)))
+        cells = [f"{', '.join(f'{count:g}' for count in counts)} ({scale * base_lr:g})" for counts, scale in results]
+        ratio = fmean(results[2][0]) / fmean(results[0][0])
+        yield name, *(cell.replace("inf", f"over {max_samples}") for cell in cells), f"{ratio:.2f}"
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("experiment", choices=["trees", "graphs", "sequences", "throughput"])
-    experiment = parser.parse_args().experiment
-    if experiment == "throughput":
-        print_throughput()
-        return
-    task = getattr(dynamic_models, experiment)()
-    for batch in (1, BATCH):
-        print_tuned_samples(f"plain loop, batch {batch}", partial(plain_samples_to_target, task, batch))
-    for strategy in ("ampnet", "ampnet:max_in_flight=8"):
-        print_tuned_samples(strategy, partial(ampnet_samples_to_target, task, strategy))
-
-
-if __name__ == "__main__":
-    main()
+def throughput(quick: bool) -> Outputs:
+    task, batch, clusters = dynamic_models.trees(width=128), 4 if quick else 16, ("dgx-a100", "ethernet-10g")
+    options = ("max_in_flight=1", "max_in_flight=4", "max_in_flight=8,grads_per_update=16")
+    runs = [("single", 1), *((f"ampnet:num_microbatches={batch},{text}", 4) for text in options), ("ddp", 4)]
+    yield Header("strategy", "workers", *(f"`{cluster}`" for cluster in clusters))
+    for strategy, workers in runs[:2] if quick else runs:
+        trainer = Trainer(strategy=parse(strategy), task=task, steps=2, batch=batch, evaluate=False)
+        steps = [ENGINE.run(trainer, load_cluster(cluster), workers=workers).logs[0].steps[-1] for cluster in clusters]
+        label = strategy.replace(f"num_microbatches={batch},", "")
+        yield f"`{label}`", workers, *(f"{batch / (step.end - step.begin):.0f}" for step in steps)

@@ -1,38 +1,21 @@
-"""DistGNN on `packages-graph`: speed against PyTorch Geometric, memory per rank, and accuracy against time.
+"""DistGNN on `packages-graph`: speed against PyTorch Geometric, memory per rank, and accuracy against time."""
 
-python -m benchmarks.claims.distgnn speed|memory|accuracy
-"""
-
-import argparse
-import time
 from dataclasses import dataclass
-from statistics import median
 
 import psutil
 import torch
 from torch.nn import functional as F
 
 import geartrain as gt
-from benchmarks.claims.accuracy_curves import save_accuracy_plot, summarize_seeds
+from benchmarks.common.accuracy_curves import accuracy_table_and_figure, train_tuned_seeds
+from benchmarks.common.results import Header
+from benchmarks.common.timing import format_ms, median_time
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies.sparse.distgnn.partition import partition_graph
 from geartrain.training.task.pickling import Cloudpickled
-
-STEPS, EVALUATE_EVERY, SEEDS, TARGET = 30, 5, (0, 1, 2), 0.73
-PLOT_FILE = "docs/images/time-packages-graph.svg"
-
-
-def time_steps(step, count):
-    """Return the median wall and CPU seconds of `count` calls, after one to warm up."""
-    times = []
-    for _ in range(count + 1):
-        wall, cpu = time.perf_counter(), time.process_time()
-        step()
-        times.append((time.perf_counter() - wall, time.process_time() - cpu))
-    return tuple(map(median, zip(*times[1:], strict=True)))
 
 
 @dataclass
@@ -45,7 +28,7 @@ class MeasuredRank(Cloudpickled):
 
     def __call__(self, ctx):
         worker = self.strategy.bind(ctx, self.task)
-        wall, cpu = time_steps(lambda: worker.step(None), self.steps)
+        wall, cpu = median_time(lambda: worker.step(None), self.steps)
         resident = psutil.Process().memory_info().rss
         with torch.profiler.profile(profile_memory=True) as profile:
             worker.step(None)
@@ -69,7 +52,7 @@ def run_real_ranks(task, workers, steps, partitioner="libra"):
     return tuple(map(max, zip(*record.results, strict=True)))
 
 
-def time_pyg(graph, adjacency):
+def time_pyg(graph, adjacency, steps):
     model = import_graph_library().nn.GCN(graph.features.shape[1], 64, 2, 58, cached=True)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 
@@ -78,63 +61,49 @@ def time_pyg(graph, adjacency):
         F.cross_entropy(model(graph.features, adjacency)[graph.train_mask], graph.labels[graph.train_mask]).backward()
         optimizer.step()
 
-    return time_steps(step, 4)
+    return median_time(step, steps)
 
 
-def speed(task):
-    graph = task.graph_source.load()
+def speed(quick):
+    task = get_task("packages-graph")
+    graph, steps = task.graph_source.load(), 1 if quick else 12
     csr = import_graph_library().utils.to_torch_csr_tensor(graph.edge_index, size=graph.num_nodes)
-    times = {"PyG, edge_index": time_pyg(graph, graph.edge_index), "PyG, CSR": time_pyg(graph, csr)}
-    for workers, partitioner in ((1, "libra"), (2, "libra"), (2, "metis")):
-        times[f"distgnn, {workers} worker(s), {partitioner}"] = run_real_ranks(task, workers, 12, partitioner)[:2]
-    for name, (wall, cpu) in times.items():
-        print(f"{name:30} {wall:.3f} s per epoch, {cpu:.3f} CPU s per rank")
+    yield Header("", "CPU time of the busiest rank", "elapsed")
+    for label, adjacency in (("`edge_index`", graph.edge_index), ("CSR adjacency", csr)):
+        wall, cpu = time_pyg(graph, adjacency, steps)
+        yield f"PyTorch Geometric, {label}", format_ms(cpu), format_ms(wall)
+    runs = {"one worker": (1, "libra"), "two workers, Libra": (2, "libra"), "two workers, METIS": (2, "metis")}
+    for label, (workers, partitioner) in list(runs.items())[: 1 if quick else None]:
+        wall, cpu, _, _ = run_real_ranks(task, workers, steps, partitioner)
+        yield f"`distgnn`, {label}", format_ms(cpu), format_ms(wall)
 
 
-def memory(task):
+def memory(quick):
+    task = get_task("packages-graph")
     graph = task.graph_source.load()
-    for workers in (1, 2, 4, 8):
+    yield Header(
+        "ranks",
+        "partition and peak tensors of a step",
+        "whole process, with libraries",
+        "replicas per node",
+        "with METIS",
+    )
+    for workers in (1,) if quick else (1, 2, 4, 8):
         _, _, tensors, resident = run_real_ranks(task, workers, 1)
-        print(f"{workers} rank(s): tensors {tensors / 1e6:.0f} MB, process {resident / 1e6:.0f} MB")
-        for partitioner in ("libra", "metis"):
-            parts = list(partition_graph(graph, workers, partitioner))
-            replicas = sum(part.num_nodes for part in parts) / graph.num_nodes
-            imbalance = workers * max(part.edge_index.shape[1] for part in parts) / graph.edge_index.shape[1]
-            print(f"  {partitioner}: {replicas:.2f} replicas per node, largest / mean edges {imbalance:.3f}")
+        nodes = [sum(part.num_nodes for part in partition_graph(graph, workers, name)) for name in ("libra", "metis")]
+        replicas = (f"{count / graph.num_nodes:.2f}" for count in nodes)
+        yield workers, f"{tensors / 1e6:.0f} MB", f"{resident / 1e6:.0f} MB", *replicas
 
 
-def train_simulated(task, strategy, workers, lr_scale, seed):
-    options = {"engine": "simulated", "cluster": "ethernet-100g", "evaluate_every": EVALUATE_EVERY, "progress": False}
-    return gt.train(task.with_lr_scale(lr_scale), strategy=strategy, workers=workers, steps=STEPS, seed=seed, **options)
+def accuracy(quick):
+    task, lr_scales = get_task("packages-graph"), (1,) if quick else (1, 3, 10, 30)
+    options = {"cluster": "ethernet-100g", "steps": 2 if quick else 30, "evaluate_every": 1 if quick else 5}
+    variants = ("partitioner=libra", "partitioner=metis", "exchange=forward", "exchange=delayed", "exchange=none")
 
+    def trials():
+        yield (baseline := train_tuned_seeds(task, lr_scales, strategy="distgnn", workers=1, **options))
+        for text in () if quick else variants:  # they keep the rate that is best on one worker
+            yield train_tuned_seeds(task, [baseline[0].task.lr_scale], strategy=f"distgnn:{text}", workers=4, **options)
+        yield train_tuned_seeds(task, lr_scales, strategy="neighbor_sampling", workers=2 if quick else 4, **options)
 
-def tune_lr_scale(task, strategy, workers):
-    """Return the multiple of the learning rate with the best final accuracy on the first seed, and that run."""
-    runs = {scale: train_simulated(task, strategy, workers, scale, SEEDS[0]) for scale in (1, 3, 10, 30)}
-    print(strategy, {scale: round(run.metrics["accuracy"], 4) for scale, run in runs.items()})
-    return max(runs.items(), key=lambda item: item[1].metrics["accuracy"])
-
-
-def accuracy(task):
-    points = []
-    variants = ("partitioner=libra", "exchange=forward", "exchange=delayed", "exchange=none", "partitioner=metis")
-    for strategy, workers in [("distgnn", 1), *((f"distgnn:{text}", 4) for text in variants), ("neighbor_sampling", 4)]:
-        runs = []
-        if ":" not in strategy:  # the variants of distgnn keep the rate that is best on one worker
-            lr_scale, first_run = tune_lr_scale(task, strategy, workers)
-            runs.append(first_run)
-        runs += [train_simulated(task, strategy, workers, lr_scale, seed) for seed in SEEDS[len(runs) :]]
-        points += summarize_seeds(runs, TARGET)
-    save_accuracy_plot(points, PLOT_FILE)
-
-
-def main():
-    experiments = {"speed": speed, "memory": memory, "accuracy": accuracy}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("experiment", choices=experiments)
-    torch.set_num_threads(1)
-    experiments[parser.parse_args().experiment](get_task("packages-graph"))
-
-
-if __name__ == "__main__":
-    main()
+    yield from accuracy_table_and_figure(trials(), 0.73, "docs/images/time-packages-graph.svg")

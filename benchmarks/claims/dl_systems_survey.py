@@ -1,7 +1,5 @@
 """Does SHARP beat other ways to train three offloaded models on two GPUs? Simulated times, relative to SHARP.
 
-python -m benchmarks.claims.dl_systems_survey
-
 A small MLP trains on a slowed-down DGX A100 that spends, per parameter, the same shares of time on compute, copies and
 the CPU update as for a large model with the given tokens per step. Activations and NVLink traffic are nearly free.
 """
@@ -10,6 +8,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
 from geartrain.perf.cluster import Cluster, load_cluster
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import Host
@@ -39,21 +38,26 @@ def scaled_cluster(tokens: int) -> Cluster:
     return cluster.model_copy(update={"nodes": (cluster.nodes[0].model_copy(update={"device": device, "host": host}),)})
 
 
-def main() -> None:
+def simulate_schedules(tokens: int, steps: int) -> dict[tuple[str, int], float]:
+    """Return the seconds to train three models, by schedule and number of GPUs."""
     tasks = dict.fromkeys("abc", TASK)
-    for tokens in (2**14, 2**20):
-        setup = {"steps": STEPS, "batch": BATCH, "engine": "simulated", "cluster": scaled_cluster(tokens)}
-        sharp = gt.train_many(tasks, workers=2, layer_groups=4, **setup).total_time
-        seconds = {"SHARP on one GPU": gt.train_many(tasks, workers=1, layer_groups=4, **setup).total_time}
-        for checkpoint in ("none", "full"):
-            options = {**setup, "workers": 2, "strategy": f"{OFFLOAD},activation_checkpoint={checkpoint}"}
-            seconds[f"job queue ({checkpoint})"] = gt.train_many(tasks, **options).total_time
-            seconds[f"each on both GPUs ({checkpoint})"] = len(tasks) * STEPS * gt.train(TASK, **options).step_time
-        print(f"{tokens} tokens:", ", ".join(f"{label} {time / sharp:.2f}" for label, time in seconds.items()))
-        four = dict.fromkeys("abcd", TASK)  # both ranks then update the same number of models
-        one, two = (gt.train_many(four, workers=n, layer_groups=4, **setup).total_time for n in (1, 2))
-        print(f"  with four models: SHARP on one GPU {one / two:.2f}")
+    setup = {"steps": steps, "batch": BATCH, "engine": "simulated", "cluster": scaled_cluster(tokens)}
+    seconds = {
+        ("SHARP, 4 layer groups", gpus): gt.train_many(tasks, workers=gpus, layer_groups=4, **setup).total_time
+        for gpus in (2, 1)
+    }
+    for checkpoint, suffix in (("none", ""), ("full", ", with activation checkpointing")):
+        options = {**setup, "workers": 2, "strategy": f"{OFFLOAD},activation_checkpoint={checkpoint}"}
+        seconds[f"a job queue{suffix}", 2] = gt.train_many(tasks, **options).total_time
+        step_time = gt.train(TASK, **options).step_time
+        seconds[f"one model after another with FSDP{suffix}", 2] = len(tasks) * steps * step_time
+    return seconds
 
 
-if __name__ == "__main__":
-    main()
+def schedules(quick: bool) -> Outputs:
+    tokens = {"16k": 2**14} if quick else {"16k": 2**14, "1M": 2**20}
+    columns = [simulate_schedules(count, 2 if quick else STEPS) for count in tokens.values()]
+    yield Header("schedule, all offloaded", "GPUs", *(f"{label} tokens per step" for label in tokens))
+    sharp = next(iter(columns[0]))
+    for key in columns[0]:
+        yield *key, *(f"{column[key] / column[sharp]:.2f}" for column in columns)

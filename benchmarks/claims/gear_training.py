@@ -1,16 +1,9 @@
-"""Compares the time to accuracy of gear training with tuned baselines, for a heavy encoder below a light head.
-
-Prints the table of docs/reference/strategies/gear.md and writes its figures. Takes a few CPU minutes:
-
-    python benchmarks/claims/gear_training.py --bandwidth "1 Gbit/s" --figures docs/images
-"""
+"""Time to accuracy of gear training against tuned baselines, for a heavy encoder below a light head."""
 
 from __future__ import annotations
 
-import argparse
 from collections import OrderedDict
 from collections.abc import Sequence
-from pathlib import Path
 from statistics import fmean
 
 import altair as alt
@@ -18,9 +11,10 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.analysis.compare.plot import write_plot
-from geartrain.analysis.compare.seed_aggregation import Trial, group_trials
+from benchmarks.common.results import File, Header, Outputs
+from geartrain.analysis.compare.seed_aggregation import Trial
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
+from geartrain.analysis.report.rendering import render_svg
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
@@ -90,26 +84,21 @@ class EncoderAndHead(Digits):
         return ("conv1", "conv2", "conv3", "hidden", "output")
 
 
-def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[float] = LR_SCALES) -> Trial:
-    """Train with every seed and learning rate, print a line per rate, and return the runs of the best one."""
+def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[float], steps: int) -> Trial:
+    """Train with every seed and learning rate, and return the runs of the best rate."""
     comparison = gt.compare(
         task=EncoderAndHead(),
         strategies=[strategy],
         cluster=cluster,
         workers=1 if strategy == "single" else WORKERS,
         batch=BATCH,
-        steps=MAX_STEPS,
+        steps=steps,
         seeds=SEEDS,
         lr_scales=lr_scales,
         target_metric=TARGET_ACCURACY,
         evaluate_every=4,
         jobs=1,
     )
-    for trial in group_trials(comparison.results):
-        times = [trial.statistics(quantity) for quantity in ("step_time", "time_to_target")]
-        step, target = (time.format(lambda seconds: f"{seconds * 1e3:.1f} ms") if time else "-" for time in times)
-        steps = [run.error or len(run.loss_curve) for run in trial.runs]
-        print(f"{strategy}, lr x{trial.cell.lr_scale}: step {step}, target {target}, steps {steps}", flush=True)
     return comparison.trials[0]
 
 
@@ -160,26 +149,34 @@ def draw_timeline(strategy: gt.Strategy, cluster: Cluster) -> alt.LayerChart:
     return alt.LayerChart(layer=[bars], title=f"Two steps of {strategy}", width=640, height=130)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bandwidth", default="1 Gbit/s", help="bandwidth of each node's link")
-    parser.add_argument("--figures", type=Path, help="folder for the timeline and the learning curves")
-    arguments = parser.parse_args()
-    cluster = parse_cluster(CLUSTER.format(bandwidth=arguments.bandwidth))
+def compare_strategies(cluster: Cluster, quick: bool) -> list[Trial]:
+    """Return the tuned runs of gear, asynchronous SGD and the exact strategies with the shortest predicted steps."""
     setup = (task_workload(EncoderAndHead()), Placement(cluster, WORKERS), BATCH)
-    gear = gt.Gear().resolve_options(*setup)
     ddp, *pipelines = (min(texts, key=lambda text: parse(text).cost(*setup).step_time) for texts in EXACT_BASELINES)
-    print(f"The default is {gear}", flush=True)
-    trials = [tune_learning_rate(strategy, cluster) for strategy in (ddp, "gear", "async_sgd")]
+    if quick:
+        return [tune_learning_rate("gear", cluster, [1], 4)]
+    trials = [tune_learning_rate(strategy, cluster, LR_SCALES, MAX_STEPS) for strategy in (ddp, "gear", "async_sgd")]
     # Exact strategies compute the same updates, so they share the best learning rate.
-    trials += [
-        tune_learning_rate(strategy, cluster, [trials[0].cell.lr_scale or 1]) for strategy in (*pipelines, "single")
-    ]
-    if arguments.figures:
-        suffix = arguments.bandwidth.lower().replace(" ", "").removesuffix("/s")
-        write_plot(draw_accuracy(trials, arguments.bandwidth), arguments.figures / f"gear-accuracy-{suffix}.svg")
-        write_plot(draw_timeline(gear, cluster), arguments.figures / f"gear-timeline-{suffix}.svg")
+    exact_lr = [trials[0].cell.lr_scale or 1]
+    return trials + [tune_learning_rate(strategy, cluster, exact_lr, MAX_STEPS) for strategy in (*pipelines, "single")]
 
 
-if __name__ == "__main__":
-    main()
+def format_trial(trial: Trial) -> tuple[str, str]:
+    """Return the seconds to the target and the milliseconds per step."""
+    step, target = trial.statistics("step_time"), trial.statistics("time_to_target")
+    return (
+        f"{target.mean:.2f} ± {target.std:.2f}" if target else "not reached",
+        f"{1e3 * step.mean:.1f}" if step else "-",
+    )
+
+
+def time_to_accuracy(quick: bool) -> Outputs:
+    slow, fast = (parse_cluster(CLUSTER.format(bandwidth=bandwidth)) for bandwidth in ("100 Mbit/s", "1 Gbit/s"))
+    slow_trials, fast_trials = compare_strategies(slow, quick), compare_strategies(fast, quick)
+    yield Header("strategy", "100 Mbit/s", "ms per step", "1 Gbit/s", "ms per step")
+    for on_slow, on_fast in zip(slow_trials, fast_trials, strict=True):
+        name = on_slow.cell.strategy.name.replace("synchronous", "ddp")
+        yield f"`{name}`", *format_trial(on_slow), *format_trial(on_fast)
+    gear = gt.Gear().resolve_options(task_workload(EncoderAndHead()), Placement(fast, WORKERS), BATCH)
+    yield File("docs/images/gear-accuracy-100mbit.svg", render_svg(draw_accuracy(slow_trials, "100 Mbit/s")))
+    yield File("docs/images/gear-timeline-1gbit.svg", render_svg(draw_timeline(gear, fast)))

@@ -1,23 +1,26 @@
-"""Inter-operator parallelism on Inception blocks: estimated on a GPU, and measured on this machine.
+"""Inter-operator parallelism on an Inception block: estimated on an A100, and measured on this machine."""
 
-python -m benchmarks.claims.inter_op {estimate,measure}
-"""
-
-import argparse
 from dataclasses import dataclass
-from statistics import median
 
+import numpy as np
 import torch
 from torch import nn
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.timing import median_time
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.zoo.googlenet import Inception
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.strategy_api import Context, Worker
 
-CONFIGURATIONS = [("single", 1), ("single", 2), ("inter_op:streams=1", 1), ("inter_op", 1)]
+CONFIGURATIONS = {
+    "eager, one thread": ("single", 1),
+    "`inter_op:streams=1`": ("inter_op:streams=1", 1),
+    "eager, two threads within each operator": ("single", 2),
+    "`inter_op:streams=2`": ("inter_op:streams=2", 1),
+}
 """Each strategy with its number of threads within an operator."""
 
 
@@ -25,58 +28,44 @@ def inception_3a() -> nn.Module:
     return Inception(192, (64, 96, 128, 16, 32, 32))
 
 
-def print_estimates() -> None:
-    """Print the estimated speedup of four streams on an A100, and its bound."""
-    for batch in (1, 4, 32):
+def estimate(quick: bool) -> Outputs:
+    yield Header("batch", "speedup with four streams", "bound: work / span")
+    for batch in (1,) if quick else (1, 4, 32):
         images = torch.empty(batch, 192, 28, 28, device="meta", requires_grad=True)
         analysis = gt.analyze_operators(inception_3a(), images, streams=4)
-        print(f"| {batch} | {analysis.work / analysis.span:.2f} | {analysis.work / analysis.seconds:.2f} |")
+        yield batch, f"{analysis.work / analysis.seconds:.2f}", f"{analysis.work / analysis.span:.2f}"
 
 
 @dataclass(frozen=True)
 class StepTimer:
-    """A rank's entry point that returns the median step time of each configuration, by batch size."""
+    """A rank's entry point that returns the median step time by configuration and batch size."""
 
     task: gt.Task
+    batches: tuple[int, ...]
 
-    def __call__(self, ctx: Context) -> dict[str, list[float]]:
-        return {str(batch): [self._time_steps(ctx, *config, batch) for config in CONFIGURATIONS] for batch in (1, 8)}
+    def __call__(self, ctx: Context) -> list[list[float]]:
+        return [[self._time_steps(ctx, *config, batch) for batch in self.batches] for config in CONFIGURATIONS.values()]
 
     def _time_steps(self, ctx: Context, strategy: str, threads: int, batch: int) -> float:
         torch.set_num_threads(threads)
         worker, batches = parse(strategy).bind(ctx, self.task), self.task.batches(0, 1, batch, ctx.seed)
         assert isinstance(worker, Worker)
-        seconds = []
-        for _ in range(2 + max(5, 20 // batch)):
-            start = ctx.clock.now()
-            worker.step(batches)
-            seconds.append(ctx.clock.now() - start)
-        return median(seconds[2:])
+        worker.step(batches)  # records the graph
+        return median_time(lambda: worker.step(batches), max(5, 20 // batch)).wall
 
 
-def print_measurements() -> None:
-    """Print milliseconds per training step for three seeds."""
+def speed(quick: bool) -> Outputs:
     task = gt.Task(
         model=inception_3a,
         train_data=lambda: list(torch.randn(16, 192, 28, 28)),
         loss=lambda model, images: model(images).square().mean(),
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
     )
-    print("seed, batch:", CONFIGURATIONS)
-    for seed in range(3):
-        record = RealEngine().run(StepTimer(task), load_cluster("local"), workers=1, seed=seed)
-        if record.interrupted:
-            return
-        for batch, seconds in record.results[0].items():
-            print(seed, batch, *(f"{1e3 * value:.1f}" for value in seconds), flush=True)
-
-
-def main() -> None:
-    experiments = {"estimate": print_estimates, "measure": print_measurements}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("experiment", choices=experiments)
-    experiments[parser.parse_args().experiment]()
-
-
-if __name__ == "__main__":
-    main()
+    timer = StepTimer(task, (1,) if quick else (1, 8))
+    records = [
+        RealEngine().run(timer, load_cluster("local"), workers=1, seed=seed) for seed in range(1 if quick else 3)
+    ]
+    milliseconds = 1e3 * np.array([record.results[0] for record in records]).transpose(1, 2, 0)
+    yield Header("configuration", *(f"batch {batch}, ms" for batch in timer.batches))
+    for label, by_batch in zip(CONFIGURATIONS, milliseconds, strict=True):
+        yield label, *(f"{min(seeds):.3g} to {max(seeds):.3g}" for seeds in by_batch)

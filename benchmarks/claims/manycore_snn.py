@@ -1,15 +1,13 @@
-"""Spiking networks: step time on a manycore chip and on real cores, memory per rank, and accuracy against time.
+"""Spiking networks: step time on a manycore chip and on real cores, memory per rank, and accuracy against time."""
 
-python -m benchmarks.claims.manycore_snn chip|speed|memory|accuracy
-"""
-
-import argparse
 from dataclasses import dataclass
 
 import psutil
 
 import geartrain as gt
-from benchmarks.claims.accuracy_curves import save_accuracy_plot, summarize_seeds, train_tuned_seeds
+from benchmarks.common.accuracy_curves import accuracy_table_and_figure, train_tuned_seeds
+from benchmarks.common.results import Header
+from benchmarks.common.timing import format_ms
 from geartrain.analysis.studies.spiking_step_time import SpikingStepShape
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
@@ -20,21 +18,25 @@ from geartrain.training.task.pickling import Cloudpickled
 WIDE_TASK = "spiking:hidden_size=2048,lr=0.0003"
 
 
-def chip():
+def chip(quick):
     shape, cluster = SpikingStepShape(), load_cluster("ipu-gc200")
     dense = shape.dense_step_seconds(load_device("a100"))
-    print(f"dense A100: {1e3 * dense:.2f} ms")
-    for activity in (0.5, 0.1, 0.05, 0.01, 0.005):
+    speedup_title = f"speed-up over a dense A100 ({format_ms(dense)})"
+    yield Header("activity", "step on the chip", speedup_title, "simulated step on 4 tiles")
+    for activity in (0.1,) if quick else (0.5, 0.1, 0.05, 0.01, 0.005):
         seconds = shape.sparse_step_seconds(cluster, activity)
         options = {"engine": "simulated", "cluster": cluster, "workers": 4, "steps": 2, "evaluate": False}
         run = gt.train("spiking:grad_threshold=-100", strategy=gt.ManycoreSNN(max_activity=activity), **options)
-        print(f"| {activity:.1%} | {1e3 * seconds:.2f} ms | {dense / seconds:.1f} | {1e3 * run.step_time:.2f} ms |")
+        yield f"{activity:.1%}", format_ms(seconds), f"{dense / seconds:.1f}", format_ms(run.step_time)
 
 
-def speed():
-    for strategy, workers in [("single", 1), ("manycore_snn", 1), ("manycore_snn", 2), ("ddp", 2)]:
-        run = gt.train(WIDE_TASK, strategy=strategy, workers=workers, batch=32, steps=10, evaluate=False)
-        print(f"{strategy} on {workers}: {1e3 * run.step_time:.0f} ms", *run.notes, flush=True)
+def speed(quick):
+    task, steps = ("spiking", 3) if quick else (WIDE_TASK, 10)
+    runs = [("single", 1), ("manycore_snn", 1), ("ddp", 2), ("manycore_snn", 2)]
+    yield Header("strategy", "workers", "step")
+    for strategy, workers in runs[-1:] if quick else runs:
+        run = gt.train(task, strategy=strategy, workers=workers, batch=32, steps=steps, evaluate=False)
+        yield f"`{strategy}`", workers, format_ms(run.step_time)
 
 
 @dataclass
@@ -53,29 +55,22 @@ class RankMemory(Cloudpickled):
         return round(nbytes / 1e6), round(psutil.Process().memory_info().rss / 1e6)
 
 
-def memory():
-    for workers in (1, 2, 4, 8):
-        record = RealEngine().run(RankMemory(get_task(WIDE_TASK)), load_cluster("local"), workers=workers)
-        print(workers, "rank(s):", max(record.results), flush=True)
+def memory(quick):
+    probe = RankMemory(get_task("spiking" if quick else WIDE_TASK))
+    yield Header("ranks", "weights, gradients and Adam state per rank", "process")
+    for workers in (1,) if quick else (1, 2, 4, 8):
+        record = RealEngine().run(probe, load_cluster("local"), workers=workers)
+        yield workers, *(f"{megabytes} MB" for megabytes in max(record.results))
 
 
-def accuracy():
-    task, points = get_task("spiking"), []
-    options = {"cluster": "dgx-a100", "batch": 32, "steps": 150, "evaluate_every": 25}
-    lr_scales = (0.1, 0.3, 1, 3)
-    for strategy, workers in [("single", 1), *((gt.ManycoreSNN(max_activity=cap), 2) for cap in (1.0, 0.1, 0.05))]:
-        runs = train_tuned_seeds(task, lr_scales, strategy=strategy, workers=workers, **options)
-        lr_scales = (runs[0].task.lr_scale,)  # the sparse runs keep the best rate of the dense baseline
-        points += summarize_seeds(runs, target=0.9)
-    save_accuracy_plot(points, "docs/images/time-spiking.svg")
+def accuracy(quick):
+    task, lr_scales = get_task("spiking"), (1,) if quick else (0.1, 0.3, 1, 3)
+    options = {"cluster": "dgx-a100", "batch": 32, "steps": 2 if quick else 150, "evaluate_every": 2 if quick else 25}
 
+    def trials():
+        yield (baseline := train_tuned_seeds(task, lr_scales, strategy="single", workers=1, **options))
+        for limit in (0.1,) if quick else (1.0, 0.1, 0.05):  # these keep the best rate of the dense baseline
+            strategy = gt.ManycoreSNN(max_activity=limit)
+            yield train_tuned_seeds(task, [baseline[0].task.lr_scale], strategy=strategy, workers=2, **options)
 
-def main():
-    experiments = {"chip": chip, "speed": speed, "memory": memory, "accuracy": accuracy}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("experiment", choices=experiments)
-    experiments[parser.parse_args().experiment]()
-
-
-if __name__ == "__main__":
-    main()
+    yield from accuracy_table_and_figure(trials(), 0.9, "docs/images/time-spiking.svg")

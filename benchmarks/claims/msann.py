@@ -5,9 +5,10 @@ import itertools
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
-from tuned_metric import print_tuned_metric
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.tuning import format_mean, tuned_metric
 
 LAYER_SIZES = (256, 64, 32, 64, 256)
 BUDGET_IN_FINE_STEPS = 80
@@ -29,13 +30,13 @@ def count_variables(level: int) -> int:
     return sum(((inputs >> level) + 1) * (outputs >> level) for inputs, outputs in itertools.pairwise(LAYER_SIZES))
 
 
-def steps_within_budget(strategy: gt.MsANN) -> int:
-    """Return how many steps update no more variables than `BUDGET_IN_FINE_STEPS` ordinary steps do."""
+def steps_within_budget(strategy: gt.MsANN, budget: int) -> int:
+    """Return how many steps update no more variables than `budget` ordinary steps do."""
     totals = itertools.accumulate(count_variables(strategy.level_of_step(step)) for step in itertools.count())
-    return next(step for step, total in enumerate(totals) if total > BUDGET_IN_FINE_STEPS * count_variables(0))
+    return next(step for step, total in enumerate(totals) if total > budget * count_variables(0))
 
 
-def main() -> None:
+def reconstruction_error(quick: bool) -> Outputs:
     task = gt.Task(
         model=build_autoencoder,
         train_data=single_object_signals(4096, 0),
@@ -44,11 +45,11 @@ def main() -> None:
         optimizer=lambda model: torch.optim.RMSprop(model.parameters(), lr=0.016, alpha=0.9),
     )
     multigrid = gt.MsANN(depth=3, coarse_visits=3)
-    runs = [("single", factor * BUDGET_IN_FINE_STEPS) for factor in (1, 3, 10)]
-    runs += [(f"{multigrid},prolongation={kind}", steps_within_budget(multigrid)) for kind in ("path", "shuffled")]
-    for strategy, steps in runs:
-        print_tuned_metric(f"`{strategy}`", task, strategy, workers=1, batch=32, steps=steps)
-
-
-if __name__ == "__main__":
-    main()
+    budget = 1 if quick else BUDGET_IN_FINE_STEPS
+    runs = [("single", factor * budget, factor * budget) for factor in (1, 3, 10)]
+    multigrid_steps = steps_within_budget(multigrid, budget)
+    runs += [(f"{multigrid}{option}", multigrid_steps, budget) for option in ("", ",prolongation=shuffled")]
+    yield Header("strategy", "steps", "weight updates", "test MSE")
+    for strategy, steps, updates in runs:
+        _, errors = tuned_metric(task, strategy, workers=1, batch=32, steps=steps)
+        yield f"`{strategy}`", steps, updates, format_mean(errors, 4)

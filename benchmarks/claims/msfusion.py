@@ -1,13 +1,15 @@
 """Do four narrow participants with private data beat the best of them alone?"""
 
 from collections.abc import Sequence
+from statistics import fmean
 
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
-from tuned_metric import print_tuned_metric
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.tuning import format_mean, tuned_metric
 from geartrain.models.tasks.classification import classification_loss, classification_metrics
 from geartrain.models.tasks.digits import Digits
 from geartrain.training.strategy_api import Batches
@@ -43,24 +45,24 @@ class PrivateDigits(gt.Task):
         return ShardedBatches(source, rank=0, num_workers=1, batch=batch // num_workers, seed=seed)
 
 
-def main() -> None:
+def accuracy(quick: bool) -> Outputs:
     images, labels = Digits().example_batch(NUM_TRAINING_IMAGES).data
     unequal = f"msfusion:width={'+'.join(map(str, WIDTHS))}"
+    no_contrast = {"unequal widths, `contrastive_weight=0.0`": f"{unequal},contrastive_weight=0.0"}
     splits = [
-        ("random", torch.arange(len(labels)), [unequal, "msfusion"]),
-        ("by label", labels.argsort(stable=True), [unequal, f"{unequal},contrastive_weight=0.0"]),
+        ("random", torch.arange(len(labels)), {"unequal widths": unequal, "four of width 0.5": "msfusion"}),
+        ("by label", labels.argsort(stable=True), {"unequal widths": unequal, **no_contrast}),
     ]
-    for split, order, strategies in splits:
+
+    def train(task: gt.Task, strategy: str, workers: int) -> list[float]:
+        return tuned_metric(task, strategy, workers=workers, batch=workers * LOCAL_BATCH, steps=1 if quick else STEPS)[
+            1
+        ]
+
+    yield Header("data split", "training", "test accuracy")
+    for split, order, strategies in splits[:1] if quick else splits:
         datasets = [TensorDataset(images[rows], labels[rows]) for rows in order.chunk(len(WIDTHS))]
-        for dataset, width in zip(datasets, WIDTHS, strict=True):
-            alone = PrivateDigits([dataset], width)
-            print_tuned_metric(
-                f"{split} | width {width} alone", alone, "single", workers=1, batch=LOCAL_BATCH, steps=STEPS
-            )
-        for strategy in strategies:
-            task = PrivateDigits(datasets)
-            print_tuned_metric(f"{split} | `{strategy}`", task, strategy, workers=4, batch=4 * LOCAL_BATCH, steps=STEPS)
-
-
-if __name__ == "__main__":
-    main()
+        alone = [train(PrivateDigits([data], width), "single", 1) for data, width in zip(datasets, WIDTHS, strict=True)]
+        yield split, "best participant alone", format_mean(max(alone, key=fmean))
+        for label, strategy in strategies.items():
+            yield split, label, format_mean(train(PrivateDigits(datasets), strategy, len(WIDTHS)))

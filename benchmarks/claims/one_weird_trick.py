@@ -1,10 +1,10 @@
-"""Step times and large-batch accuracy of `one_weird_trick`. See docs/reference/strategies/one_weird_trick.md."""
+"""Step times and large-batch accuracy of `one_weird_trick`."""
 
 import itertools
 
-from tuned_metric import print_tuned_metric
-
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.tuning import format_mean, tuned_metric
 from geartrain.models import get_workload
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
@@ -24,32 +24,38 @@ def predict_milliseconds(strategy: str, model: str, cluster: str, workers: int) 
     return 1e3 * (cost.compute + cost.exposed_communication)
 
 
-def print_step_times() -> None:
+def step_times(quick: bool) -> Outputs:
     """Simulate the three exchange schemes, and the `ddp` variant with the best predicted time."""
-    schemes = [f"one_weird_trick:exchange={exchange}" for exchange in ("gather", "broadcast", "interleave")]
-    for cluster, model in itertools.product(("pcie3", "ethernet-10g"), ("alexnet", "vgg16", "resnet50")):
-        _, best_ddp = min((predict_milliseconds(strategy, model, cluster, 8), strategy) for strategy in DDP_VARIANTS)
+    exchanges = ("gather", "broadcast", "interleave")
+    schemes = [f"one_weird_trick:exchange={exchange}" for exchange in exchanges]
+    setups = list(itertools.product(("pcie3", "ethernet-10g"), ("alexnet", "vgg16", "resnet50")))
+    workers = 2 if quick else 8
+    yield Header("cluster", "model", "one worker", "best `ddp`", *(f"`{exchange}`" for exchange in exchanges))
+    for cluster, model in setups[:1] if quick else setups:
+        _, best_ddp = min(
+            (predict_milliseconds(strategy, model, cluster, workers), strategy) for strategy in DDP_VARIANTS
+        )
         comparison = gt.compare(
             workload=model,
             strategies=[best_ddp, *schemes],
             cluster=cluster,
-            workers=8,
-            batch=8 * LOCAL_BATCH,
+            workers=workers,
+            batch=workers * LOCAL_BATCH,
             steps=2,
             jobs=1,
         )
         single = gt.compare(workload=model, strategies="single", cluster=cluster, workers=1, batch=LOCAL_BATCH, jobs=1)
         times = [1e3 * result.mean.step_time for result in (*single.results, *comparison.results) if result.mean]
-        print(f"| {cluster} | {model} | {' | '.join(f'{time:.0f}' for time in times)} |", flush=True)
+        yield f"`{cluster}`", f"`{model}`", *(f"{time:.0f}" for time in times)
 
 
-def main() -> None:
-    print_step_times()
-    task = Digits().with_lr_scale(2)
-    print_tuned_metric("64 | 64", task, "single", workers=1, batch=64, steps=160)
-    print_tuned_metric("256 | 256", task, "single", workers=1, batch=256, steps=40)  # equals the exact strategy
-    print_tuned_metric("256 | 64", task, "one_weird_trick:update_every_round=true", workers=4, batch=256, steps=40)
-
-
-if __name__ == "__main__":
-    main()
+def accuracy(quick: bool) -> Outputs:
+    task, images = Digits().with_lr_scale(2), 256 if quick else 10_240
+    yield Header("batch of the convolutions", "batch of the head", "steps", "accuracy")
+    for strategy, workers, batch in (
+        ("single", 1, 64),
+        ("single", 1, 256),  # equals the exact strategy
+        ("one_weird_trick:update_every_round=true", 4, 256),
+    ):
+        _, values = tuned_metric(task, strategy, workers=workers, batch=batch, steps=images // batch)
+        yield batch, batch // workers, images // batch, format_mean(values)

@@ -1,11 +1,6 @@
-"""SymSGD and HybridSGD: speed against scikit-learn, memory per rank, the best grid, and accuracy against time.
+"""SymSGD and HybridSGD: speed against scikit-learn, memory per rank, the best grid, and accuracy against time."""
 
-python -m benchmarks.claims.sparse_linear speed|memory|grids|accuracy
-"""
-
-import argparse
 import math
-import time
 import tracemalloc
 from dataclasses import dataclass
 from statistics import median
@@ -16,7 +11,9 @@ from scipy import sparse
 from sklearn.linear_model import SGDClassifier
 
 import geartrain as gt
-from benchmarks.claims.accuracy_curves import save_accuracy_plot, summarize_seeds, train_tuned_seeds
+from benchmarks.common.accuracy_curves import accuracy_table_and_figure, train_tuned_seeds
+from benchmarks.common.results import Header
+from benchmarks.common.timing import format_ms, time_call
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
 from geartrain.models.tasks.sparse_linear.builtin import load_package_word_counts
@@ -41,6 +38,10 @@ def make_wide_data(samples=32768, features=10**6, nonzeros=100):
     return matrix, scores > np.median(scores)
 
 
+def make_tiny_data():
+    return make_wide_data(samples=8192, features=1000, nonzeros=5)
+
+
 def load_binary_packages():
     words, sections = load_package_word_counts()
     return words, sections % 2
@@ -53,51 +54,52 @@ def time_scikit_learn_epoch(task):
 
     def fit(epochs):
         options = {"learning_rate": "constant", "eta0": task.problem.default_lr, "shuffle": False, "tol": None}
-        start = time.perf_counter()
-        SGDClassifier("log_loss", penalty=None, max_iter=epochs, **options).fit(features, data.labels)
-        return time.perf_counter() - start
+        classifier = SGDClassifier("log_loss", penalty=None, max_iter=epochs, **options)
+        return time_call(lambda: classifier.fit(features, data.labels)).wall
 
     return median(fit(1 + EPOCHS) - fit(1) for _ in range(3)) / EPOCHS
 
 
 @dataclass
 class TimedTrainers(Cloudpickled):
-    """Runs the training loop for each `(strategy, task, batch)`. Prints the time per epoch, with all overheads."""
+    """Runs the training loop for each `(strategy, task, batch)`. Returns the seconds per epoch, with all overheads."""
 
     runs: list
 
     def __call__(self, ctx):
-        for run in self.runs:
-            self.time_epoch(ctx, *run)
+        return [self.time_epoch(ctx, *run) for run in self.runs]
 
     def time_epoch(self, ctx, strategy, task, batch):
         steps, ends = math.ceil(task.problem.num_samples / batch), []
         options = {"steps": EPOCHS * steps + 1, "batch": batch, "on_step": lambda *_: ends.append(ctx.clock.now())}
         Trainer(strategy=strategy, task=task, **options)(ctx)
-        if ctx.rank == 0:
-            seconds = np.median(np.diff(ends[::steps]))
-            print(f"{task.name}: {strategy} on {ctx.num_workers}, batch {batch}: {1e3 * seconds:.1f} ms", flush=True)
+        return float(np.median(np.diff(ends[::steps])))
 
 
-def speed():
-    loaders = {"58 classes": load_package_word_counts, "2 classes": load_binary_packages, "wide": make_wide_data}
-    tasks = [gt.SparseLinearTask(load, name=name) for name, load in loaders.items()]
-    for task in tasks:
-        batch = task.problem.num_samples
-        simulated = gt.train(task, steps=1, batch=batch, engine="simulated", cluster="ethernet-10g").step_time
-        print(f"{task.name}: sklearn {1e3 * time_scikit_learn_epoch(task):.1f} ms, simulated {1e3 * simulated:.1f} ms")
-    for workers in (1, 2):
-        print_real_epoch_times(tasks, workers)
+def time_real_epochs(task, workers):
+    """Return the seconds per epoch of HybridSGD and of SymSGD, with default options."""
+    cluster, batch = load_cluster("local"), workers * task.batch_per_worker
+    strategies = [
+        kind().resolve_task_options(task, Placement(cluster, workers), batch) for kind in (gt.HybridSGD, gt.SymSGD)
+    ]
+    trainers = TimedTrainers([(strategy, task, batch) for strategy in strategies])
+    return RealEngine().run(trainers, cluster, workers=workers).results[0]
 
 
-def print_real_epoch_times(tasks, workers):
-    cluster = load_cluster("local")
-    runs = []
-    for task in tasks:
-        default = workers * task.batch_per_worker
-        for strategy, batch in [(gt.HybridSGD(), default), (gt.HybridSGD(), workers * 1024), (gt.SymSGD(), default)]:
-            runs.append((strategy.resolve_task_options(task, Placement(cluster, workers), batch), task, batch))
-    RealEngine().run(TimedTrainers(runs), cluster, workers=workers)
+def speed(quick):
+    loaders = {
+        "packages, 58 classes": load_package_word_counts,
+        "packages, 2 classes": load_binary_packages,
+        "32,768 samples with up to 100 of a million features": make_wide_data,
+    }
+    two = "two workers (speed-up)"
+    yield Header("data", "scikit-learn", "`hybridsgd`, one worker", two, "`symsgd`, one worker", two)
+    for label, load in ({"tiny": make_tiny_data} if quick else loaders).items():
+        task = gt.SparseLinearTask(load)
+        cells = [format_ms(time_scikit_learn_epoch(task))]
+        for on_one, on_two in zip(time_real_epochs(task, 1), time_real_epochs(task, 2), strict=True):
+            cells += [format_ms(on_one), f"{format_ms(on_two)} ({on_one / on_two:.2g})"]
+        yield label, *cells
 
 
 @dataclass
@@ -123,41 +125,35 @@ class RankMemory(Cloudpickled):
         return round(peak / 1e6), round(psutil.Process().memory_info().rss / 1e6)
 
 
-def memory():
-    main = RankMemory(gt.SparseLinearTask(make_wide_data))
-    for workers in (1, 2, 4, 8):
-        results = RealEngine().run(main, load_cluster("local"), workers=workers).results
-        print(workers, "rank(s), SymSGD, FedAvg and s-step:", np.max(results, axis=0).tolist(), flush=True)
+def memory(quick):
+    probe = RankMemory(gt.SparseLinearTask(make_tiny_data if quick else make_wide_data))
+    yield Header("ranks", "`symsgd`", "`hybridsgd`, one replica per rank", "`hybridsgd:replicas=1`", "process")
+    for workers in (1,) if quick else (1, 2, 4, 8):
+        results = RealEngine().run(probe, load_cluster("local"), workers=workers).results
+        peaks, processes = np.max(results, axis=0).T
+        yield workers, *(f"{megabytes} MB" for megabytes in (*peaks, max(processes)))
 
 
-def grids():
-    task = gt.SparseLinearTask(make_wide_data)
-    for workers in (8, 32, 256):
+def grids(quick):
+    task = gt.SparseLinearTask(make_tiny_data if quick else make_wide_data)
+    yield Header("workers", "s-step SGD", "FedAvg", "best grid", "replicas x feature shards")
+    for workers in (8,) if quick else (8, 32, 256):
         setting = (Placement(load_cluster("ethernet-10g"), workers), 2048)
-        for replicas in (1, workers, None):
-            strategy = gt.HybridSGD(replicas=replicas).resolve_task_options(task, *setting)
-            print(workers, strategy, f"{1e3 * strategy.estimate_step_seconds(task.problem, *setting):.1f} ms")
+        strategies = [gt.HybridSGD(replicas=count).resolve_task_options(task, *setting) for count in (1, workers, None)]
+        times = (f"{1e3 * strategy.estimate_step_seconds(task.problem, *setting):.1f} ms" for strategy in strategies)
+        yield workers, *times, f"{strategies[-1].replicas} x {workers // strategies[-1].replicas}"
 
 
-def accuracy():
-    task = get_task("sparse-linear")
-    options = {"cluster": "ethernet-100g", "batch": 4096, "steps": 22, "evaluate_every": 2}
-    baseline = train_tuned_seeds(task, LR_SCALES, strategy="symsgd", workers=1, **options)
-    points = summarize_seeds(baseline, target=0.69)
-    for strategy in ("symsgd", *(f"hybridsgd:replicas={count}" for count in (1, 2, 4))):
-        follows_baseline = strategy in ("symsgd", "hybridsgd:replicas=1")
-        lr_scales = (baseline[0].task.lr_scale,) if follows_baseline else LR_SCALES
-        runs = train_tuned_seeds(task, lr_scales, strategy=strategy, workers=4, **options)
-        points += summarize_seeds(runs, target=0.69)
-    save_accuracy_plot(points, "docs/images/time-sparse-linear.svg")
+def accuracy(quick):
+    task, lr_scales = get_task("sparse-linear"), (1,) if quick else LR_SCALES
+    options = {"cluster": "ethernet-100g", "batch": 4096, "steps": 2 if quick else 22, "evaluate_every": 2}
+    strategies = ["symsgd", *(f"hybridsgd:replicas={count}" for count in (1, 2, 4))]
 
+    def trials():
+        yield (baseline := train_tuned_seeds(task, lr_scales, strategy="symsgd", workers=1, **options))
+        for strategy in strategies[-1:] if quick else strategies:
+            follows_baseline = strategy in ("symsgd", "hybridsgd:replicas=1")
+            scales = [baseline[0].task.lr_scale] if follows_baseline else lr_scales
+            yield train_tuned_seeds(task, scales, strategy=strategy, workers=4, **options)
 
-def main():
-    experiments = {"speed": speed, "memory": memory, "grids": grids, "accuracy": accuracy}
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("experiment", choices=experiments)
-    experiments[parser.parse_args().experiment]()
-
-
-if __name__ == "__main__":
-    main()
+    yield from accuracy_table_and_figure(trials(), 0.69, "docs/images/time-sparse-linear.svg")

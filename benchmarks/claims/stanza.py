@@ -1,19 +1,19 @@
-"""Predicts and simulates Stanza and five other strategies for three CNNs on eight V100 GPUs at 10 Gbit/s.
+"""Simulated step times of Stanza and five other strategies, for three CNNs on eight V100 GPUs at 10 Gbit/s.
 
-Prints the table of docs/reference/strategies/stanza.md.
 The runs are timing-only and deterministic, so they need no seeds.
 """
 
 from __future__ import annotations
 
 import geartrain as gt
+from benchmarks.common.results import Header, Outputs
 from geartrain.models import get_workload
 from geartrain.perf.cluster import Placement
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
 
 GLOBAL_BATCH_SIZES = {"alexnet": 7 * 128, "vgg16": 7 * 64, "resnet50": 7 * 64}
-STRATEGIES = ("ddp", "parameter_server", "gear", "spp", "stanza", "one_weird_trick")
+UNTUNED = ("parameter_server", "one_weird_trick", "spp", "gear", "stanza")
 TUNING_CANDIDATES = (
     [
         f"parameter_server:servers=8,placement=colocated{extra}"
@@ -35,12 +35,22 @@ def choose_tuned_strategies(workload: str, batch: int) -> list[str]:
     return [min(candidates, key=predict_step_time) for candidates in TUNING_CANDIDATES]
 
 
-def main() -> None:
-    for workload, batch in GLOBAL_BATCH_SIZES.items():
-        print(gt.predict(workload=workload, strategies=STRATEGIES, cluster=CLUSTER, workers=WORKERS, batch=batch))
-        for strategies in (STRATEGIES, choose_tuned_strategies(workload, batch)):
-            print(gt.compare(workload=workload, strategies=strategies, cluster=CLUSTER, workers=WORKERS, batch=batch))
+def simulate_step_times(workload: str, batch: int) -> dict[str, float]:
+    """Return the seconds per step by row label."""
+    strategies = {f"`{name}`": name for name in UNTUNED}
+    strategies |= {f"`{text.partition(':')[0]}`, tuned": text for text in choose_tuned_strategies(workload, batch)}
+    setup = {"workload": workload, "cluster": CLUSTER, "workers": WORKERS, "batch": batch, "jobs": 1}
+    return {label: gt.compare(strategies=text, **setup).results[0].mean.step_time for label, text in strategies.items()}
 
 
-if __name__ == "__main__":
-    main()
+def step_times(quick: bool) -> Outputs:
+    models = list(GLOBAL_BATCH_SIZES.items())[: 1 if quick else None]
+    columns = [simulate_step_times(workload, batch) for workload, batch in models]
+    yield Header("strategy", *(f"`{workload}`, batch {batch}" for workload, batch in models))
+    for label in sorted(columns[0]):
+        yield label, *(f"{1e3 * column[label]:,.0f}" for column in columns)
+    for label, baseline in (("one server", "`parameter_server`"), ("the tuned server", "`parameter_server`, tuned")):
+        yield (
+            f"speedup of `stanza` over {label}",
+            *(f"{column[baseline] / column['`stanza`']:.2f}" for column in columns),
+        )

@@ -4,7 +4,7 @@ Frames are up to 64 KiB, with segmentation and checksums offloaded (`IFF_VNET_HD
 therefore handles a few large frames instead of many packets. Each frame waits on a heap until a kernel timer wakes the
 process. The kernel shapes bandwidth on either side.
 
-`benchmarks/emulated_links.py` measures the relay's throughput. On a busy host, one 2.5 Gbit/s stream used 37 % of a
+The benchmark `emulated-links` measures the relay's throughput. On a busy host, one 2.5 Gbit/s stream used 37 % of a
 core and was within 2 % of its target. At 5 Gbit/s it fell 10 % short.
 """
 

@@ -1,7 +1,7 @@
 """The time of NCCL collectives inside a node, with coefficients fitted to nccl-tests on 2, 4 and 8 GPUs.
 
 Coefficients are relative to the node's link, so they carry over to related machines and follow edits of its bandwidth
-and latency. `benchmarks/fit_devices.py` fits them and writes `nccl_efficiency.json`.
+and latency. `benchmarks/accuracy/fit_devices.py` fits them and writes `nccl_efficiency.json`.
 
 Source of the measurements: NVIDIA's ai-dynamo/aiconfigurator; see NOTICE.
 """

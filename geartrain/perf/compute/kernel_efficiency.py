@@ -1,7 +1,7 @@
 """Formulas for the time of matmul and attention kernels, with coefficients fitted to GPU microbenchmarks.
 
 Coefficients are relative to a device's data sheet, so they carry over to related devices and follow edits of the peak
-rates. `benchmarks/fit_devices.py` fits them and writes `kernel_efficiency.json`.
+rates. `benchmarks/accuracy/fit_devices.py` fits them and writes `kernel_efficiency.json`.
 
 Source of the measurements: NVIDIA's ai-dynamo/aiconfigurator; see NOTICE.
 """

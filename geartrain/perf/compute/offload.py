@@ -25,7 +25,7 @@ _HOST_LOOP_OP, _DISK_OP = "compiled loop on the host", "transfer between host an
 HOST_OPS = frozenset({HOST_COPY_OP, HOST_UPDATE_OP, _HOST_GATHER_OP, _HOST_SAMPLING_OP, _HOST_LOOP_OP, _DISK_OP})
 
 _SAMPLED_EDGES_PER_SECOND = 6e6  # on one core; benchmarks/claims/gnn_characterization.py measures it
-_SCATTERED_MULTIPLY_ADDS_PER_SECOND = 5e8  # on one core; benchmarks/claims/sparse_linear.py compares it with real runs
+_SCATTERED_MULTIPLY_ADDS_PER_SECOND = 5e8  # on one core; real runs are within a factor of two
 _CONTIGUOUS_SPEEDUP = 3
 _OPTIMIZER_BANDWIDTH = 11e9
 _STORAGE_BANDWIDTH = 1e9  # assumed for one process that serializes tensors and writes them to a local SSD

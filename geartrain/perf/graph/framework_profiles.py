@@ -1,7 +1,7 @@
 """Training frameworks as data: the kernels that they fuse, what they overlap, and how fast they run on GPUs.
 
 A profile is a TOML file in `frameworks/`. Its structure follows the framework's source code. Its `timing` and
-`validation` tables are written by `benchmarks/fit_frameworks.py`.
+`validation` tables are written by `benchmarks/accuracy/fit_frameworks.py`.
 """
 
 from __future__ import annotations

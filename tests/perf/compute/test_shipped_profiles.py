@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.profiles import DEVICES, make
+from benchmarks.accuracy.device_profiles import DEVICES, make
 from geartrain.perf.cluster import find_provenance
 from geartrain.perf.cluster.measurements import PROVENANCE_PREFIXES
 from geartrain.perf.compute.compute_models import OpCost
@@ -14,7 +14,7 @@ from geartrain.perf.workload.spec import EmbeddingLookup
 
 
 def test_profile_files_match_generator():
-    """After changing constants, regenerate them with `python benchmarks/profiles.py`."""
+    """After changing constants, regenerate them with `python -m benchmarks.accuracy.device_profiles`."""
     assert list_profiles() == sorted(DEVICES)
     for name in DEVICES:
         assert load_profile(name) == make(name), name

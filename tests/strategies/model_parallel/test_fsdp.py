@@ -92,7 +92,7 @@ def test_cpu_offload_moves_model_state_to_host():
 
 
 def test_backend_staging_copy_adds_one_block_of_memory():
-    """Measured for gloo with `benchmarks/memory.py`: 1.446 MB on two workers, with a copy of 131 kB."""
+    """Measured for gloo as in `benchmarks/accuracy/memory.py`: 1.446 MB on two workers, with a copy of 131 kB."""
     workload = task_workload(get_task("digits"))
     gloo = load_cluster("local")
     others = gloo.model_copy(update={"collectives": gloo.collectives.model_copy(update={"staging_copy": None})})

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.generalisation import DigitsSubset, study, train
+from benchmarks.claims.async_sgd import DigitsSubset, study, train
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.distributed.servers import async_server
 from geartrain.engines.simulated.engine import SimulatedEngine

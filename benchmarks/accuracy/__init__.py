@@ -1,0 +1,1 @@
+"""How closely predictions, simulation and emulation match measurements."""

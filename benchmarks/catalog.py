@@ -1,0 +1,150 @@
+"""The list of benchmarks. It imports none of them, so that listing is fast."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    """A benchmark, which publishes its tables in the region of the same name.
+
+    Attributes:
+        target: A generator as `package.module:function`, or a script with its own options, which only prints.
+        minutes: Approximate CPU time.
+        arguments: Positional arguments of the function.
+        timed: Whether it measures elapsed time, so that other load on the machine changes the results.
+        needs: What it needs besides the environment of `make test`.
+    """
+
+    name: str
+    target: str
+    minutes: float
+    summary: str
+    arguments: tuple[str, ...] = ()
+    timed: bool = False
+    needs: str = ""
+
+    @property
+    def is_script(self) -> bool:
+        return self.target.endswith(".py")
+
+    @property
+    def takes_input(self) -> bool:
+        return self.needs.startswith("--input")
+
+    @property
+    def group(self) -> str:
+        return "scripts" if self.is_script else self.target.partition(".")[0]
+
+
+def _against_baselines(name: str, minutes: float, summary: str) -> Benchmark:
+    return Benchmark(f"baseline-{name}", "convergence.baselines:time_to_target", minutes, summary, (name,))
+
+
+NAMESPACES = "permission to create network namespaces"
+
+BENCHMARKS = (
+    Benchmark(
+        "time-to-loss", "convergence.strategy_families:time_to_loss", 20, "all strategy families on three networks"
+    ),
+    _against_baselines("slow-network", 3, "compression and local steps at 100 Mbit/s"),
+    _against_baselines("daso", 1, "DASO on two machines"),
+    _against_baselines("dpsgd-hybrid", 1, "HOGWILD! within machines"),
+    _against_baselines("pbox", 1, "parameter servers with a fast link"),
+    _against_baselines("abs-sgd", 1, "ABS-SGD with one slow device"),
+    _against_baselines("delayed-sgd", 1, "the same and Pipe-SGD, without momentum"),
+    _against_baselines("sasg", 3, "SASG and top-k"),
+    _against_baselines("dreamddp", 2, "DreamDDP and local SGD"),
+    _against_baselines("gossipfl", 20, "GossipFL on fourteen sites"),
+    Benchmark("baseline-step-times", "convergence.baselines:step_times", 1, "predicted steps of ResNet-50 and GPT-2"),
+    Benchmark("abs-sgd", "claims.abs_sgd:delayed_gradients", 0.5, "what a delay of one step costs"),
+    Benchmark("adascale", "claims.adascale:accuracy", 2, "accuracy at larger batches"),
+    Benchmark("ampnet-samples", "claims.ampnet:samples", 10, "samples to a target accuracy"),
+    Benchmark("ampnet-throughput", "claims.ampnet:throughput", 0.5, "simulated throughput"),
+    Benchmark("async-sgd", "claims.async_sgd:generalization", 1.5, "staleness and generalization"),
+    Benchmark("bytescheduler", "claims.bytescheduler:step_times", 0.5, "priorities against bucketed all-reduce"),
+    Benchmark("distgnn-accuracy", "claims.distgnn:accuracy", 8, "accuracy against simulated time"),
+    Benchmark("distgnn-memory", "claims.distgnn:memory", 1.5, "memory per rank"),
+    Benchmark("distgnn-speed", "claims.distgnn:speed", 1.5, "an epoch against PyTorch Geometric", timed=True),
+    Benchmark("dt-fm", "claims.layout_searches:dt_fm", 3, "placements against random and sorted ones"),
+    Benchmark("galvatron", "claims.layout_searches:galvatron", 2, "per-layer plans against uniform layouts"),
+    Benchmark("gear", "claims.gear_training:time_to_accuracy", 10, "time to accuracy, and a timeline"),
+    Benchmark("gnn-step-phases", "claims.gnn_characterization:step_phases", 1, "where sampled GNN steps spend time"),
+    Benchmark("hybridsgd-grids", "claims.sparse_linear:grids", 0.1, "the best grid of workers"),
+    Benchmark("inter-op-estimate", "claims.inter_op:estimate", 0.1, "estimated speedup of four CUDA streams"),
+    Benchmark("inter-op-speed", "claims.inter_op:speed", 0.5, "steps on two CPU cores", timed=True),
+    Benchmark("kaldi-ng-sgd", "claims.steps_to_accuracy:natural_gradient", 5, "natural against plain gradients"),
+    Benchmark("msann", "claims.msann:reconstruction_error", 1, "error at equal weight updates"),
+    Benchmark("msfusion", "claims.msfusion:accuracy", 4, "narrow participants, together and alone"),
+    Benchmark("one-weird-trick-steps", "claims.one_weird_trick:step_times", 1, "simulated steps of three CNNs"),
+    Benchmark("one-weird-trick-batch", "claims.one_weird_trick:accuracy", 0.3, "a smaller batch for the head"),
+    Benchmark("osdp", "claims.layout_searches:osdp", 2, "per-operator sharding against FSDP"),
+    Benchmark("paro", "claims.layout_searches:paro", 2, "partial sharding against ZeRO-3"),
+    Benchmark("pc-asgd", "claims.steps_to_accuracy:stale_models", 5, "predicting or dropping stale models"),
+    Benchmark("sharp", "claims.dl_systems_survey:schedules", 0.5, "three offloaded models on two GPUs"),
+    Benchmark("sparse-linear-accuracy", "claims.sparse_linear:accuracy", 1, "accuracy against simulated time"),
+    Benchmark("sparse-linear-memory", "claims.sparse_linear:memory", 1.5, "memory per rank"),
+    Benchmark("sparse-linear-speed", "claims.sparse_linear:speed", 1, "an epoch against scikit-learn", timed=True),
+    Benchmark("spiking-accuracy", "claims.manycore_snn:accuracy", 4, "accuracy against simulated time"),
+    Benchmark("spiking-chip", "claims.manycore_snn:chip", 0.2, "steps on a manycore chip"),
+    Benchmark("spiking-memory", "claims.manycore_snn:memory", 0.5, "memory per rank"),
+    Benchmark("spiking-speed", "claims.manycore_snn:speed", 0.5, "steps on two CPU cores", timed=True),
+    Benchmark("stanza", "claims.stanza:step_times", 1, "simulated steps of three CNNs"),
+    Benchmark("streams-batches", "claims.streams:batch_sizes", 1, "error against batch size"),
+    Benchmark("streams-pca", "claims.streams:principal_component", 2, "Krasulina's method against published errors"),
+    Benchmark(
+        "switchml", "claims.switchml:all_reduce", 2, "an emulated switch against rings", timed=True, needs=NAMESPACES
+    ),
+    Benchmark(
+        "data-loader", "accuracy.data_loader:epoch_times", 0.3, "simulated against real data loaders", timed=True
+    ),
+    Benchmark("device-time", "accuracy.device_time:step_times", 20, "predicted against real CPU steps", timed=True),
+    Benchmark(
+        "emulated-links",
+        "accuracy.emulated_links:link_errors",
+        2,
+        "emulated against configured links",
+        timed=True,
+        needs=NAMESPACES,
+    ),
+    Benchmark(
+        "gpu-kernels",
+        "accuracy.fit_devices:held_out_errors",
+        1,
+        "fitted against measured kernel times",
+        needs="--input FOLDER; see fit_devices.py",
+    ),
+    Benchmark(
+        "gpu-runs",
+        "accuracy.fit_frameworks:held_out_errors",
+        30,
+        "predicted against published GPU runs",
+        needs="--input RUNS.csv; see fit_frameworks.py",
+    ),
+    Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
+    Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions, sweeps and large simulations"),
+    Benchmark(
+        "speed-simulated-training", "speed.simulator:training_overhead", 2, "simulated training against plain loops"
+    ),
+    Benchmark("speed-strategies", "speed.strategies:step_times", 1, "strategies against PyTorch's own", timed=True),
+    Benchmark("speed-train", "speed.training:step_times", 1.5, "gt.train against DDP and FSDP2 loops", timed=True),
+    Benchmark("report-figures", "figures.report:screenshots", 1, "screenshots of a report", needs="Chromium"),
+    Benchmark("study-figures", "figures.studies:figures", 1, "plots of the scaling studies"),
+    Benchmark(
+        "full-size",
+        "full_size.py",
+        8,
+        "torchtitan's Llama 3 against published runs",
+        needs="the environment .venv-frameworks",
+    ),
+    Benchmark("plan", "plan.py", 2.5, "CPU time of large plans"),
+    Benchmark(
+        "pytorch-tests",
+        "pytorch_test_suite.py",
+        10,
+        "PyTorch's own tests on simulated GPUs",
+        ("--sample", "5"),
+        needs="--input PYTORCH_CHECKOUT, and .venv-cuda",
+    ),
+)

@@ -1,0 +1,1 @@
+"""Experiments that test the claim of one paper each."""

@@ -1,0 +1,1 @@
+"""Tasks, tuning, timing and output code that the benchmarks share."""

@@ -1,0 +1,1 @@
+"""Simulated time to a target loss, against the best exact configuration."""

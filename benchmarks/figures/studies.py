@@ -1,0 +1,258 @@
+"""Plots for docs/explanation/studies, drawn with the prediction functions of `geartrain validate`.
+
+Published values come from geartrain/analysis/studies/*.toml.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from benchmarks.common.results import ROOT, File, Outputs
+from geartrain.analysis.planner import scaling_bounds
+from geartrain.analysis.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
+from geartrain.analysis.report.rendering import render_svg
+from geartrain.analysis.studies import (
+    convolution_choice,
+    gpu_roofline_fit,
+    interconnects,
+    llm_scaling,
+    parameter_server_scaling,
+)
+from geartrain.analysis.studies.llm_scaling import predict_step
+from geartrain.analysis.validation.predicted_metrics import bus_bandwidth
+from geartrain.analysis.validation.published_results import PublishedResult, load_published_results
+
+RANKS = [8 << n for n in range(9)]
+
+Points = list[tuple[float, float]]
+Lines = list[tuple[str, Points]]
+
+
+def published(paper: str, function: str) -> Iterator[PublishedResult]:
+    """Return the paper's published values that a function predicts."""
+    for result in load_published_results(ROOT / "geartrain" / "analysis" / "studies" / f"{paper}.toml").figure:
+        if result.predict.endswith(f":{function}"):
+            yield result
+
+
+def render_plot(
+    title: str, lines: Lines, x: ChartAxis, y: str, *, dashed: Sequence[int] = (), log: bool | None = None
+) -> str:
+    """Render a plot with its title and legend as a standalone SVG.
+
+    Args:
+        lines: name and points of each.
+        y: title of the y axis.
+        dashed: Indices of the lines to dash, such as published values.
+        log: whether the y axis is logarithmic; None: where values are far apart.
+    """
+    series = [
+        LineSeries(name=name, points=points, color=index, dash=1 if index in dashed else 0)
+        for index, (name, points) in enumerate(lines)
+    ]
+    y_axis = auto_axis([value for _, points in lines for _, value in points], y, "number")
+    y_axis = y_axis if log is None else replace(y_axis, log=log)
+    return render_svg(line_chart(series, x, y_axis, title)) + "\n"
+
+
+def devices(counts: Sequence[int]) -> ChartAxis:
+    return ChartAxis(title="devices", log=True, include_zero=False, ticks=counts)
+
+
+# hw-scaling
+
+
+def _relative(dp_shard: int = 0) -> Points:
+    """Return per-device throughput relative to full sharding on 128 devices."""
+    return [(n, predict_step(128).step_time / predict_step(n, dp_shard=dp_shard).step_time) for n in RANKS]
+
+
+def weak_scaling() -> str:
+    lines = [
+        ("sharded over all", _relative()),
+        ("sharded within nodes, copies between them", _relative(dp_shard=8)),
+        ("published: 37.22 % less on 2,048 than on 128", [(128.0, 1.0), (2048.0, 1 - 0.3722)]),
+    ]
+    return render_plot("7B on H100, weak scaling", lines, devices(RANKS), "throughput per device, 128 = 1", dashed=[2])
+
+
+def tensor_degrees() -> str:
+    lines = [
+        (f"degree {degree}", [(n, llm_scaling.tp_speedup(tp=degree, ranks=n)) for n in RANKS if n >= degree])
+        for degree in (1, 2, 4, 8, 16)
+    ]
+    return render_plot("Tensor parallelism on H100", lines, devices(RANKS), "gain over sharding alone")
+
+
+def generations() -> str:
+    lines = []
+    for name in ("v100", "a100", "h100"):
+        lines.append((name.upper(), [(n, 100 * (predict_step(n, name).mfu or 0.0)) for n in RANKS]))
+    return render_plot("7B sharded over all, three generations", lines, devices(RANKS), "MFU (%)", log=False)
+
+
+def exposed_by_size() -> str:
+    lines = []
+    for name in ("7b", "13b", "70b"):
+        steps = [(n, predict_step(n, size=name)) for n in RANKS]
+        lines.append((name.upper(), [(n, 100 * step.exposed_communication / step.step_time) for n, step in steps]))
+    return render_plot(
+        "Sizes of models on H100, sharded over all", lines, devices(RANKS), "exposed (% of the step)", log=False
+    )
+
+
+def strong_scaling() -> str:
+    ranks = [16, 32, 64, 128, 256]
+    lines: Lines = [("predicted", [(n, 100 * llm_scaling.strong_scaling_mfu(ranks=n)) for n in ranks])]
+    return render_plot("7B, 32 sequences in all, best layout, H100", lines, devices(ranks), "MFU (%)", log=False)
+
+
+def all_reduces() -> str:
+    lines, figures = [], list(published("hw-scaling", "bus_bandwidth"))
+    for nodes in (4, 32, 512):
+        selected = [result for result in figures if result.args["ranks"] == 8 * nodes]
+        predicted = [(result.args["size"] / 2**20, bus_bandwidth(**result.args) / 1e9) for result in selected]
+        lines.append((f"{nodes} nodes, predicted", predicted))
+        lines.append(
+            (f"{nodes} nodes, read", [(result.args["size"] / 2**20, result.published / 1e9) for result in selected])
+        )
+    x_axis = ChartAxis(title="size (MiB)", log=True, include_zero=False, ticks=(1, 16, 64, 256, 1024))
+    return render_plot("All-reduce on nodes of 8 H100", lines, x_axis, "bus bandwidth (GB/s)", dashed=[1, 3, 5])
+
+
+# leading-edge
+
+_COUNTS = {"dgx-2": (2, 4, 8, 16), "p3": (2, 4, 8, 16), "p3dn": (2, 4, 8, 16), "ac922": (2, 4), "ts4": (2, 4, 8)}
+
+
+def bandwidths() -> str:
+    lines: Lines = [
+        (name, [(n, interconnects.bus_bandwidth(machine_name=name, ranks=n, reached=0.85) / 1e9) for n in counts])
+        for name, counts in _COUNTS.items()
+    ]
+    return render_plot("All-reduce of 1 GB, by rings of links", lines, devices((2, 4, 8, 16)), "bus bandwidth (GB/s)")
+
+
+def efficiencies(workload: str, title: str) -> str:
+    def predicted(name: str, counts: Sequence[int]) -> Points:
+        options = {"machine_name": name, "workload": workload, "samples": 64}
+        return [(n, 100 * interconnects.efficiency(ranks=n, **options)) for n in counts]
+
+    lines = [(name, predicted(name, counts)) for name, counts in _COUNTS.items()]
+    return render_plot(f"{title}, 64 samples a device", lines, devices((2, 4, 8, 16)), "efficiency (%)", log=False)
+
+
+# large-scale-archs
+
+
+def lemma_1() -> str:
+    counts = [1, 2, 4, 8, 16, 32, 64]
+    lines: Lines = [
+        (f"{100 * share:g} % do not shrink", [(n, 100 * scaling_bounds.efficiency(n, share)) for n in counts])
+        for share in (0.01, 0.037, 0.091, 0.2)
+    ]
+    lines.append(
+        (
+            "20 %, simulated",
+            [(n, 100 * parameter_server_scaling.efficiency(devices=n, overhead=0.2)) for n in counts if n <= 16],
+        )
+    )
+    return render_plot(
+        "Lemma 1: what does not shrink with devices", lines, devices(counts), "efficiency (%)", dashed=[4], log=False
+    )
+
+
+def lemma_2() -> str:
+    lines: Lines = []
+    for workload, title, workers in (("alexnet", "AlexNet, 4 workers", 4), ("vgg16", "VGG-16, 8 workers", 8)):
+        size = parameter_server_scaling.parameter_bytes(workload=workload)
+        options = {"workers": workers, "bandwidth": 1.25e9, "compute": 1.0}
+        counts = range(1, workers + 1)
+        lines.append(
+            (f"{title}, lemma", [(n, scaling_bounds.push_pull_round_time(size, servers=n, **options)) for n in counts])
+        )
+        predicted = [
+            (float(n), parameter_server_scaling.round_time(workload=workload, servers=n, **options)) for n in counts
+        ]
+        lines.append((f"{title}, simulated", predicted))
+    return render_plot(
+        "Lemma 2: a round of 1 s of computing, 10 Gbit/s",
+        lines,
+        ChartAxis(title="servers", include_zero=False, ticks=range(1, 9)),
+        "seconds",
+        dashed=[1, 3],
+    )
+
+
+def convolution_batches() -> str:
+    batches = [1, 2, 4, 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128]
+    predicted = [(batch, convolution_choice.best_algorithms("vgg16", batch)) for batch in batches]
+    plain = [
+        (batch, convolution_choice.time_without_workspace(workload="vgg16", samples=batch))
+        for batch in (1, *batches[3:])
+    ]
+    lines: Lines = [
+        ("algorithms chosen within the memory left", [(batch, batch / best.seconds) for batch, best in predicted]),
+        ("no workspaces", [(batch, batch / seconds) for batch, seconds in plain]),
+    ]
+    return render_plot(
+        "VGG-16, convolutions forward, 12 GiB", lines, ChartAxis(title="batch"), "samples per second", dashed=[1]
+    )
+
+
+# universal-perf
+
+
+def kernels_alone() -> str:
+    lines: Lines = []
+    for model, name in (("dlrm-ddp", "DLRM_DDP"), ("dlrm", "DLRM_default")):
+        figures = [
+            result
+            for result in published("universal-perf", "kernel_sum_relative_error")
+            if result.args["model"] == model
+        ]
+        lines.append(
+            (f"{name}, predicted", [(result.args["samples"], -100 * result.predicted()) for result in figures])
+        )
+        lines.append((f"{name}, published", [(result.args["samples"], -100 * result.published) for result in figures]))
+    x_axis = ChartAxis(title="batch", log=True, include_zero=False, ticks=(512, 1024, 2048, 4096))
+    title = "What a sum of kernels leaves out of a step, V100"
+    return render_plot(title, lines, x_axis, "% of the step", dashed=[1, 3], log=False)
+
+
+def resnet50() -> str:
+    lines: Lines = []
+    figures = [result for result in published("universal-perf", "step_time") if result.args["workload"] == "resnet50"]
+    for device in gpu_roofline_fit.PEAK_FLOPS_AND_BANDWIDTH:
+        selected = [result for result in figures if result.args["device"] == device]
+        lines.append(
+            (f"{device}, predicted", [(result.args["batch"], 1e3 * result.predicted()) for result in selected])
+        )
+        lines.append((f"{device}, measured", [(result.args["batch"], 1e3 * result.published) for result in selected]))
+    return render_plot(
+        "ResNet-50, a step", lines, ChartAxis(title="batch", ticks=(16, 32, 64)), "milliseconds", dashed=[1, 3, 5]
+    )
+
+
+FIGURES: dict[str, Callable[[], str]] = {
+    "hw-scaling-weak": weak_scaling,
+    "hw-scaling-tensor": tensor_degrees,
+    "hw-scaling-generations": generations,
+    "hw-scaling-sizes": exposed_by_size,
+    "hw-scaling-strong": strong_scaling,
+    "hw-scaling-all-reduce": all_reduces,
+    "leading-edge-bandwidth": bandwidths,
+    "leading-edge-alexnet": lambda: efficiencies("alexnet", "AlexNet"),
+    "leading-edge-resnet152": lambda: efficiencies("resnet152", "ResNet-152"),
+    "large-scale-archs-lemma-1": lemma_1,
+    "large-scale-archs-lemma-2": lemma_2,
+    "large-scale-archs-batch": convolution_batches,
+    "universal-perf-kernels": kernels_alone,
+    "universal-perf-resnet50": resnet50,
+}
+
+
+def figures(quick: bool) -> Outputs:
+    for name in ["leading-edge-bandwidth"] if quick else FIGURES:
+        yield File(f"docs/images/studies/{name}.svg", FIGURES[name]())

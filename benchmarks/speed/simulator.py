@@ -1,0 +1,184 @@
+"""The CPU time of predictions, sweeps and simulations, and the overhead of simulated training over plain loops."""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from itertools import cycle, islice, product
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from benchmarks.common.results import Header, Outputs
+from benchmarks.common.timing import time_call
+from geartrain.analysis.predict.analytical import predict
+from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.analysis.predict.what_if_clusters import with_cluster_value
+from geartrain.analysis.sweep.axis import parse_sweep_axis
+from geartrain.analysis.sweep.runner import run_sweep
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.engines.simulated.user_scripts.run import simulate_script
+from geartrain.models import get_workload
+from geartrain.models.tasks.digits import Digits
+from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.workload_options import WorkloadOptions
+from geartrain.models.zoo.llama import LlamaSize, llama_preset
+from geartrain.perf.cluster import load_cluster
+from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, Roofline
+from geartrain.strategies import parse
+from geartrain.training.core.context import Context
+from geartrain.training.trainer import Trainer
+
+BATCH = 32
+STRATEGIES = ("synchronous", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
+CLUSTER = load_cluster("ethernet-10g")
+
+SCRIPT = """
+import sys
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from geartrain.models.tasks.digits import Digits
+
+dist.init_process_group("gloo")
+rank, size, task = dist.get_rank(), dist.get_world_size(), Digits()
+model = DistributedDataParallel(task.build_model(0))
+optimizer, batches = task.build_optimizer(model), task.batches(rank, size, {batch} * size, 0)
+for _ in range(int(sys.argv[1])):
+    optimizer.zero_grad()
+    task.batch_loss(model, batches.take()).backward()
+    optimizer.step()
+"""
+
+
+def train_plain_loops(workers: int, steps: int) -> None:
+    """Run every rank's training loop without communication."""
+    task = Digits()
+    for rank in range(workers):
+        model = task.build_model(0)
+        optimizer, batches = task.build_optimizer(model), task.batches(rank, workers, BATCH * workers, 0)
+        for _ in range(steps):
+            optimizer.zero_grad()
+            loss = task.batch_loss(model, batches.take())
+            loss.backward()
+            optimizer.step()
+            loss.item()
+
+
+def marginal_cpu_seconds(run: Callable[[int], object], steps: int) -> float:
+    """Return the CPU time of `steps` additional steps, which excludes startup and warm-up."""
+    run(1)
+    return time_call(lambda: run(5 + steps)).cpu - time_call(lambda: run(5)).cpu
+
+
+def training_overhead(quick: bool) -> Outputs:
+    workers, steps, rounds = (2, 5, 1) if quick else (8, 60, 3)
+
+    def simulate_strategy(text: str, steps: int) -> None:
+        trainer = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=BATCH * workers)
+        SimulatedEngine(DEFAULT_COMPUTE).run(trainer, CLUSTER, workers=workers)
+
+    yield Header(f"`digits` on {workers} simulated workers", "CPU time / that of plain loops (target: 1.3)")
+    with tempfile.TemporaryDirectory() as folder:
+        script = Path(folder, "train.py")
+        script.write_text(SCRIPT.format(batch=BATCH))
+        runs = {f"`{text}`": partial(simulate_strategy, text) for text in STRATEGIES[: 1 if quick else None]}
+        runs["a script with DDP"] = lambda steps: simulate_script(str(script), [str(steps)], CLUSTER, workers)
+        plain = partial(train_plain_loops, workers)
+        for label, run in runs.items():
+            ratios = [marginal_cpu_seconds(run, steps) / marginal_cpu_seconds(plain, steps) for _ in range(rounds)]
+            yield label, f"{statistics.median(ratios):.2f}"
+
+
+# Each of the following functions traces its models, and returns the work to time.
+
+
+def prepare_predictions(count: int) -> Callable[[], object]:
+    """Vary the model, cluster, workers and strategy, with a distinct batch size and link each time to defeat caches."""
+    strategies = (
+        "ddp",
+        "dear",
+        "parameter_server:servers=4",
+        "peer_to_peer",
+        "local_sgd",
+        "mg_wfbp",
+        "powersgd",
+        "top_k",
+    )
+    clusters, workloads = ("ethernet-1g", "ethernet-10g", "v100x8-25g"), ("resnet50", "vgg16", "bert-large", "gpt2")
+    grid = islice(cycle(product(strategies, (2, 8, 16, 64), clusters, workloads)), count)
+    specs = [
+        RunSpec(
+            workload=get_workload(workload),
+            cluster=with_cluster_value(load_cluster(cluster), "links.bandwidth", 1e8 * (1 + index % 97)),
+            strategy=parse(strategy),
+            ranks=ranks,
+            batch=ranks * (4 + index % 13),
+        )
+        for index, (strategy, ranks, cluster, workload) in enumerate(grid)
+    ]
+    return lambda: [predict(spec) for spec in specs]
+
+
+def prepare_sweep(max_ranks: int) -> Callable[[], object]:
+    specs = [
+        RunSpec(workload=get_workload("vgg16"), cluster=CLUSTER, strategy=parse(strategy), ranks=16, batch=16 * 32)
+        for strategy in ("ddp", "parameter_server:servers=4", "dear")
+    ]
+    axes = [parse_sweep_axis("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_sweep_axis(f"ranks=2..{max_ranks}")]
+    return lambda: run_sweep(specs, axes)
+
+
+def prepare_llama_405b(ranks: int) -> Callable[[], object]:
+    """Predict the layout of Grattafiori et al. 2024, arXiv 2407.21783, table 4."""
+    size = LlamaSize(
+        hidden_size=16_384,
+        num_layers=126,
+        num_heads=128,
+        intermediate_size=53_248,
+        num_kv_heads=8,
+        vocab_size=128_256,
+        seq_len=8192,
+    )
+    options = WorkloadOptions(dtype="bf16_mixed", model_options={"attention": "fused"})
+    spec = RunSpec(
+        workload=llama_preset(size, None, "arXiv 2407.21783, table 3").workload("llama3-405b", options),
+        cluster=load_cluster("dgx-h100"),
+        strategy=parse(f"parallel:dp_shard={ranks // 128},tp=8,pp=16,sequence_parallel=true"),
+        ranks=ranks,
+        batch=ranks // 8,
+    )
+    return lambda: predict(spec)
+
+
+def prepare_all_reduces(ranks: int) -> Callable[[], object]:
+    def all_reduce_20_times(ctx: Context) -> None:
+        tensor = torch.ones(1024)
+        for _ in range(20):
+            dist.all_reduce(tensor, op=dist.ReduceOp.AVG)
+
+    return lambda: SimulatedEngine(Roofline()).run(all_reduce_20_times, CLUSTER, workers=ranks)
+
+
+def prepare_resnet_steps(ranks: int) -> Callable[[], object]:
+    trainer = Trainer(strategy=parse("ddp"), task=TimingOnlyTask(get_workload("resnet50")), steps=2, batch=32 * ranks)
+    return lambda: SimulatedEngine(Roofline()).run(trainer, load_cluster("ethernet-100g"), workers=ranks, meta=True)
+
+
+# Description, preparation, its size in a full and in a quick run, and the target in CPU seconds.
+SPEED_CASES = (
+    ("{:,} varied predictions", prepare_predictions, 1000, 1, 10),
+    ("a sweep of three strategies over 20 bandwidths and 2 to {:,} workers", prepare_sweep, 1024, 4, 60),
+    ("one prediction for Llama 3 405B on {:,} GPUs", prepare_llama_405b, 16_384, 128, 1),
+    ("20 all-reduces of 4 kB on {:,} simulated ranks", prepare_all_reduces, 1024, 4, 4),
+    ("two timing-only steps of ResNet-50 on {:,} simulated ranks", prepare_resnet_steps, 1024, 2, 60),
+)
+
+
+def cpu_times(quick: bool) -> Outputs:
+    yield Header("work, without tracing the model", "CPU seconds", "target")
+    for description, prepare, full_size, quick_size, target in SPEED_CASES:
+        size = quick_size if quick else full_size
+        yield description.format(size), f"{time_call(prepare(size)).cpu:.3g}", target
