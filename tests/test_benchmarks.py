@@ -24,11 +24,11 @@ def test_every_benchmark_imports():
         inspect.signature(function).bind(*benchmark.arguments, *["input"] * benchmark.takes_input, quick=True)
 
 
-def test_every_table_has_one_region_with_a_dated_result():
+def test_every_table_has_one_region_that_names_its_command():
     regions = [region for page in PAGES for region in REGION.findall(page)]
     with_tables = [benchmark.name for benchmark in BENCHMARKS if benchmark.group not in ("figures", "scripts")]
     assert Counter(name for name, _ in regions) == Counter(with_tables)
-    assert not [name for name, text in regions if not re.search(rf"\d{{4}}-\d\d-\d\d.* benchmarks {name}`", text)]
+    assert not [name for name, text in regions if f"`python -m benchmarks {name}`" not in text]
 
 
 def test_commands_and_paths_in_the_docs_exist():

@@ -67,7 +67,7 @@ def transfer_row(transfer: str, workers: int, nbytes: int, megabits: int, mtu: i
 
 def link_errors(quick: bool) -> Outputs:
     yield Header("transfer", "link", "expected", "error of the best", "of the median", "host load")
-    for megabits, mtu in [(1, 1500)] if quick else product((50, 100, 400, 1000, 2500, 10_000), (1500, 9000)):
+    for megabits, mtu in [(10, 1500)] if quick else product((50, 100, 400, 1000, 2500, 10_000), (1500, 9000)):
         yield transfer_row("stream", 2, min(megabits * 62_500, 200_000_000) // (8 if quick else 1), megabits, mtu)
     for megabits in () if quick else (400, 1000, 2500):
         yield transfer_row("stream", 2, megabits * 62_500, megabits, 1500, latency=1e-3)

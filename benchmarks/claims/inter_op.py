@@ -68,4 +68,4 @@ def speed(quick: bool) -> Outputs:
     milliseconds = 1e3 * np.array([record.results[0] for record in records]).transpose(1, 2, 0)
     yield Header("configuration", *(f"batch {batch}, ms" for batch in timer.batches))
     for label, by_batch in zip(CONFIGURATIONS, milliseconds, strict=True):
-        yield label, *(f"{min(seeds):.3g} to {max(seeds):.3g}" for seeds in by_batch)
+        yield label, *(f"{min(seeds):.1f} to {max(seeds):.1f}" for seeds in by_batch)

@@ -1,8 +1,8 @@
 """Time to a held-out loss for each family of strategies, on the language task and three networks.
 
-Training is real and time is simulated. Most strategies compute the same weights on any network, so they train once
-per seed, and their steps are multiplied by the step time of a short run on each network. That short run must reproduce
-the loss. All exact strategies share the training runs of DDP. Asynchronous SGD trains on every network.
+Training is real and time is simulated. With equal workers, these strategies compute the same weights on any network,
+so they train once per seed, and their steps are multiplied by the step time of a short run on each network. That run
+must reproduce the loss. All exact strategies share the training runs of DDP.
 
 Finished runs are saved in build/, so that an interrupted comparison continues. The file is deleted at the end.
 """
@@ -39,7 +39,7 @@ SAVED_RUNS = ROOT / "build/time-to-loss.jsonl"
 PLANNED = "chosen by plan"
 EXACT_FAMILIES = {
     "one worker": ["single"],
-    "data parallel": ["ddp", "ddp:bucket_size=128KiB", "ddp:exchange=recursive_doubling"],
+    "data parallel": ["ddp", "ddp:bucket_size=128KiB", "ddp:exchange=halving_doubling"],
     "sharded": ["fsdp", "fsdp:reshard_after_forward=false"],
     "pipeline": ["pipeline:pp=2", "spp"],
     "parameter server": ["parameter_server", "parameter_server:servers=4,placement=colocated,overlap=true"],
@@ -55,16 +55,13 @@ class InexactFamily:
     name: str
     strategy: str
     first_rate: float = 0.002
-    depends_on_timing: bool = False
 
 
 INEXACT_FAMILIES = (
     InexactFamily("PowerSGD", "powersgd"),
-    InexactFamily("local SGD", "local_sgd:period=10"),
     InexactFamily("DiLoCo", "diloco:outer_momentum=0.5"),
-    InexactFamily("DiLoCo, defaults", "diloco", 0.004),
     InexactFamily("gossip", "dpsgd"),
-    InexactFamily("asynchronous", "async_sgd", 0.001, depends_on_timing=True),
+    InexactFamily("asynchronous", "async_sgd", 0.001),
     InexactFamily("Gear", "gear:split_points=block1,speeds=1-2,workers=2-2"),
 )
 
@@ -151,8 +148,8 @@ class Experiment:
 
         return best_rate(objective, first_rate)
 
-    def train_seeds(self, strategy: str, network: str, rate: float) -> list[Run]:
-        runs = [self.train(strategy, network, rate, seed, self.max_steps) for seed in TEST_SEEDS]
+    def train_seeds(self, strategy: str, rate: float) -> list[Run]:
+        runs = [self.train(strategy, TRAINING_NETWORK, rate, seed, self.max_steps) for seed in TEST_SEEDS]
         if errors := [run.error for run in runs if run.error]:
             raise RuntimeError(f"{strategy} failed: {errors[0]}")
         return runs
@@ -168,7 +165,7 @@ class Experiment:
 
     def exact_results(self, families: Sequence[str], networks: Sequence[str]) -> dict[str, list[FamilyResult]]:
         rate = self.tune("synchronous", 0.004)
-        runs = self.train_seeds("synchronous", TRAINING_NETWORK, rate)
+        runs = self.train_seeds("synchronous", rate)
 
         def fastest(family: str, network: str) -> FamilyResult:
             candidates = [(text, 1 if text == "single" else WORKERS) for text in EXACT_FAMILIES[family]]
@@ -183,15 +180,8 @@ class Experiment:
 
     def inexact_results(self, family: InexactFamily, networks: Sequence[str]) -> list[FamilyResult]:
         strategy, rate = family.strategy, self.tune(family.strategy, family.first_rate)
-        if not family.depends_on_timing:
-            runs = self.train_seeds(strategy, TRAINING_NETWORK, rate)
-            return [self.retime(runs, strategy, network, rate, WORKERS) for network in networks]
-        results = []
-        for network in networks:
-            runs = self.train_seeds(strategy, network, rate)
-            step_time = fmean(run.step_ends[-1] / len(run.step_ends) for run in runs)
-            results.append(FamilyResult(strategy, rate, [run.steps_to(self.target_loss) for run in runs], step_time))
-        return results
+        runs = self.train_seeds(strategy, rate)
+        return [self.retime(runs, strategy, network, rate, WORKERS) for network in networks]
 
 
 def format_seconds(result: FamilyResult, is_best: bool) -> str:

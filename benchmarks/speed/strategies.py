@@ -25,6 +25,7 @@ from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
+from geartrain.training.core.named_optimizer_state import optimizer_state_by_name
 from geartrain.training.strategy_api import Context, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
@@ -106,8 +107,10 @@ class PyTorchPowerSGD(PyTorchDDP):
             self.step()
         (bucket,) = worker.step_hooks.exchange.buckets
         state.q_memory_dict[0], state.p_memory_dict[0] = bucket.q_buffer.clone(), torch.empty(bucket.p_numel)
-        trained = {"model": self.model.module.state_dict(), "optimizer": self.optimizer.state_dict()}
-        worker.load_state_dict(worker.state_dict() | copy.deepcopy(trained))
+        saved = worker.state_dict()
+        saved["model"] = self.model.module.state_dict()
+        saved["optimizer"] |= optimizer_state_by_name(self.optimizer, dict(self.model.module.named_parameters()))
+        worker.load_state_dict(copy.deepcopy(saved))
 
 
 class PyTorchPostLocalSGD(PyTorchDDP):
