@@ -46,7 +46,7 @@ NAMESPACES = "permission to create network namespaces"
 
 BENCHMARKS = (
     Benchmark(
-        "time-to-loss", "convergence.strategy_families:time_to_loss", 20, "all strategy families on three networks"
+        "time-to-loss", "convergence.strategy_families:time_to_loss", 13, "all strategy families on three networks"
     ),
     _against_baselines("slow-network", 3, "compression and local steps at 100 Mbit/s"),
     _against_baselines("daso", 1, "DASO on two machines"),
