@@ -207,6 +207,7 @@ def draw_panel(network: str, results: dict[str, FamilyResult], has_labels: bool)
         for family, result in results.items()
     ]
     best_exact = min(fmean(result.seconds) for family, result in results.items() if family in EXACT_FAMILIES)
+    rows = [row | {"label_at": max(row["high"], best_exact)} for row in rows]  # keeps labels off the dashed line
     scale = alt.Scale(domain=[0, 1.2 * max(row["high"] for row in rows)], nice=False)
     axis = alt.Axis(title="seconds", tickCount=4, gridColor=COLORS["grid"], titleFontWeight="normal")
     labels = alt.Axis(title=None, ticks=False, domain=False, labelPadding=8) if has_labels else None
@@ -221,7 +222,7 @@ def draw_panel(network: str, results: dict[str, FamilyResult], has_labels: bool)
         alt.Chart({"values": [{"x": best_exact}]})
         .mark_rule(color=PALETTE[1], strokeDash=[4, 3], strokeWidth=1.5)
         .encode(x="x:Q"),
-        base.mark_text(align="left", dx=5, fontSize=12).encode(x="high:Q", text="label:N"),
+        base.mark_text(align="left", dx=5, fontSize=12).encode(x="label_at:Q", text="label:N"),
     ).properties(title=alt.Title(", ".join(NETWORKS[network]), fontSize=13), width=205, height=21 * len(rows))
 
 
