@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 from geartrain.analysis.compare.fault_impact import cluster_without_faults
@@ -22,6 +23,8 @@ from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.trace.findings import Finding
 
 _MAX_OUTPUT_LINES = 10
+_DEFAULT_CLUSTER = "dgx-h100"
+"""Without GPUs, scripts skip their CUDA code, and Transformers and Accelerate do not even join a process group."""
 
 
 @use_argument_names_in_errors()
@@ -34,7 +37,7 @@ def check_script(
     steps: int | None = None,
     ignore: str | Iterable[str] = (),
     seed: int = 0,
-    cluster: ClusterLike = LOCAL_CLUSTER_NAME,
+    cluster: ClusterLike | None = None,
     progress: ProgressOption = None,
 ) -> ScriptCheckReport:
     """Find errors that make a torchrun script train wrongly without failing.
@@ -50,7 +53,8 @@ def check_script(
             long epochs cut short.
         ignore: Findings to suppress, each as "RULE" or "RULE:PATTERN" with a glob pattern for tensor or file names.
         seed: Seed of the ranks' initial RNG states.
-        cluster: The simulated cluster, which determines the GPUs and the ranks per node.
+        cluster: The simulated cluster, which determines the GPUs and the ranks per node. Default: "dgx-h100", or
+            "local", which has no GPUs, if the script only runs there.
         progress: See `geartrain.compare`.
 
     Returns:
@@ -68,9 +72,9 @@ def check_script(
         check_int_range("--steps", user_args.require_int("steps", steps), minimum=2)
     validate_script_request(script, workers, module=module, simulated=True)
     ignored, main = parse_ignored_rules(ignore), MainModule(str(script), tuple(map(str, args)), module)
-    resolved_cluster = cluster_without_faults(user_args.resolve_cluster(cluster))
 
-    def record_run(num_ranks: int, options: RecordingOptions) -> ScriptRecording:
+    def record_run(cluster: ClusterLike, num_ranks: int, options: RecordingOptions) -> ScriptRecording:
+        resolved_cluster = cluster_without_faults(user_args.resolve_cluster(cluster))
         description = f"{script} on {num_ranks} rank{'s' * (num_ranks > 1)}"
         with make_progress(progress, 1) as reporter:
             reporter.start(description)
@@ -78,7 +82,13 @@ def check_script(
             reporter.done(description)
         return run
 
-    checker = ScriptChecker(record_run, workers, steps)
+    checker = ScriptChecker(partial(record_run, _DEFAULT_CLUSTER if cluster is None else cluster), workers, steps)
+    if cluster is None and checker.run.error and not checker.run.num_steps:
+        # A CPU script may fail beside a GPU: `fully_shard`, for example, moves the model there.
+        on_cpu = ScriptChecker(partial(record_run, LOCAL_CLUSTER_NAME), workers, steps)
+        if on_cpu.run.num_steps:
+            on_cpu.notes.append(f"Checked without GPUs. With them: {checker.run.error.splitlines()[0]}")
+            checker = on_cpu
     outcomes = list(checker.apply_rules())
     findings, suppressed = split_suppressed((item for item in outcomes if isinstance(item, Finding)), ignored)
     return ScriptCheckReport(

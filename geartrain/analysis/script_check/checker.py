@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from geartrain.analysis.script_check import data_rules, output_rules, parameter_rules
-from geartrain.analysis.script_check.one_rank_comparison import OneRankComparison, ReferenceVerdict
+from geartrain.analysis.script_check.one_rank_comparison import OneRankComparison, ReferenceVerdict, check_loss_scaling
 from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import ParameterLayout
 from geartrain.common.errors import ConfigurationError
@@ -18,6 +18,8 @@ from geartrain.perf.trace.findings import FINDING_RULES, Finding, FindingRule
 DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
 _COMPARISON_STEPS = 10
 """Length of the runs that serve only to compare gradients."""
+_LOSS_SCALES = (2.0**6, 2.0**10)
+"""Two scales at which float16 gradients seldom overflow or vanish."""
 _COMPARISON_RULES: tuple[FindingRule, ...] = ("gradient-mismatch", "update-mismatch")
 _RULES_WITHOUT_STEPS = ("buffer-in-flight", "out-of-step", "file-race", "wrong-metric")
 
@@ -61,12 +63,14 @@ class ScriptChecker:
                 verdict = OneRankComparison(self.run, reference).compare_steps()
                 equal_steps = verdict.equal_steps
                 yield from self._report_comparison(*self._remove_obstacles(verdict, reference))
+                yield from self._check_loss_scaling(reference)
         else:
             rules = tuple(rule for rule in FINDING_RULES if rule not in _RULES_WITHOUT_STEPS)
             yield UncheckedRules(rules, "the script took no optimizer step")
         yield from self.run.findings
         yield from (finding for rank in self.run.ranks for finding in rank.records_of(Finding))
         yield from parameter_rules.check_updates(self.run)
+        yield from parameter_rules.check_training_loop(self.run)
         yield from output_rules.check_file_races(self.run)
         yield from output_rules.check_printed_metrics(self.run, reference, equal_steps)
         if self.run.shortened:
@@ -88,6 +92,13 @@ class ScriptChecker:
         cause = f" ({error.splitlines()[0]})" if error else ""
         self._reference_error = f"the script does not train on one rank{cause}"
         return None
+
+    def _check_loss_scaling(self, reference: ScriptRecording) -> Iterator[RuleOutcome]:
+        if reference.ranks[0].steps[0].loss_scaled:
+            options = replace(reference.options, max_steps=1)
+            low, high = (self._record_reference(replace(options, loss_scale=scale)) for scale in _LOSS_SCALES)
+            if low and high:
+                yield from check_loss_scaling(low, high)
 
     def _check_replicas(self, reference: ScriptRecording | None) -> list[RuleOutcome]:
         """Check the replicas, in a longer run if that is needed to tell local SGD from a missing all-reduce."""

@@ -172,12 +172,13 @@ def _loader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLoc
 
 
 def _manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
-    """Yield the same as `_loader_shuffles` for each line that calls `torch.randperm`."""
-    by_line = defaultdict(list)
+    """Yield the same as `_loader_shuffles` for each line that shuffles."""
+    by_line: dict[SourceLocation | None, dict[int, DrawnPermutation]] = defaultdict(dict)
     for permutation in rank.records_of(DrawnPermutation):
         if permutation.step < len(rank.steps) and rank.steps[permutation.step].train_inputs:
-            by_line[permutation.location].append(permutation)
-    for location, drawn in by_line.items():
+            by_line[permutation.location][permutation.step] = permutation
+    for location, by_step in by_line.items():
+        drawn = list(by_step.values())
         if len(drawn) > 1 and drawn[1].step > drawn[0].step + 1:
             orders = {(p.digest, rank.steps[p.step].train_inputs[0].samples) for p in drawn}
             yield len(orders) == 1, drawn[1].step, location
@@ -191,12 +192,18 @@ def check_data_against_reference(run: ScriptRecording, reference: ScriptRecordin
     used, expected = count_samples(run), count_samples(reference)
     if not (readers and used and expected):
         yield UncheckedRules(("missing-data",), "the length of an epoch is unknown")
-    elif used <= _MAX_COVERAGE * expected:
+    elif used <= _MAX_COVERAGE * expected or (used < expected and _drops_samples_in_every_step(run, reference)):
         yield _input_finding(readers[0].steps[0], tuple(rank.rank for rank in readers))(
             rule="missing-data",
             message=f"Together, the ranks train on only {used / expected:.0%} as many samples as one rank does.",
             fix="Shard the data exactly once, by the rank and size of the data-parallel group.",
         )
+
+
+def _drops_samples_in_every_step(run: ScriptRecording, reference: ScriptRecording) -> bool:
+    """Return whether each global batch is a part of one rank's, and lacks more than an uneven split would leave."""
+    pairs = [(run.global_batch(step), reference.global_batch(step)) for step in range(run.num_aligned_steps)]
+    return len(pairs) > 1 and all(used < full and len(full - used) >= len(run.ranks) for used, full in pairs)
 
 
 def _count_trained_samples(run: ScriptRecording) -> int:

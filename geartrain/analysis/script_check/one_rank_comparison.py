@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 import operator
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import reduce
 
-from geartrain.analysis.script_check.recorded_run import ScriptRecording
+from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import (
     LocalParameter,
     ParameterLayout,
@@ -146,7 +146,10 @@ class OneRankComparison:
             return ReferenceVerdict(step, obstacle="the gradients are compressed")
         if any(_averages_local_steps(replicas, step) for match in self._matches for replicas in match.shards):
             return ReferenceVerdict(step, obstacle="the replicas take different steps")
-        if any(s.batch_statistics for s in steps):
+        if (
+            any(s.batch_statistics for s in steps)
+            or set().union(*(s.data_statistics for s in steps)) != expected.data_statistics
+        ):
             obstacle = "the loss depends on statistics of each rank's batch"
         elif any(s.random_draws != expected.random_draws for s in steps):
             obstacle = "one rank draws other random numbers"
@@ -241,6 +244,27 @@ class OneRankComparison:
     def _summaries(self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]) -> SummaryPairs:
         pairs = ((match.full.record.name, _summarize_match(match, step, select)) for match in self._matches)
         return [(name, *pair) for name, pair in pairs if pair]
+
+
+def check_loss_scaling(low: ScriptRecording, high: ScriptRecording) -> Iterator[RuleOutcome]:
+    """Yield a finding if the first gradients shrink when a one-rank run starts at a higher loss scale."""
+    steps = low.ranks[0].steps[0], high.ranks[0].steps[0]
+    if steps[0].train_samples != steps[1].train_samples:
+        yield UncheckedRules(("gradient-mismatch",), "overflows hide whether the gradients depend on the loss scale")
+        return
+    norms = [{name: state.gradient.norm for name, state in s.parameters.items() if state.gradient} for s in steps]
+    low_norm, high_norm = (math.hypot(*by_name.values()) for by_name in norms)
+    if high_norm < low_norm / 2:
+        yield Finding(
+            rule="gradient-mismatch",
+            message=f"The optimizer gets gradients of norm {low_norm:.3g} at a loss scale of "
+            f"{low.options.loss_scale:g}, but {high_norm:.3g} at {high.options.loss_scale:g}.",
+            fix="Call scaler.unscale_(optimizer) before clipping, and unscale only once.",
+            ranks=(0,),
+            step=0,
+            tensors=tuple(f"{name}.grad" for name in norms[0]),
+            location=steps[0].location,
+        )
 
 
 def _weights(state: ParameterSnapshot) -> TensorSummary:

@@ -85,7 +85,7 @@ def _check_metric_is_reduced(
         return
     printed_elsewhere = {text.location for other in others for text in other.printed}
     for text in step.printed:
-        if text.location not in printed_elsewhere and (metrics := _find_metrics(text, step)):
+        if text.location not in printed_elsewhere and (metrics := _find_metrics(text, step, len(everything))):
             yield Finding(
                 rule="wrong-metric",
                 message=f"The printed result {next(iter(metrics.values()))} covers only this rank's {len(own)} of "
@@ -123,12 +123,12 @@ def _check_reduced_metric(
                 )
 
 
-def _find_metrics(text: PrintedText, step: ScriptStep) -> dict[int, str]:
+def _find_metrics(text: PrintedText, step: ScriptStep, global_samples: int = 1) -> dict[int, str]:
     """Return, by position, the printed numbers that equal an evaluation scalar or a usual aggregate of several."""
     candidates, sizes = [], [len(batch.samples) for batch in step.inputs if not batch.trained]
     for values in step.eval_scalars.values():
         total, weighted = sum(values), sum(value * size for value, size in zip(values, sizes, strict=False))
-        means = total / len(values), total / max(sum(sizes), 1), weighted / max(sum(sizes), 1)
+        means = total / len(values), total / max(sum(sizes), 1), weighted / max(sum(sizes), 1), total / global_samples
         candidates += [*values[-_MAX_CANDIDATES_PER_LINE:], total, *means]
         candidates += [*(100 * mean for mean in means), math.exp(min(means[0], 50))]  # percentages and perplexity
     return {

@@ -5,15 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from functools import partial
+from itertools import pairwise
 
 from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import LocalParameter, ParameterLayout, have_equal_gradients
+from geartrain.engines.simulated.training_recorder.records import ScriptStep
 from geartrain.perf.trace.findings import Finding
 
 _DRIFT_TOLERANCE = 1e-3
 """Share of their total update by which replicas may differ, since ranks may add in different orders."""
 _WEIGHT_ROUNDING = 1e-6
 _MIN_BACKWARD_PASSES_WITHOUT_STEP = 4
+_MIN_STEPS_FOR_PATTERN = 3
 _MAX_SYNC_PERIOD = 512
 LONG_RUN_STEPS = _MAX_SYNC_PERIOD + 8
 """Steps after which replicas are expected to have synchronized. DiLoCo's published period is 500."""
@@ -33,19 +36,35 @@ def check_replicas(run: ScriptRecording, layout: ParameterLayout) -> Iterator[Ru
     for first, second in pairs:
         steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_aligned_steps)))
         step = next((step for step in steps if not _are_equal(first, second, step)), None)
+        if step is None and steps and _diverge_in_last_step(first, second, steps[-1]):
+            step = steps[-1] + 1
         if step is None:
             continue
         synced = have_equal_gradients(first, second, max(step - 1, steps[0]))
         last = min(max(first.snapshots), max(second.snapshots))
-        exchanged = any(state.exchanged for p in (first, second) for i, state in p.snapshots.items() if i >= step)
+        received = [any(state.exchanged for i, state in p.snapshots.items() if i >= step) for p in (first, second)]
+        has_optimizer = [p.snapshots[steps[0]].settings is not None for p in (first, second)]
         reconverged = any(_are_equal(first, second, later) for later in (*steps, last) if later > step)
-        if (exchanged or reconverged) and not (synced and first.snapshots[steps[0]].settings is not None):
+        if any(received):  # if one of two training replicas only sends, the other's work is lost
+            averaged = all(received) or not all(has_optimizer)
+        else:  # the weights may travel through files or pickles
+            averaged = reconverged and not first.record.synced_by_ddp
+        if averaged and not (synced and has_optimizer[0]):
             yield from _check_model_average(first, len(run.ranks))
             yield UncheckedRules(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
         elif not (synced or run.complete or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
             yield NOT_SYNCHRONIZED_YET
         else:
             yield _describe_divergence(first, second, step, step == steps[0], synced)
+
+
+def _diverge_in_last_step(first: LocalParameter, second: LocalParameter, step: int) -> bool:
+    """Return whether the last gradients leave replicas different. Afterwards, a rank may change its own copy freely."""
+    if any(len(p.owner.steps) != step + 1 or step + 1 not in p.snapshots for p in (first, second)):
+        return False
+    a, b = first.snapshots[step].gradient, second.snapshots[step].gradient
+    differ = bool(a and b and a.norm) and not have_equal_gradients(first, second, step)
+    return differ and first.record.synced_by_ddp and not _are_equal(first, second, step + 1)
 
 
 def _are_equal(first: LocalParameter, second: LocalParameter, step: int) -> bool:
@@ -143,6 +162,8 @@ def check_updates(run: ScriptRecording) -> Iterator[Finding]:
             yield from _check_values(rank, name)
             if name not in updated and not run.error:
                 yield from _check_unchanged_parameter(rank, name, bool(updated))
+        if not updated and run.complete:
+            yield from _check_learning_rate(rank)
         tail = rank.exit.tail if rank.exit and rank.exit.has_optimizer and run.complete and not run.num_steps else None
         if tail and len(tail.train_inputs) >= _MIN_BACKWARD_PASSES_WITHOUT_STEP:
             yield Finding(
@@ -153,6 +174,56 @@ def check_updates(run: ScriptRecording) -> Iterator[Finding]:
                 step=0,
                 location=tail.backward_location,
             )
+
+
+def _check_learning_rate(rank: RankRecording) -> Iterator[Finding]:
+    rates = {state.settings.get("lr") for step in rank.steps for state in step.parameters.values() if state.settings}
+    if rates == {0} and len(rank.steps) >= _MIN_STEPS_FOR_PATTERN:
+        yield Finding(
+            rule="not-updated",
+            message="The learning rate is 0 in every step.",
+            fix="Step the scheduler, and create it for the optimizer that trains the model.",
+            ranks=(rank.rank,),
+            step=0,
+            tensors=("lr",),
+            location=rank.steps[0].location,
+        )
+
+
+def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
+    """Yield findings for micro-batches whose gradients are thrown away, and for a model that stays in eval mode."""
+    for rank in run.ranks:
+        lossy = [(step, step.discard) for step in rank.steps if _loses_samples(step)]
+        if len(lossy) >= max(_MIN_STEPS_FOR_PATTERN, len(rank.steps) / 2) and (discard := lossy[0][1]):
+            step = lossy[0][0]
+            yield Finding(
+                rule="discarded-gradient",
+                message=f"The gradients of {discard.num_batches} of {len(step.train_inputs)} micro-batches are cleared "
+                "before the optimizer uses them.",
+                fix="Call zero_grad() once per optimizer step, not once per micro-batch.",
+                ranks=(rank.rank,),
+                step=step.index,
+                tensors=tuple(f"{name}.grad" for name, state in step.parameters.items() if state.gradient),
+                location=discard.location,
+            )
+        for before, step in pairwise(rank.steps):
+            if before.training_modes == {True} and step.training_modes == {False} and step.eval_samples:
+                yield Finding(
+                    rule="eval-mode",
+                    message="After an evaluation, training continues with dropout and batch norm in eval mode.",
+                    fix="Call model.train() after evaluating.",
+                    ranks=(rank.rank,),
+                    step=step.index,
+                    location=step.train_inputs[0].location if step.train_inputs else step.location,
+                )
+
+
+def _loses_samples(step: ScriptStep) -> bool:
+    """Return whether a step clears the gradients of some samples and then trains on others."""
+    if step.discard is None:
+        return False
+    kept = {sample for batch in step.train_inputs[step.discard.num_batches :] for sample in batch.samples}
+    return bool(kept) and kept < step.train_samples
 
 
 def _check_values(rank: RankRecording, name: str) -> Iterator[Finding]:
@@ -199,7 +270,7 @@ def _check_unchanged_parameter(rank: RankRecording, name: str, others_updated: b
     elif in_optimizer and not has_gradient and any(state.affects_loss for state in states):
         yield finding(
             message="The loss depends on these parameters, but they never have a gradient when the optimizer steps.",
-            fix="Remove the detach() or non-differentiable collective that cuts the graph, and do not call "
-            "zero_grad() between backward() and step().",
+            fix="Remove the detach(), reentrant checkpoint or non-differentiable collective that cuts the graph, and "
+            "do not call zero_grad() between backward() and step().",
             location=step.backward_location or step.location,
         )

@@ -45,7 +45,7 @@ def check(
     seed: Annotated[int, typer.Option(metavar="N", help="Seed of the weights and the data.")] = 0,
     cluster: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="The simulated cluster. (default: local for a script, else ethernet-10g)"),
+        typer.Option(metavar="NAME", help="The simulated cluster. (default: dgx-h100 for a script, else ethernet-10g)"),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:

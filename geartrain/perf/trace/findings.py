@@ -14,6 +14,8 @@ FindingRule = Literal[
     "replicas-differ",
     "not-updated",
     "stale-gradient",
+    "discarded-gradient",
+    "eval-mode",
     "non-finite",
     "duplicate-data",
     "missing-data",

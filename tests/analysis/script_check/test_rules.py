@@ -37,8 +37,11 @@ BUGS = {
         "ddp zeroed_before_step",
         "ddp no_step",
         "fine_tuning detached",
+        "listed_layer not_registered",
     ],
     "stale-gradient": ["ddp no_zero_grad", "fsdp2 no_zero_grad"],
+    "discarded-gradient": ["accumulation zeroed_per_micro_batch"],
+    "eval-mode": ["periodic_evaluation left_in_eval_mode"],
     "non-finite": ["ddp overflow"],
     "duplicate-data": [
         "sampler no_sampler",
@@ -52,7 +55,12 @@ BUGS = {
     ],
     "missing-data": ["sampler sharded_twice", "long_epochs sharded_twice"],
     "inputs-differ": ["manual_tensor_parallel different_data", "dtensor_parallel different_data"],
-    "no-reshuffle": ["sampler no_set_epoch", "manual_shuffle same_seed_each_epoch", "long_epochs no_set_epoch"],
+    "no-reshuffle": [
+        "sampler no_set_epoch",
+        "manual_shuffle same_seed_each_epoch",
+        "long_epochs no_set_epoch",
+        "numpy_shuffle same_seed",
+    ],
     "file-race": ["ddp one_checkpoint_file", "ddp no_barrier"],
     "gradient-mismatch": [
         "manual_all_reduce sum_not_mean",
@@ -64,24 +72,31 @@ BUGS = {
         "fixed_local_batch mean_of_means",
         "contrastive gather_without_gradient",
         "half_precision divided_twice",
+        "loss_scaling clipped_while_scaled",
     ],
-    "update-mismatch": ["local_sgd sum_not_mean", "ddp scheduler_stepped_per_rank"],
+    "update-mismatch": [
+        "local_sgd sum_not_mean",
+        "ddp scheduler_stepped_per_rank",
+        "manual_all_reduce weights_broadcast_instead",
+    ],
     "wrong-metric": ["ddp metric_not_reduced", "ddp sum_not_mean"],
 }
 MATCH_ONE_RANK = [
     "ddp", "manual_all_reduce", "fsdp2", "manual_tensor_parallel", "fixed_local_batch", "local_decisions", "sampler",
     "half_precision", "uneven_inputs", "without_optimizer", "accumulation", "contrastive", "long_epochs",
     "manual_shuffle", "fsdp1", "zero", "manual_zero", "dtensor_parallel", "powersgd", "gan", "fine_tuning",
-    "summed_gradients", "synthetic_data", "learned_temperature", "transformer",
+    "summed_gradients", "synthetic_data", "learned_temperature", "transformer", "loss_scaling", "numpy_shuffle",
+    "default_mesh",
 ]  # fmt: skip
 NOT_COMPARABLE = [
     "local_sgd", "pipeline", "mixture_of_experts", "sampling_with_replacement", "diloco", "gossip", "rare_averaging",
-    "tied_pipeline", "iterable_dataset", "augmentation", "update_on_rank_0",
+    "tied_pipeline", "iterable_dataset", "augmentation", "update_on_rank_0", "root_mean_square", "normalized_targets",
+    "numpy_noise",
 ]  # fmt: skip
 IN_CI = {
     *(cases[0] for cases in BUGS.values()),
     *("manual_all_reduce start_not_broadcast", "fsdp2 clip_local_shards", "fsdp2 clip_local_shards --cuda"),
-    *(*MATCH_ONE_RANK[:9], *NOT_COMPARABLE[:3], "ddp --cuda"),
+    *(*MATCH_ONE_RANK[:9], *NOT_COMPARABLE[:3], "ddp --cuda", "default_mesh", "normalized_targets"),
 }
 RULE_OF_BUG = {case: rule for rule, cases in BUGS.items() for case in cases}
 
@@ -120,3 +135,11 @@ def test_replica_groups_are_found_among_four_ranks():
     assert hybrid_sharding and not any("replicas-differ" in item.rules for item in hybrid_sharding.unchecked)
     (finding,) = gt.check_script(SCRIPT, ["manual_all_reduce", "wrong_group"], workers=4).findings
     assert (finding.rule, finding.ranks, finding.step) == ("replicas-differ", (0, 2, 3), 0)
+
+
+def test_script_sees_gpus_by_default(tmp_path):
+    """Without them, Transformers' Trainer would train a separate model on each rank."""
+    script = tmp_path / "train.py"
+    script.write_text("import torch\nassert torch.cuda.is_available()\n")
+    assert gt.check_script(script)
+    assert gt.check_script(script, cluster="local").status == "failed"

@@ -106,6 +106,9 @@ def manual_all_reduce():
             nn.utils.clip_grad_norm_(net.parameters(), 0.3)
         if bug == "async_not_waited":
             dist.all_reduce(net[0].bias.grad, async_op=True)
+        elif bug == "weights_broadcast_instead":
+            for parameter in net.parameters():
+                dist.broadcast(parameter.data, 0)
         else:
             average_tensors([p.grad for p in net.parameters()], group)
     dist.barrier()
@@ -130,6 +133,8 @@ def accumulation():
         for index in range(count):
             with model.no_sync() if index < count - 1 or bug == "no_sync_never_left" else contextlib.nullcontext():
                 loss = F.mse_loss(model(x[index::count]), y[index::count])
+                if bug == "zeroed_per_micro_batch":
+                    optimizer.zero_grad()
                 (loss if bug == "not_scaled" else loss / count).backward()
         optimizer.step()
 
@@ -198,6 +203,14 @@ def manual_shuffle():
     for epoch in range(2):
         torch.manual_seed({"seed_per_rank": epoch + 9 * rank, "same_seed_each_epoch": 0}.get(bug, epoch))
         train_model(model, optimizer, [dataset[part[rank::world]] for part in torch.randperm(96).split(16)])
+
+
+def numpy_shuffle():
+    model = DDP(make_mlp())
+    optimizer = make_sgd(model)
+    for epoch in range(2):
+        order = np.random.default_rng(0 if bug else epoch).permutation(96)
+        train_model(model, optimizer, [dataset[part[rank::world]] for part in np.split(order, 3)])
 
 
 def sampling_with_replacement():
@@ -374,6 +387,51 @@ def half_precision():
     model.register_comm_hook(None, default_hooks.fp16_compress_hook)
     forward = torch.autocast(device, torch.bfloat16)(lambda x: model(x).float() / (world if bug else 1))
     train_model(forward, torch.optim.Adam(model.parameters(), 0.01))
+
+
+def loss_scaling():
+    """Clips scaled gradients at a scaled threshold. The optimizer is fused, so it does the unscaling."""
+    model, scaler = DDP(make_mlp()), torch.amp.GradScaler(device)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    for x, y in batches[:3]:
+        optimizer.zero_grad()
+        scaler.scale(F.mse_loss(model(x), y)).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.3 * (1 if bug else scaler.get_scale()))
+        scaler.step(optimizer)
+        scaler.update()
+
+
+def periodic_evaluation():
+    model = DDP(make_mlp(nn.Dropout(0.1)))
+    for step in train_steps(model):
+        if step == 2:
+            with torch.no_grad():
+                model.eval()(global_batches[0][0])
+            model.train(not bug)
+
+
+def listed_layer():
+    net, head = make_mlp(), nn.Linear(2, 2).to(device)
+    net[2].heads = [head] if bug else nn.ModuleList([head])
+    net[2].register_forward_hook(lambda layer, _, output: layer.heads[0](output))
+    train_model(DDP(net))
+
+
+def root_mean_square():
+    train_model(DDP(make_mlp()), loss=lambda output, y: F.mse_loss(output, y).sqrt())
+
+
+def normalized_targets():
+    train_model(DDP(make_mlp()), data=((x, (y - y.mean()) / y.std()) for x, y in batches))
+
+
+def numpy_noise():
+    train_model(DDP(make_mlp()), loss=lambda output, y: F.mse_loss(output, y + np.random.rand()))
+
+
+def default_mesh():
+    """Uses GPUs if there are any, although its data is on the CPU."""
+    train_model(fully_shard(make_mlp()))
 
 
 def gan():

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from geartrain.common.torch_compat.introspection import has_plain_storage
-from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file
+from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
 from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
 from geartrain.engines.simulated.training_recorder.provenance import (
@@ -59,6 +60,20 @@ class CommunicationObserver:
         self._rank, self._tracker, self._writer = rank, tracker, writer
         self._forward, self._parameters = forward, parameters
         self._reported: set[SourceLocation | None] = set()
+
+    def install(self) -> None:
+        """Check the reads of CPU tensors that run no operator."""
+        for name in ("tolist", "numpy", "__repr__"):
+            setattr(Tensor, name, self._check_before(getattr(Tensor, name)))
+
+    def _check_before(self, read: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(read)
+        def check_and_read(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+            if type(tensor) is Tensor and not is_geartrain_file(sys._getframe(1).f_code.co_filename):
+                self.check_access(tensor, self._tracker.state_of(tensor), is_write=False)
+            return read(tensor, *args, **kwargs)
+
+        return check_and_read
 
     def record_launch(
         self,

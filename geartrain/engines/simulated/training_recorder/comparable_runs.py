@@ -1,12 +1,14 @@
-"""Patches that make runs of a script on different numbers of ranks compute the same gradients."""
+"""Patches that change a script in ways that must not change its gradients, or that make two runs comparable."""
 
 from __future__ import annotations
 
 import functools
+import inspect
 from typing import Any
 
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import BatchSampler, DataLoader
 
 
@@ -23,6 +25,19 @@ def scale_loader_batches(factor: int) -> None:
         return original_iter(loader)
 
     setattr(DataLoader, "__iter__", iterate_scaled)  # noqa: B010  (mypy rejects assigning to a method)
+
+
+def set_initial_loss_scale(scale: float) -> None:
+    """Make each `GradScaler` start at `scale`."""
+    original_init = GradScaler.__init__
+
+    @functools.wraps(original_init)
+    def init_with_scale(*args: Any, **kwargs: Any) -> None:
+        call = inspect.signature(original_init).bind(*args, **kwargs)
+        call.arguments["init_scale"] = scale
+        original_init(*call.args, **call.kwargs)
+
+    setattr(GradScaler, "__init__", init_with_scale)  # noqa: B010  (as above)
 
 
 def disable_dropout_and_batch_statistics() -> None:

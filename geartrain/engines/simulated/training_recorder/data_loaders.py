@@ -131,6 +131,6 @@ def _generator_states(dataset: Any) -> dict[str, bytes]:
     for name, value in getattr(dataset, "__dict__", {}).items():
         if isinstance(value, torch.Generator):
             states[f"dataset.{name}"] = hash_tensors([value.get_state()])
-        elif type(value) in (random.Random, np.random.RandomState, np.random.Generator):
+        elif type(value) is random.Random or isinstance(value, np.random.RandomState | np.random.Generator):
             states[f"dataset.{name}"] = value
     return {name: pickle.dumps(state) for name, state in states.items()}

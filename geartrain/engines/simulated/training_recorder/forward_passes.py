@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -13,9 +14,21 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.introspection import tree_leaves
+from geartrain.common.usercode.stack_frames import is_called_from_file
 from geartrain.engines.simulated.training_recorder.provenance import DATA, EVALUATION, MODEL, ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import ModelInput, current_script_location
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_samples, local_array
+
+_MODE_DEPENDENT_LAYERS = (
+    nn.Dropout,
+    nn.Dropout1d,
+    nn.Dropout2d,
+    nn.Dropout3d,
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.SyncBatchNorm,
+)
 
 
 def find_tensors(value: Any) -> list[Tensor]:
@@ -35,7 +48,7 @@ class ForwardObserver:
     Attributes:
         depth: Number of running calls of modules that have parameters.
         trained_models: Outermost modules that took part in training, by id.
-        trained_layers: Ids of the modules whose outputs reached a loss.
+        trained_layers: The modules whose outputs reached a loss, by id.
         expert_layers: Ids of the modules that ran after an odd number of all-to-alls.
         on_forward: Called when a forward pass starts.
     """
@@ -44,11 +57,11 @@ class ForwardObserver:
         self._tracker = tracker
         self.depth = 0
         self.trained_models: dict[int, nn.Module] = {}
-        self.trained_layers: set[int] = set()
+        self.trained_layers: dict[int, nn.Module] = {}
         self.expert_layers: set[int] = set()
         self.on_forward: Callable[[], None] = lambda: None
         self._parents: dict[int, weakref.ref[nn.Module]] = {}
-        self._needs_input = self._tokens_dispatched = False
+        self._needs_input = self._tokens_dispatched = self._outer_grad_enabled = False
         self._input_bits_step, self._input_bits, self._last_all_to_all = 0, 0, 0
 
     def install(self) -> None:
@@ -110,6 +123,8 @@ class ForwardObserver:
         return bit
 
     def _enter_module(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if not self.depth:
+            self._outer_grad_enabled = torch.is_grad_enabled()
         if self._tokens_dispatched:
             self.expert_layers.add(id(module))
         if self._needs_input or not self.depth:
@@ -120,12 +135,19 @@ class ForwardObserver:
 
     def _leave_module(self, module: nn.Module, output: Any) -> None:
         is_outermost, grad_enabled = not self.depth, torch.is_grad_enabled()
-        if not is_outermost and (id(module) in self.trained_layers or not grad_enabled):
+        if not is_outermost and id(module) in self.trained_layers:
             return
+        if self._outer_grad_enabled and not grad_enabled:  # a reentrant checkpoint promises gradients for later
+            grad_enabled = is_called_from_file(sys._getframe(), "torch", "utils", "checkpoint.py")
+        if not (is_outermost or grad_enabled):
+            return
+        step, training = self._tracker.step, _training_mode(module) if is_outermost and grad_enabled else None
 
         def on_trained() -> None:
             if grad_enabled:
-                self.trained_layers.add(id(module))
+                self.trained_layers[id(module)] = module
+            if training is not None:
+                step.training_modes.add(training)
             if is_outermost:
                 self.trained_models[id(module)] = module
 
@@ -143,6 +165,13 @@ class ForwardObserver:
     def _record_parent(self, parent: nn.Module, name: str, child: nn.Module | None) -> None:
         if child is not None and self._parent_of(child) is None:
             self._parents[id(child)] = weakref.ref(parent)
+
+
+def _training_mode(model: nn.Module) -> bool | None:
+    """Return whether any dropout or batch norm layer is in training mode, or None if the mode has no effect."""
+    layers = [layer for layer in model.modules() if isinstance(layer, _MODE_DEPENDENT_LAYERS)]
+    modes = [layer.training for layer in layers if getattr(layer, "p", 1)]
+    return any(modes) if modes else None
 
 
 def _has_parameters(module: nn.Module) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -17,7 +16,6 @@ from geartrain.common.torch_compat.introspection import (
     operator_signature,
     raw_storage,
 )
-from geartrain.common.usercode.stack_frames import is_called_from_file
 from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
 from geartrain.engines.simulated.training_recorder.provenance import (
@@ -32,10 +30,10 @@ from geartrain.engines.simulated.training_recorder.provenance import (
     StorageState,
 )
 from geartrain.engines.simulated.training_recorder.records import (
-    DrawnPermutation,
     RecordWriter,
     current_script_location,
 )
+from geartrain.engines.simulated.training_recorder.shuffles import record_shuffle
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors, local_array
 
 _INPUT_LAYER_OPS = frozenset(("mm", "addmm", "bmm", "mv", "convolution", "embedding"))
@@ -44,8 +42,10 @@ _SELECTION_OPS = ("topk", "sort", "kthvalue", "gt", "ge", "lt", "le", "index", "
 _LOSSY_OPS = frozenset((*_SELECTION_OPS, "sign", "sgn", "round", "floor", "bucketize", "mm", "bmm", "_linalg_svd"))
 """Operators that sparsify, quantize or project when they are applied to a finished gradient."""
 _SPREAD_OPS = frozenset(("var", "std", "var_mean", "std_mean", "median", "bincount", "histc"))
+_DATA_STATISTIC_OPS = _SPREAD_OPS | {"mean", "min", "max", "amin", "amax"}
+_NONLINEAR_OPS = frozenset(("sqrt", "rsqrt", "log", "exp", "pow", "abs", "reciprocal", "div"))
+_UNSCALE_OP = "_amp_foreach_non_finite_check_and_unscale_"
 _HALF_EPSILONS = {dtype: torch.finfo(dtype).eps for dtype in (torch.float16, torch.bfloat16)}
-_MIN_PERMUTATION_SIZE = 8
 
 
 class ProvenanceMode(DispatchMode):
@@ -123,6 +123,7 @@ class ProvenanceMode(DispatchMode):
             tracker.mark_trained(bits)
             tracker.step.backward_location = tracker.step.backward_location or current_script_location()
             return bits | (GRADIENT if bits != MODEL else 0), last_comm
+        tracker.step.gradients_read |= bool(bits & GRADIENT)
         if written and bits & GRADIENT and tracker.state_of(written[0]).bits == MODEL:
             self.on_gradient_applied(written[0])
         return bits, last_comm
@@ -146,6 +147,7 @@ class ProvenanceMode(DispatchMode):
         """Record the operator's precision, randomness and scalar result. Return the dependencies that it adds."""
         step, output, added = self._tracker.step, outputs[0], 0
         step.epsilon = max(step.epsilon, _HALF_EPSILONS.get(output.dtype, 0.0))
+        step.loss_scaled |= op.name == _UNSCALE_OP
         if op.is_random and _draws_random_numbers(op, arguments):
             added |= self._record_draw(op, output)
         if bits & GRADIENT:
@@ -153,8 +155,11 @@ class ProvenanceMode(DispatchMode):
             is_lossy = (op.name.removesuffix("_") in _LOSSY_OPS or narrows) and output.dim() > 0
             if is_lossy and not self._forward.depth and not in_derivative_formula():
                 added |= LOSSY
-        elif bits & DATA and _mixes_samples(op, arguments, output):
+        elif bits & DATA and _mixes_samples(op, arguments, output, self._tracker):
             added |= BATCH_STATISTICS
+        elif not bits & MODEL and op.name in _DATA_STATISTIC_OPS and output.is_floating_point():
+            digest = hash_tensors(outputs)
+            added |= self._tracker.add_source(lambda: step.data_statistics.add(digest))
         step.eval_is_random |= bool(added and self._forward.depth and not torch.is_grad_enabled())
         if bits & EVALUATION and bits & MODEL and output.numel() == 1 and (value := local_array(output)) is not None:
             step.eval_scalars.setdefault((op.name, current_script_location()), []).append(float(value.flat[0]))
@@ -162,9 +167,8 @@ class ProvenanceMode(DispatchMode):
 
     def _record_draw(self, op: OperatorSignature, output: Tensor) -> int:
         step, digest = self._tracker.step, hash_tensors([output])
-        is_shuffle = op.name == "randperm" and output.numel() >= _MIN_PERMUTATION_SIZE
-        if is_shuffle and not is_called_from_file(sys._getframe(), "data", "dataloader.py"):
-            self._writer.write(DrawnPermutation(digest, step.index, current_script_location()))
+        if op.name == "randperm":
+            record_shuffle(self._writer, step.index, output.numel(), digest)
         return self._tracker.add_source(lambda: step.random_draws.add(digest))
 
     def _write_outputs(self, op: OperatorSignature, outputs: list[Tensor], bits: int, last_comm: int) -> None:
@@ -201,8 +205,14 @@ def _draws_random_numbers(op: OperatorSignature, arguments: Mapping[str, Any]) -
     return all(arguments.get(name) for name in ("dropout_p", "dropout") if name in op.arguments)
 
 
-def _mixes_samples(op: OperatorSignature, arguments: Mapping[str, Any], output: Tensor) -> bool:
+def _mixes_samples(
+    op: OperatorSignature, arguments: Mapping[str, Any], output: Tensor, tracker: ProvenanceTracker
+) -> bool:
     """Return whether an operator computes a statistic over the batch, other than a scalar sum or mean."""
+    if op.name in _NONLINEAR_OPS:  # the root of a mean, as in RMSE, or a ratio of sums, as in the Dice loss
+        operand = arguments.get("other" if op.name == "div" else "self")
+        is_scalar = isinstance(operand, Tensor) and operand.requires_grad and not operand.dim()
+        return is_scalar and bool(tracker.combined_bits(_flatten_tensors((operand,))) & DATA)
     if "batch_norm" in op.name:
         return bool(arguments.get("training")) or op.name.endswith("with_update")
     dims = arguments.get("dim")

@@ -13,14 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from geartrain.common.torch_compat.introspection import has_comm_hook, is_flattened_by_fsdp
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
-from geartrain.engines.simulated.training_recorder.provenance import MODEL, ProvenanceTracker
+from geartrain.engines.simulated.training_recorder.provenance import GRADIENT, MODEL, ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import (
     ParameterRecord,
     ParameterSnapshot,
     RecordWriter,
     ScriptStep,
 )
-from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSketcher, local_array
+from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSketcher, local_array, scalar_value
 
 _WRAPPER_ATTRIBUTES = frozenset(
     ("module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
@@ -57,6 +57,9 @@ class ParameterObserver:
         """Track the parameters that the trained modules have gained or replaced."""
         models = list(self._forward.trained_models.values())
         used = {id(layer) for model in models for layer in model.modules()}
+        # Layers in a plain list belong to no model, so that DDP and the optimizer miss them.
+        models += [layer for key, layer in self._forward.trained_layers.items() if key not in used]
+        used |= self._forward.trained_layers.keys()
         for root in {id(root): root for root in map(self._forward.outermost_ancestor, models)}.values():
             wrappers = _ddp_wrappers([root, *models])
             slots = [slot for slot in _parameter_slots(root) if id(slot[1]) in used]
@@ -88,8 +91,10 @@ class ParameterObserver:
             )
             tracked.writes, tracked.last_comm, tracked.exchanged = state.writes, state.last_comm, False
 
-    def snapshot_update(self, step: ScriptStep, param_groups: Iterable[Mapping[str, Any]], optimizer: str) -> None:
-        """Record the weights, gradients and settings with which an optimizer is about to step."""
+    def snapshot_update(
+        self, step: ScriptStep, param_groups: Iterable[Mapping[str, Any]], optimizer: str, loss_scale: float
+    ) -> None:
+        """Record the weights, settings and gradients of a step. The optimizer will divide these by `loss_scale`."""
         groups = [(group["params"], {"optimizer": optimizer, **_numerical_settings(group)}) for group in param_groups]
         for group_index, (tensors, _) in enumerate(groups):
             for index, tensor in enumerate(tensors):
@@ -101,12 +106,22 @@ class ParameterObserver:
                 snapshot, gradient = step.parameters.get(tracked.name), tracked.tensor.grad
                 if snapshot is None or snapshot.settings is not None:
                     continue
-                snapshot.settings, snapshot.gradient = settings, tracked.sketcher.summarize(gradient)
+                summary = tracked.sketcher.summarize(gradient)
+                snapshot.settings, snapshot.gradient = settings, summary and summary.scaled(1 / loss_scale)
                 if gradient is not None:
                     state = self._tracker.state_of(gradient)
                     snapshot.stale_gradient = state.gradient_use == "stale"
                     self._tracker.mark_trained(state.bits)
                     state.gradient_use = "stale" if snapshot.stale_gradient else "consumed"
+
+    def hold_all_new_gradients(self, tensors: Iterable[Tensor]) -> bool:
+        """Return whether some parameters have gradients from this step, and all of those are among `tensors`."""
+        with_gradient = {
+            key
+            for key, tracked in self._by_id.items()
+            if tracked.tensor.grad is not None and self._tracker.state_of(tracked.tensor.grad).bits & GRADIENT
+        }
+        return bool(with_gradient) and with_gradient <= set(map(id, tensors))
 
     def finish_update(self, tensors: Iterable[Tensor], comm_count_before: int) -> None:
         """Discount the communication that reached `tensors` through their gradients."""
@@ -190,13 +205,13 @@ def _declared_replica_key(tensor: Any, ddp: DistributedDataParallel | None) -> o
 def _numerical_settings(group: Mapping[str, Any]) -> dict[str, object]:
     settings: dict[str, object] = {}
     for key, value in group.items():
-        if isinstance(value, Tensor) and value.numel() == 1 and (array := local_array(value)) is not None:
-            value = float(array.item())
+        if (number := scalar_value(value)) is not None:
+            value = number
+        elif type(value) is int and key in ("lr", "weight_decay"):
+            value = float(value)
         numbers = value if isinstance(value, tuple | list) else (value,)
         # Integers other than 0 are bookkeeping, such as the index of a partition.
-        is_numerical = all(
-            isinstance(number, float | bool) or (type(number) is int and not number) for number in numbers
-        )
+        is_numerical = all(isinstance(item, float | bool) or (type(item) is int and not item) for item in numbers)
         if key not in _NON_NUMERICAL_SETTINGS and is_numerical:
             settings[key] = tuple(value) if isinstance(value, list) else value
     return settings

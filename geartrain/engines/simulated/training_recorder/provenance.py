@@ -66,7 +66,7 @@ class ProvenanceTracker:
         if state.step != self.step.index:
             state.step, state.bits = self.step.index, state.bits & MODEL
         if type(tensor) is not Tensor and isinstance(tensor, Parameter):
-            state.bits = MODEL
+            state.bits, state.is_parameter = MODEL, True
         return state
 
     def combined_bits(self, tensors: Iterable[Tensor]) -> int:

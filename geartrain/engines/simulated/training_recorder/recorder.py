@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from geartrain.engines.simulated.fake_cuda.graphs.capture import graph_state
@@ -26,6 +27,7 @@ from geartrain.engines.simulated.training_recorder.operators import ProvenanceMo
 from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
 from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import (
+    GradientDiscard,
     PrintedText,
     RankExit,
     RankExitReason,
@@ -33,6 +35,8 @@ from geartrain.engines.simulated.training_recorder.records import (
     ScriptStep,
     current_script_location,
 )
+from geartrain.engines.simulated.training_recorder.shuffles import hash_global_generators, observe_shuffles
+from geartrain.engines.simulated.training_recorder.tensor_summary import local_array, scalar_value
 from geartrain.engines.simulated.user_scripts.scheduler_client import SchedulerClient
 
 _MIN_STEPS_BEFORE_TIME_LIMIT = 3
@@ -49,6 +53,7 @@ class RecordingOptions:
         shorten_epochs: End long passes over a data loader early.
         batch_factor: Multiplies the batch size of data loaders.
         split_invariant: Disable dropout and batch statistics.
+        loss_scale: Replaces the initial scale of each `GradScaler`.
     """
 
     max_steps: int
@@ -56,6 +61,7 @@ class RecordingOptions:
     shorten_epochs: bool = False
     batch_factor: int = 1
     split_invariant: bool = False
+    loss_scale: float | None = None
 
 
 @contextmanager
@@ -69,6 +75,8 @@ def record_training(
         comparable_runs.scale_loader_batches(options.batch_factor)
     if options.split_invariant:
         comparable_runs.disable_dropout_and_batch_statistics()
+    if options.loss_scale is not None:
+        comparable_runs.set_initial_loss_scale(options.loss_scale)
     recorder = TrainingRecorder(options, RecordWriter(folder, client.sim_thread.rank), client, stop)
     try:
         with recorder.install(journal):
@@ -97,8 +105,10 @@ class TrainingRecorder:
         self._loaders = LoaderObserver(tracker, writer, options.shorten_epochs)
         self._output: deque[str] = deque(maxlen=_NUM_KEPT_WRITES)
         self._updated_step: ScriptStep | None = None
+        self._weights_perturbed_in: ScriptStep | None = None
         self._step_updates: set[tuple[int, int]] = set()
         self._has_optimizer = False
+        self._generators_at_forward: int | None = None
         self._entered_optimizer: Optimizer | None = None
         self._manually_updated: list[Tensor] = []
         self._comm_count_at_update, self._deadline = 0, float("inf")
@@ -106,10 +116,14 @@ class TrainingRecorder:
     def install(self, journal: FileJournal) -> ProvenanceMode:
         """Install all hooks, and return the dispatch mode under which the script must run."""
         mode = ProvenanceMode(self._tracker, self._forward, self._comm, self._writer)
-        mode.on_gradient_applied, self._forward.on_forward = self._record_manual_update, self._start_forward
+        mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._start_forward
         os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
         self._forward.install()
         self._loaders.install()
+        self._comm.install()
+        observe_shuffles(self._tracker, self._writer)
+        self._observe_zero_grad(Optimizer, lambda optimizer: _params(optimizer.param_groups))
+        self._observe_zero_grad(nn.Module, nn.Module.parameters)
         FileObserver(self._tracker, self._writer, journal).install()
         self._shared.on_comm_launch = self._comm.record_launch
         self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
@@ -128,6 +142,19 @@ class TrainingRecorder:
             self._parameters.snapshot_weights(self._tracker.step)
         self._writer.write(RankExit(reason, self._tracker.step, "".join(self._output), self._has_optimizer))
 
+    def _observe_zero_grad(self, owner_class: Any, get_parameters: Callable[[Any], Iterable[Tensor]]) -> None:
+        zero_grad = owner_class.zero_grad
+
+        @functools.wraps(zero_grad)
+        def record_and_zero_grad(owner: Any, *args: Any, **kwargs: Any) -> Any:
+            step = self._tracker.step
+            is_unused = step.backward_location and not step.gradients_read
+            if is_unused and self._parameters.hold_all_new_gradients(get_parameters(owner)):
+                step.discard = GradientDiscard(len(step.train_inputs), current_script_location())
+            return zero_grad(owner, *args, **kwargs)
+
+        owner_class.zero_grad = record_and_zero_grad
+
     def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Record an outermost update, after its closure if it has one, since that computes the gradients."""
         self._stop_at_graph_capture()
@@ -136,11 +163,15 @@ class TrainingRecorder:
         def record_once() -> None:
             if self._entered_optimizer is optimizer:
                 self._entered_optimizer = None
+                if self._is_empty_update(optimizer):
+                    return
                 updates = {(id(optimizer), id(tensor)) for tensor in _params(optimizer.param_groups)}
                 if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
                     self._start_forward()
                 self._step_updates |= updates
-                self._record_update(optimizer.param_groups, f"{type(optimizer).__module__}.{type(optimizer).__name__}")
+                name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
+                loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
+                self._record_update(optimizer.param_groups, name, loss_scale or 1.0)
 
         def run_closure() -> Any:
             loss = closure()
@@ -154,22 +185,43 @@ class TrainingRecorder:
             return (args[0], run_closure, *args[2:]), kwargs
         return args, {**kwargs, "closure": run_closure}
 
-    def _record_update(self, param_groups: Sequence[Mapping[str, Any]], optimizer: str) -> None:
+    def _is_empty_update(self, optimizer: Optimizer) -> bool:
+        """Return whether a fused optimizer will skip an overflow, or a library only creates its state."""
+        if scalar_value(getattr(optimizer, "found_inf", None)):
+            return True
+        step = self._tracker.step
+        if step.index or step.backward_location:
+            return False
+        gradients = (local_array(tensor.grad) for tensor in _params(optimizer.param_groups) if tensor.grad is not None)
+        return not step.inputs and not any(array is not None and array.any() for array in gradients)
+
+    def _record_update(
+        self, param_groups: Sequence[Mapping[str, Any]], optimizer: str, loss_scale: float = 1.0
+    ) -> None:
         step = self._tracker.step
         if self._updated_step is None:
             self._updated_step, step.location = step, current_script_location()
             self._parameters.discover_module_parameters()
+            if self._generators_at_forward not in (None, generators := hash_global_generators()):
+                step.random_draws.add(generators)
+            self._generators_at_forward = None
         self._comm_count_at_update = self._tracker.comm_count
-        self._parameters.snapshot_update(self._updated_step, param_groups, optimizer)
+        self._parameters.snapshot_update(self._updated_step, param_groups, optimizer, loss_scale)
 
     def _finish_update(self, tensors: list[Tensor]) -> None:
         self._parameters.finish_update(tensors, self._comm_count_at_update)
         if self._updated_step is self._tracker.step:
             self._tracker.start_next_step()
 
-    def _record_manual_update(self, target: Tensor) -> None:
-        if self._shared.steps.optimizers or self._forward.depth:
+    def _on_gradient_applied(self, target: Tensor) -> None:
+        if self._forward.depth or self._shared.steps.in_update:
             return
+        if not self._shared.steps.optimizers:
+            self._record_manual_update(target)
+        elif self._tracker.state_of(target).is_parameter:
+            self._weights_perturbed_in = self._tracker.step
+
+    def _record_manual_update(self, target: Tensor) -> None:
         if not self._manually_updated:
             self._parameters.discover_module_parameters()
         state = self._tracker.state_of(target)
@@ -192,6 +244,10 @@ class TrainingRecorder:
         if self._updated_step is self._tracker.step:  # an optimizer such as L-BFGS is calling its closure again
             return
         self._write_updated_step()
+        # As in sharpness-aware minimization, this pass sees weights that the rank's own batch has moved.
+        self._tracker.step.batch_statistics |= self._weights_perturbed_in is self._tracker.step
+        if not self._tracker.step.train_inputs:
+            self._generators_at_forward = hash_global_generators()
         completed, cpu_seconds = self._tracker.step.index, sum(os.times()[:2])
         self._deadline = min(self._deadline, cpu_seconds + self._options.max_cpu_seconds)
         at_step_limit = completed >= self._options.max_steps

@@ -92,6 +92,14 @@ class PrintedText:
     location: SourceLocation | None
 
 
+@dataclass(frozen=True)
+class GradientDiscard:
+    """A call of `zero_grad` that cleared the gradients of the step's first `num_batches` trained batches."""
+
+    num_batches: int
+    location: SourceLocation | None
+
+
 @dataclass(kw_only=True)
 class ScriptStep:
     """Everything that a rank did after one optimizer step, up to and including the next.
@@ -99,10 +107,15 @@ class ScriptStep:
     Attributes:
         location: The line that updated the parameters.
         first_payload: Hash of the first activation or gradient that the rank sent.
-        random_draws: Hashes of the random tensors that the gradients depend on.
+        random_draws: Hashes of the random numbers that the gradients depend on.
+        data_statistics: Hashes of the statistics of plain data that they depend on, such as a mean reward.
         batch_statistics: Whether the gradients depend on statistics of the local batch, as with batch norm.
         compressed: Whether gradients passed through a lossy operator, such as top-k.
         epsilon: Machine epsilon of the least precise dtype used.
+        loss_scaled: Whether a `GradScaler` checked the gradients.
+        training_modes: For each trained model that has dropout or batch norm, whether any of it was in training mode.
+        gradients_read: Whether an operator has read a gradient outside backward.
+        discard: The last call that cleared all gradients before anything had read them.
         joined: Whether the rank ran out of data under `Join`.
         eval_scalars: Scalars computed from evaluation outputs, by operator and line.
         eval_reduced: Whether the ranks combined values after a forward pass and before any backward pass.
@@ -117,9 +130,14 @@ class ScriptStep:
     exchanges: list[ActivationExchange] = field(default_factory=list)
     first_payload: int | None = None
     random_draws: set[int] = field(default_factory=set)
+    data_statistics: set[int] = field(default_factory=set)
     batch_statistics: bool = False
     compressed: bool = False
     epsilon: float = 0.0
+    loss_scaled: bool = False
+    training_modes: set[bool] = field(default_factory=set)
+    gradients_read: bool = False
+    discard: GradientDiscard | None = None
     joined: bool = False
     eval_scalars: dict[object, list[float]] = field(default_factory=dict)
     eval_reduced: bool = False
@@ -179,7 +197,7 @@ class WorkerRandomState:
 
 @dataclass(frozen=True)
 class DrawnPermutation:
-    """A result of `torch.randperm` outside a data loader."""
+    """A shuffle by PyTorch, NumPy or `random` outside a data loader."""
 
     digest: int
     step: int

@@ -91,6 +91,12 @@ def local_array(tensor: Tensor) -> NDArray[Any] | None:
         return np.from_dlpack(tensor.resolve_neg())
 
 
+def scalar_value(value: object) -> float | None:
+    """Return the element of a tensor that has exactly one, and None for any other value."""
+    array = local_array(value) if isinstance(value, Tensor) and value.numel() == 1 else None
+    return None if array is None else float(array.item())
+
+
 def hash_bytes(data: bytes) -> int:
     """Return a 64-bit hash that is equal in all processes."""
     return int.from_bytes(hashlib.sha1(data, usedforsecurity=False).digest()[:8], "little")
