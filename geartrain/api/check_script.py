@@ -61,7 +61,7 @@ def check_script(
         A report that is true if the script ran without findings, so that `assert check_script("train.py")` is a test.
 
     Raises:
-        ConfigurationError: If an argument is invalid, or the script is missing or cannot be simulated.
+        ConfigurationError: If an argument is invalid, or the script is missing.
 
     Example:
         >>> check_script("train.py", ["--epochs", 2], workers=4).findings  # doctest: +SKIP
@@ -86,7 +86,7 @@ def check_script(
     if cluster is None and checker.run.error and not checker.run.num_steps:
         # A CPU script may fail beside a GPU: `fully_shard`, for example, moves the model there.
         on_cpu = ScriptChecker(partial(record_run, LOCAL_CLUSTER_NAME), workers, steps)
-        if on_cpu.run.num_steps:
+        if any(step.first_payload is not None for step in on_cpu.run.steps_at(0)):  # the ranks train together
             on_cpu.notes.append(f"Checked without GPUs. With them: {checker.run.error.splitlines()[0]}")
             checker = on_cpu
     outcomes = list(checker.apply_rules())

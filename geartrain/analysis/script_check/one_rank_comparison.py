@@ -193,11 +193,14 @@ class OneRankComparison:
         )
 
     def _find_faster_schedule(self, step: int) -> Finding | None:
-        """Report a learning rate that starts like one rank's and then falls below it, which no scaling rule does."""
-        initial, expected_initial, actual, expected = (
-            _largest_learning_rate(run, index) for index in (0, step) for run in (self._run, self._reference)
-        )
-        if self._reference.options.batch_factor > 1 or not 0 < initial == expected_initial or actual >= expected:
+        """Report a learning rate that falls behind one rank's. Scaling rules multiply it by a constant instead."""
+        if self._reference.options.batch_factor > 1:
+            return None
+        initial, expected_initial = (_largest_learning_rate(run, 0) for run in (self._run, self._reference))
+        if not step and self._run.global_batch(1) == self._reference.global_batch(1):
+            step = 1  # a scheduler may step before the optimizer does
+        actual, expected = (_largest_learning_rate(run, step) for run in (self._run, self._reference))
+        if actual >= expected or actual * expected_initial >= expected * initial * (1 - 1e-6):
             return None
         return Finding(
             rule="update-mismatch",

@@ -207,7 +207,8 @@ def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
                 location=discard.location,
             )
         for before, step in pairwise(rank.steps):
-            if before.training_modes == {True} and step.training_modes == {False} and step.eval_samples:
+            evaluated = before.eval_samples or step.eval_samples
+            if evaluated and before.training_modes == {True} and step.training_modes == {False}:
                 yield Finding(
                     rule="eval-mode",
                     message="After an evaluation, training continues with dropout and batch norm in eval mode.",

@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
-from geartrain.common.errors import RunError
+from geartrain.common.errors import RunError, ScriptError
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
 from geartrain.engines.simulated.training_recorder.file_journal import restore_files_on_exit
@@ -118,6 +118,7 @@ def record_script(
     main: MainModule, cluster: Cluster, seed: int, num_ranks: int, options: RecordingOptions
 ) -> ScriptRecording:
     """Simulate a script with recording, and undo its changes to files. Termination raises `KeyboardInterrupt`."""
+    main.check()
     error: str | None = None
     with (
         tempfile.TemporaryDirectory(prefix="geartrain-check-") as folder,
@@ -131,6 +132,8 @@ def record_script(
             )
         except RunError as failure:
             record, error = failure.record, f"{type(failure).__name__}: {failure}"
+        except ScriptError as failure:  # such as a wait for input
+            record, error = None, f"{type(failure).__name__}: {failure}"
         except SignalReceived:
             raise KeyboardInterrupt from None
         ranks = [RankRecording(rank, read_records(Path(folder), rank)) for rank in range(num_ranks)]

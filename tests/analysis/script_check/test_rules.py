@@ -124,7 +124,7 @@ def test_correct_script_passes(command):
     report = gt.check_script(SCRIPT, command.split())
     assert report, report
     if command.split()[0] in MATCH_ONE_RANK:
-        assert report.notes[0].startswith("Training matches one rank")
+        assert any(note.startswith("Training matches one rank") for note in report.notes)
     else:
         assert any("gradient-mismatch" in item.rules for item in report.unchecked)
 
