@@ -82,7 +82,7 @@ def resolve_cluster(value: ClusterLike, batch_split: str | None = None) -> Clust
     """Return the `Cluster` for a preset name, path or cluster object, overriding its `batch_split` if given."""
     if batch_split is not None:
         if batch_split not in BATCH_SPLITS:
-            raise UnknownNameError("way to deal a batch (--batch-split)", batch_split, BATCH_SPLITS)
+            raise UnknownNameError("--batch-split", batch_split, BATCH_SPLITS)
         return resolve_cluster(value).model_copy(update={"batch_split": batch_split})
     if isinstance(value, Cluster):
         return value

@@ -85,7 +85,7 @@ def test_workload_list_shows_parameter_count(capsys):
         ([*BASE, "--engine", "real", "--compute", "roofline"], "leave it out"),
         (["compare", "--workload", "resnet50", "--engine", "real"], "shapes and no numbers"),
         ([*BASE, "--batch", "3", "--ranks", "4"], "each needs at least one sample"),
-        ([*BASE, "--steps", "0"], "0 steps train nothing"),
+        ([*BASE, "--steps", "0"], "--steps must be at least 1, got 0"),
         ([*BASE, "--out", __file__], "cannot write to the output folder"),
         ([*BASE, "--cluster", "ethernet-1g", "--compute", "guess"], "unknown compute model 'guess'"),
         ([*BASE, "--batch", "5000"], "a global batch of 5000 cannot be split"),

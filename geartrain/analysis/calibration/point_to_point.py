@@ -87,10 +87,7 @@ class MeasuredLink:
 
 def estimate_links(times: Mapping[RankPair, RoundTripTimes]) -> dict[RankPair, MeasuredLink]:
     """Estimate the latency and bandwidth of each ordered pair. Both directions must be in `times`."""
-    bandwidths = {
-        pair: (timing.large_message_bytes - PING_BYTES) / max(timing.large_message_min - timing.ping_min, 1e-12)
-        for pair, timing in times.items()
-    }
+    bandwidths = {pair: _estimate_bandwidth(timing) for pair, timing in times.items()}
     links = {}
     for (a, b), timing in times.items():
         min_ping = min(timing.ping_min, times[b, a].ping_min)
@@ -98,6 +95,13 @@ def estimate_links(times: Mapping[RankPair, RoundTripTimes]) -> dict[RankPair, M
         spreads = (timing.ping_median / min_ping - 1, timing.large_message_median / timing.large_message_min - 1)
         links[a, b] = MeasuredLink(max(latency, 0.0), bandwidths[a, b], *spreads)
     return links
+
+
+def _estimate_bandwidth(timing: RoundTripTimes) -> float:
+    extra_seconds = timing.large_message_min - timing.ping_min
+    # On a busy host, every ping can take longer than a large message. The whole round trip then gives a lower bound.
+    seconds = extra_seconds if extra_seconds > 0 else max(timing.large_message_min, 1e-12)
+    return (timing.large_message_bytes - PING_BYTES) / seconds
 
 
 @dataclass(frozen=True)

@@ -208,7 +208,7 @@ class ComparisonGrid:
                 "nothing to compare: give at least one strategy, one cluster and one number of workers"
             )
         if self.steps < 1:
-            raise TaskError(f"{self.steps} steps train nothing; give --steps 1 or more")
+            raise TaskError(f"--steps must be at least 1, got {self.steps}")
         for ranks in self.ranks:
             for strategy in self.strategies:
                 check_batch_size(strategy, ranks, self.global_batch_size(ranks))

@@ -31,7 +31,7 @@ class GpuPrice:
 def load_list_prices() -> Mapping[str, GpuPrice]:
     """Return the median on-demand price of each GPU that has one, by device preset."""
     data = tomllib.loads(resources.files(__package__).joinpath("gpu_prices.toml").read_text("utf-8"))
-    source = f"median on-demand list price of {data['date']}; --price sets yours"
+    source = f"median on-demand list price of {data['date']}; change with --price"
     return {gpu: GpuPrice(round(statistics.median(offers), 2), source) for gpu, offers in data["offers"].items()}
 
 

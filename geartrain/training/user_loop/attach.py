@@ -84,7 +84,11 @@ def attach(
                 loss_of(model(inputs), targets).backward()
                 optimizer.step()
     """
-
+    if not isinstance(strategy, Strategy):
+        raise StrategyError(
+            f"attach expects a strategy object, got {strategy!r}.\n"
+            "  pass one like geartrain.DiLoCo(period=50), or convert a string with geartrain.strategies.parse"
+        )
     if batch_weight is not None and not callable(batch_weight):
         raise StrategyError(
             "batch_weight must be a function that returns this worker's fraction of the global batch, "

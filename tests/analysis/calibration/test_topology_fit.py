@@ -106,6 +106,11 @@ def test_bandwidth_is_estimated_per_direction():
     assert found[0, 1].latency == found[1, 0].latency == pytest.approx(latency)
 
 
+def test_pings_slower_than_large_messages_give_a_lower_bound_on_bandwidth():
+    timing = RoundTripTimes(0.02, 0.03, 10**6 + PING_BYTES, 0.01, 0.03, 1, 1)
+    assert estimate_links({(0, 1): timing, (1, 0): timing})[0, 1].bandwidth == pytest.approx(1e8)
+
+
 def test_initial_pairs_cover_every_rank_in_both_directions():
     assert initial_rank_pairs_to_benchmark(8) == all_rank_pairs(8)
     for ranks in (9, 16, 31):

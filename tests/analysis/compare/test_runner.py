@@ -137,7 +137,7 @@ def test_every_cell_has_a_folder(tmp_path):
     ("values", "error", "words"),
     [
         ({"batch": 3, "ranks": (2, 4)}, TaskError, "batch of 3 cannot be split among 4 workers"),
-        ({"steps": 0}, TaskError, "0 steps train nothing"),
+        ({"steps": 0}, TaskError, "must be at least 1, got 0"),
         ({"ranks": ()}, ConfigurationError, "nothing to compare"),
         ({"ranks": (2, 2)}, ConfigurationError, "twice"),
         ({"clusters": (TWO_NODES,), "ranks": (4,)}, PlacementError, "4 workers need 4 devices"),
