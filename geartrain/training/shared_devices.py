@@ -23,7 +23,7 @@ class JobQueueTrainer:
     """The callable that an engine runs on every rank to work through single-worker `trainers` in order.
 
     It returns a dict for each model that the rank trained, with "model" (its index), "phase", "group", "worker",
-    "start_time", "end_time" and the result of `SoloContext.train_model`.
+    "start_time", "end_time" and the result of `SingleRankContext.train_model`.
     """
 
     trainers: Sequence[Trainer]
@@ -37,7 +37,7 @@ class JobQueueTrainer:
             if (index := requests.index(request)) >= len(self.trainers):
                 return records
             record = {"model": index, "phase": "all", "group": None, "worker": ctx.rank, "start_time": ctx.clock.now()}
-            result = SoloContext(alone, index, step_numbers).train_model(self.trainers[index])
+            result = SingleRankContext(alone, index, step_numbers).train_model(self.trainers[index])
             records.append({**record, "end_time": ctx.clock.now(), **result})
             gc.collect()  # hooks form reference cycles, which would keep this model in memory beside the next
 
@@ -47,7 +47,7 @@ def single_rank_context(ctx: Context) -> Context:
     return replica_context(ctx, [[rank] for rank in range(ctx.num_workers)])
 
 
-class SoloContext:
+class SingleRankContext:
     """The `Context` of one of several models, with its own coordination logs and record of steps.
 
     Args:

@@ -8,7 +8,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.distributed.parallel.sharp.scheduler import LongestRemainingFirst
+from geartrain.distributed.parallel.multi_model_offload.scheduler import LongestRemainingFirst
 from tests.distributed.parallel.apply_layout import test_offloading as offloading
 
 SIMULATED = {"engine": "simulated", "cluster": "dgx-a100"}

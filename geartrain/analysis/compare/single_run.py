@@ -34,7 +34,7 @@ from geartrain.training.checkpoint.manager import (
     merge_earlier_logs,
     read_checkpoint_metadata,
 )
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
+from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.trainer import Trainer, check_finished
 

@@ -109,7 +109,7 @@ class ConformanceSuite:
         if not (is_exact or (strategy.matches_single_process and _supports_one_worker(strategy))):
             return CheckOutcome("skipped", "it does not claim to match a plain loop")
         workers = self.workers if is_exact else 1
-        outcome = self._compare_weights(
+        outcome = self._check_same_weights(
             f"{workers} worker(s) against a plain loop",
             partial(self._trained_weights, strategy, workers),
             lambda steps: train_in_one_process(self._deterministic_task, steps, self.batch, self.seed),
@@ -146,7 +146,7 @@ class ConformanceSuite:
         if reason := self._unmet_equivalence_condition(claim):
             return CheckOutcome("skipped", f"{subject}: {reason}")
         workers = claim.num_workers or self.workers
-        outcome = self._compare_weights(
+        outcome = self._check_same_weights(
             subject,
             partial(self._trained_weights, claim.special_case, workers),
             partial(self._trained_weights, claim.reference, workers),
@@ -199,7 +199,7 @@ class ConformanceSuite:
             return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
         return _with_advice(outcome, lambda: "Some state is not checkpointed. Hooks list such attributes in `saved`.")
 
-    def _compare_weights(
+    def _check_same_weights(
         self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
     ) -> CheckOutcome:
         """Check that two ways of training give the same weights, and report the first step at which they differ.

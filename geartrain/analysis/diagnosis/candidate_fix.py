@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from geartrain.analysis.diagnosis.replay import RunChange
-from geartrain.perf.trace.script_activity import SourceLine
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange
+from geartrain.perf.trace.script_timing_events import SourceLine
 
 _MAX_LINES = 3
 
@@ -45,7 +45,7 @@ class CandidateFix:
     kind: str
     title: str
     fix: str
-    change: RunChange
+    change: WhatIfChange
     spent: TimeByLocation
     detail: str = ""
     upper_bound: bool = False

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByLocation
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun, RecordedTransfer
-from geartrain.analysis.diagnosis.replay import RunChange
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange
 from geartrain.common.units import format_size
 from geartrain.perf.trace.rank_log import OpKey
 
@@ -51,7 +51,7 @@ class _TransferGroup:
         detail = f"{count:g}" + (f" x {format_size(size)}" if size else "")
         detail += " per step" if self.run.window.stop else " in total"
         spent.by_rank = dict.fromkeys(spent.by_rank, 1.0)  # no participant is more to blame than another
-        return CandidateFix(kind, title, fix, RunChange(transfer_scales=scales), spent, detail, upper_bound)
+        return CandidateFix(kind, title, fix, WhatIfChange(transfer_scales=scales), spent, detail, upper_bound)
 
 
 def propose_communication_fixes(run: RecordedRun) -> Iterator[CandidateFix]:

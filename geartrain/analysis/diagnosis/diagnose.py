@@ -9,12 +9,12 @@ from geartrain.analysis.diagnosis.candidate_fix import CandidateFix
 from geartrain.analysis.diagnosis.communication_causes import propose_communication_fixes
 from geartrain.analysis.diagnosis.host_causes import propose_host_fixes
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun, StepWindow
-from geartrain.analysis.diagnosis.replay import RunChange, replay_step_time
 from geartrain.analysis.diagnosis.results import ScriptLine, SlowStepCause, StepDiagnosis, StragglerRank
 from geartrain.analysis.diagnosis.stragglers import find_straggler, propose_balanced_compute
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange, replay_step_time
 from geartrain.common.units import format_time
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.script_activity import SourceLine
+from geartrain.perf.trace.script_timing_events import SourceLine
 from geartrain.perf.trace.time_breakdown import RunBreakdown
 
 MIN_GAIN_FRACTION = 0.02
@@ -32,7 +32,7 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown) -> StepDiagn
     window = StepWindow.after_warmup(num_steps)
     observed = window.mean_seconds(step_ends, max((rank.total.time for rank in breakdown.ranks), default=0.0))
     run = RecordedRun(record, breakdown)
-    replayed = replay_step_time(run, RunChange())
+    replayed = replay_step_time(run, WhatIfChange())
     caveats = []
     if run.window != window:
         caveats.append(f"Causes are taken from the first {run.window.stop} of {num_steps} steps.")
@@ -54,7 +54,7 @@ def _rank_causes(run: RecordedRun, replayed: float, observed: float) -> tuple[Sl
     proposed = [*propose_host_fixes(run), *propose_communication_fixes(run), propose_balanced_compute(run)]
     visible, without_gain = [], []
     for candidate in filter(None, proposed):
-        fix, gain = _choose_fix(run, candidate, RunChange(), replayed)
+        fix, gain = _choose_fix(run, candidate, WhatIfChange(), replayed)
         if gain >= MIN_GAIN_FRACTION * replayed:
             visible.append((fix, gain))
         else:
@@ -72,7 +72,7 @@ def _rank_causes(run: RecordedRun, replayed: float, observed: float) -> tuple[Sl
 
 
 def _choose_fix(
-    run: RecordedRun, candidate: CandidateFix, applied: RunChange, baseline: float
+    run: RecordedRun, candidate: CandidateFix, applied: WhatIfChange, baseline: float
 ) -> tuple[CandidateFix, float]:
     """Return a candidate and its gain in seconds, or its fallback if that gains much more.
 

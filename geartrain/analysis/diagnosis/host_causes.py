@@ -9,9 +9,9 @@ from statistics import fmean
 
 from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByLocation
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun
-from geartrain.analysis.diagnosis.replay import RunChange
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange
 from geartrain.common.units import format_time
-from geartrain.perf.trace.script_activity import ActivityEvent, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, TimeCategory
 
 _RankEvents = Sequence[tuple[int, ActivityEvent]]
 
@@ -48,8 +48,8 @@ def propose_host_fixes(run: RecordedRun) -> Iterator[CandidateFix]:
         yield _remove_launch_overhead(run, launches)
 
 
-def _rewrite_category(category: TimeCategory, rewrite: Callable[[ActivityEvent], ActivityEvent | None]) -> RunChange:
-    return RunChange(lambda _rank, _step, event: rewrite(event) if event.category is category else event)
+def _rewrite_category(category: TimeCategory, rewrite: Callable[[ActivityEvent], ActivityEvent | None]) -> WhatIfChange:
+    return WhatIfChange(lambda _rank, _step, event: rewrite(event) if event.category is category else event)
 
 
 def _count_per_step(run: RecordedRun, events: _RankEvents) -> str:
@@ -97,7 +97,9 @@ def _remove_launch_overhead(run: RecordedRun, launches: _RankEvents) -> Candidat
         "kernel_launches",
         "kernel launches",
         "use CUDA graphs or torch.compile, or give each kernel a larger batch",
-        RunChange(lambda _rank, _step, event: event._replace(host=0.0) if event.action in _LAUNCH_ACTIONS else event),
+        WhatIfChange(
+            lambda _rank, _step, event: event._replace(host=0.0) if event.action in _LAUNCH_ACTIONS else event
+        ),
         TimeByLocation((rank, event.line, event.host) for rank, event in launches),
         _count_per_step(run, launches),
         upper_bound=True,

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from geartrain.perf.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
-from geartrain.perf.trace.script_activity import ActivityEvent, CommCallSite, ScriptActivity, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, CommCallSite, ScriptActivity, TimeCategory
 from geartrain.perf.trace.time_breakdown import RunBreakdown
 
 

@@ -11,7 +11,7 @@ from geartrain.analysis.report.result_base import Paragraph
 from geartrain.common.units import format_size
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.script_reports import PlaceholderEffect, short_source_line
+from geartrain.perf.trace.script_memory_records import PlaceholderEffect, short_source_line
 
 _MAX_LISTED_LINES = 3
 _MIN_LISTED_FRACTION = 0.005

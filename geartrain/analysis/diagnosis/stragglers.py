@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByLocation
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun
-from geartrain.analysis.diagnosis.replay import RunChange, isolated_step_times
-from geartrain.perf.trace.script_activity import ActivityEvent, SourceLine, TimeCategory
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange, isolated_step_times
+from geartrain.perf.trace.script_timing_events import ActivityEvent, SourceLine, TimeCategory
 
 _MIN_STEP_FRACTION = 0.05
 _MEASUREMENT_NOISE = 0.3
@@ -78,7 +78,7 @@ def propose_balanced_compute(run: RecordedRun) -> CandidateFix | None:
         return None
     fix = "give all ranks equal work (batch sizes, sequence lengths, evaluation), or replace a slow device"
     spent = TimeByLocation(entries)
-    return CandidateFix("uneven_compute", "uneven compute", fix, RunChange(balance), spent, upper_bound=True)
+    return CandidateFix("uneven_compute", "uneven compute", fix, WhatIfChange(balance), spent, upper_bound=True)
 
 
 def _median_index(values: Sequence[float]) -> int:

@@ -58,7 +58,7 @@ class MeshSearch:
                     best = refined
         return [] if best is None else self._best_per_mesh(best)
 
-    def predict_leanest_layouts(self) -> Iterator[Prediction]:
+    def predict_lowest_memory_layouts(self) -> Iterator[Prediction]:
         """Predict each device mesh with the smallest micro-batches and the most activation checkpointing."""
         for layout in (*self._initial_layouts(), *self._long_context_layouts()):
             leanest = replace(
@@ -232,7 +232,7 @@ class MeshSearch:
             if larger:
                 enough = next((count for count in larger if count >= needed), larger[-1])
                 layout = replace(layout, num_microbatches=enough)
-            elif rounds := _estimate_rounds_to_fit(layout, prediction):
+            elif rounds := _estimate_pipeline_rounds_to_fit(layout, prediction):
                 layout = replace(layout, pipeline_rounds=rounds)
             else:
                 return
@@ -259,7 +259,7 @@ class MeshSearch:
         return sum(memory.host.values()) <= memory.host_limit * rented_fraction
 
 
-def _estimate_rounds_to_fit(layout: LayoutChoice, prediction: Prediction) -> int | None:
+def _estimate_pipeline_rounds_to_fit(layout: LayoutChoice, prediction: Prediction) -> int | None:
     """Return the fewest pipeline rounds whose receive buffers fit in memory, or None if more rounds cannot help."""
     memory = prediction.peak_memory
     buffers = memory.kinds.get("buffers", 0)

@@ -18,7 +18,7 @@ _MAX_LISTED_MEMORY_CATEGORIES = 3
 _MAX_LISTED_REJECTIONS = 8
 
 
-def describe_shortage(memory: RankMemory) -> str:
+def describe_memory_shortage(memory: RankMemory) -> str:
     """Describe the memory that a rank needs and the capacity available to it."""
     need, capacity, where = memory.shortage or (memory.required, memory.limit or 0, "its device")
     return f"{memory.role} {memory.rank} needs {format_size(need)} and {where} has {format_size(capacity)}"
@@ -40,7 +40,7 @@ def any_layout_fits(request: PlanRequest) -> bool:
     if not sharded_state_fits(request):
         return False
     search = MeshSearch(Predictor(request), request.ranks, request.batch or request.ranks)
-    return any(prediction.verdict == "fits" for prediction in search.predict_leanest_layouts())
+    return any(prediction.verdict == "fits" for prediction in search.predict_lowest_memory_layouts())
 
 
 def no_plan_error(predict: Predictor) -> ConfigurationError:
@@ -49,7 +49,7 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
     It is an `InsufficientMemoryError` if memory is the cause. Otherwise it lists why configurations were rejected.
     """
     request = predict.request
-    layouts = MeshSearch(predict, request.ranks, request.batch or request.ranks).predict_leanest_layouts()
+    layouts = MeshSearch(predict, request.ranks, request.batch or request.ranks).predict_lowest_memory_layouts()
     leanest = min(layouts, key=lambda prediction: prediction.peak_memory.required, default=None)
     if leanest is None or leanest.fits:
         reasons = list(dict.fromkeys(predict.rejected.values()))[-_MAX_LISTED_REJECTIONS:]

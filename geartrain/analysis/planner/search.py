@@ -247,7 +247,7 @@ def _evaluate_candidate(
             strategy, ranks, batch, required_accumulation_factor(prediction)
         ):
             return _evaluate_candidate(predict, smaller, ranks, batch, checkpointing, factor)
-        predict.reject(strategy, out_of_memory.describe_shortage(prediction.peak_memory))
+        predict.reject(strategy, out_of_memory.describe_memory_shortage(prediction.peak_memory))
         return None
     return PlanCandidate(analytical=prediction, checkpointing=checkpointing, relative_step_count=factor)
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.graph.sharded_head import final_linear_layers, has_parameter_heavy_head
+from geartrain.perf.graph.sharded_classifier import classifier_linear_names, has_parameter_heavy_head
 from geartrain.perf.workload.pipeline_chunks import as_block_chain
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
@@ -74,7 +74,7 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
             continue
         if kind is TableWise:  # see `table_sharding_strategies`
             continue
-        if name == "stanza" and not final_linear_layers(workload):
+        if name == "stanza" and not classifier_linear_names(workload):
             continue
         if ranks > _MAX_RANKS_BY_STRATEGY.get(name, ranks):
             continue

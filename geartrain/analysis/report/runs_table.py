@@ -59,7 +59,7 @@ class RunsTableView:
     definitions: Mapping[str, str]
 
     @property
-    def is_collapsed(self) -> bool:
+    def starts_collapsed(self) -> bool:
         """Whether the main table is too long to be expanded by default."""
         return len(self.main.rows) > _MAX_EXPANDED_ROWS
 

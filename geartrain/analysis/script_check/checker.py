@@ -62,7 +62,7 @@ class ScriptChecker:
                 yield from data_rules.check_data_against_reference(self.run, reference)
                 verdict = OneRankComparison(self.run, reference).compare_steps()
                 equal_steps = verdict.equal_steps
-                yield from self._report_comparison(*self._remove_obstacles(verdict, reference))
+                yield from self._report_comparison(*self._rerun_until_comparable(verdict, reference))
                 yield from self._check_loss_scaling(reference)
         else:
             rules = tuple(rule for rule in FINDING_RULES if rule not in _RULES_WITHOUT_STEPS)
@@ -110,7 +110,9 @@ class ScriptChecker:
             outcomes = list(parameter_rules.check_replicas(long_run, ParameterLayout(long_run, reference)))
         return [*outcomes, *parameter_rules.check_optimizer_settings(self.run, layout)]
 
-    def _remove_obstacles(self, verdict: ReferenceVerdict, reference: ScriptRecording) -> tuple[ReferenceVerdict, str]:
+    def _rerun_until_comparable(
+        self, verdict: ReferenceVerdict, reference: ScriptRecording
+    ) -> tuple[ReferenceVerdict, str]:
         """Compare again with the same global batch and without dropout, if needed. Also describe these changes."""
         options, changes = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS)), ""
         factor = round(len(self.run.global_batch(0)) / max(len(reference.global_batch(0)), 1))

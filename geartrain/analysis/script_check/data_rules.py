@@ -42,7 +42,7 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     for first, second in pairs:
         steps = list(zip(first.steps[: run.num_aligned_steps], second.steps, strict=False))
         steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
-        repeated, shared = [b for a, b in steps if _repeats_work(a, b)], _find_shared_samples(steps)
+        repeated, shared = [b for a, b in steps if _ranks_repeat_work(a, b)], _find_shared_samples(steps)
         finding = partial(_input_finding, ranks=(first.rank, second.rank))
         always_shared = len({step.index for step in shared}) == len(steps) >= _MIN_OVERLAPPING_STEPS
         if 2 * len(repeated) > len(steps):
@@ -65,7 +65,7 @@ def _input_finding(step: ScriptStep, ranks: tuple[int, ...]) -> partial[Finding]
     return partial(Finding, ranks=ranks, step=step.index, tensors=(tensor,), location=batch.location)
 
 
-def _repeats_work(first: ScriptStep, second: ScriptStep) -> bool:
+def _ranks_repeat_work(first: ScriptStep, second: ScriptStep) -> bool:
     """Return whether two ranks compute the same from one batch. Model-parallel ranks compute different parts."""
     differs_by_chance = bool(first.random_draws ^ second.random_draws) and not first.exchanges
     same_results = first.first_payload == second.first_payload or differs_by_chance

@@ -73,11 +73,11 @@ class OneRankComparison:
             return ReferenceVerdict(-1, obstacle="one rank starts from other weights")
         num_steps = min(self._run.num_aligned_steps, self._reference.num_steps)
         for step in range(num_steps):
-            if obstacle := self._find_obstacle(step):
+            if obstacle := self._reason_runs_are_incomparable(step):
                 return ReferenceVerdict(step, obstacle=obstacle)
             same_settings = self._have_same_settings(step)
             if finding := self._compare_step(step, same_settings):
-                return self._excuse_difference(step) or ReferenceVerdict(step, finding)
+                return self._benign_cause_of_difference(step) or ReferenceVerdict(step, finding)
             if not same_settings and self._update_error(step) > self._tolerance:
                 if finding := self._find_faster_schedule(step):
                     return ReferenceVerdict(step, finding)
@@ -85,7 +85,7 @@ class OneRankComparison:
                 return ReferenceVerdict(step, obstacle=obstacle)
         return ReferenceVerdict(num_steps)
 
-    def _find_obstacle(self, step: int) -> str:
+    def _reason_runs_are_incomparable(self, step: int) -> str:
         batch = self._run.global_batch(step)
         if not batch and not step:  # later steps may reuse a forward pass, as a GAN's generator step does
             return "no batch was seen entering a model"
@@ -140,7 +140,7 @@ class OneRankComparison:
             if actual.scaled(1 / factor).distance(expected) > self._tolerance * (expected.magnitude + floor)
         ]
 
-    def _excuse_difference(self, step: int) -> ReferenceVerdict | None:
+    def _benign_cause_of_difference(self, step: int) -> ReferenceVerdict | None:
         steps, expected = self._run.steps_at(step), self._reference.steps_at(step)[0]
         if any(s.compressed for s in steps):
             return ReferenceVerdict(step, obstacle="the gradients are compressed")
@@ -328,7 +328,7 @@ def _match_parameters(layout: ParameterLayout, reference: ScriptRecording) -> li
     for full in trained:
         options = candidates[full.record.checksum]
         if full.record.constant or sum(p.record.checksum == full.record.checksum for p in trained) > 1:
-            options = [shards for shards in options if _is_namesake(full, shards, layout)]
+            options = [shards for shards in options if _has_same_name(full, shards, layout)]
         matches += [_ParameterMatch(full, shards) for shards in options]
     local = [p for group in layout.namesakes.values() for p in group if p.is_trained]
     matched = {p for match in matches for replicas in ([match.full], *match.shards) for p in replicas}
@@ -340,7 +340,7 @@ def _match_parameters(layout: ParameterLayout, reference: ScriptRecording) -> li
     return matches
 
 
-def _is_namesake(full: LocalParameter, shards: list[ReplicaSet], layout: ParameterLayout) -> bool:
+def _has_same_name(full: LocalParameter, shards: list[ReplicaSet], layout: ParameterLayout) -> bool:
     """Return whether `shards` are `full` by name and size. Pipeline stages and experts may renumber their layers."""
     name, first = full.record.name, shards[0][0]
     in_one_stage = sum(other == name for _, other in layout.namesakes) == 1

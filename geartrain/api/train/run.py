@@ -39,7 +39,7 @@ from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
 from geartrain.training.checkpoint.manager import CheckpointConfig
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
+from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task

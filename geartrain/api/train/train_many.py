@@ -230,7 +230,9 @@ def _run_models(
     """Train all models, and return a record of each use of a device in start order."""
     cluster, first_steps = models[0].run.cluster, [model.first_step for model in models]
     if layer_groups:
-        from geartrain.distributed.parallel.sharp.spilled_model import check_layer_groups  # slow to import
+        from geartrain.distributed.parallel.multi_model_offload.offloaded_model import (
+            check_layer_groups,  # slow to import
+        )
 
         cluster = _single_machine_cluster(cluster, workers)
         for model in models:
@@ -245,7 +247,7 @@ def _run_models(
         trainers = [replace(model.trainer, on_step=on_step) for model in models]
         main: Callable[[Context], Any] = JobQueueTrainer(trainers)
         if layer_groups:
-            from geartrain.distributed.parallel.sharp.trainer import SharpTrainer  # slow to import
+            from geartrain.distributed.parallel.multi_model_offload.trainer import SharpTrainer  # slow to import
 
             steps = [options.steps - first for first in first_steps]
             main = SharpTrainer(trainers=trainers, remaining_steps=steps, num_groups=layer_groups, folder=Path(scratch))

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, without_dispatch_modes
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
 from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES, shard_workload
-from geartrain.distributed.parallel.host_stream import HostStream
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import (
@@ -77,7 +77,7 @@ class ReplayWorker(Worker):
             for (axes, _, is_async), group in self._groups.items()
             if is_async
         }
-        self._host_streams = dict[str, HostStream]()
+        self._host_streams = dict[str, CpuOffloadStream]()
         self._events: dict[Hashable, Callable[[], None]] = {None: lambda: None}
 
     @property
@@ -128,7 +128,7 @@ class ReplayWorker(Worker):
 
     def _start_host_op(self, node: AsyncHostOp) -> None:
         if node.stream not in self._host_streams:
-            self._host_streams[node.stream] = HostStream(self._ctx, node.stream)
+            self._host_streams[node.stream] = CpuOffloadStream(self._ctx, node.stream)
         wait_for_input = self._events[node.after]
 
         def run() -> None:

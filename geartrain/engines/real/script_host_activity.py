@@ -13,11 +13,11 @@ from typing import Any
 import torch
 
 from geartrain.common.torch_compat.compiler import disable_compile
-from geartrain.common.torch_compat.loader_hooks import wrap_loader_next
+from geartrain.common.torch_compat.dataloader_hooks import wrap_loader_next
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
 from geartrain.perf.capture.training_steps import TrainingStepTracker
-from geartrain.perf.trace.script_activity import HostInterval, ScriptActivity, TimeCategory
+from geartrain.perf.trace.script_timing_events import HostInterval, ScriptActivity, TimeCategory
 
 
 @disable_compile

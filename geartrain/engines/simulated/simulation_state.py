@@ -18,7 +18,7 @@ from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_compute import communication_timing
 from geartrain.perf.trace.findings import Finding
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
-from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
+from geartrain.perf.trace.script_memory_records import PeakGpuMemory, PlaceholderUse
 
 _T = TypeVar("_T")
 

@@ -51,7 +51,7 @@ from geartrain.perf.workload.spec import (
     TrainingRecipe,
     Workload,
 )
-from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
+from geartrain.training.core.sparse_gradient_check import modules_with_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng

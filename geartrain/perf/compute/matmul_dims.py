@@ -91,7 +91,7 @@ def convolution_dims(key: OpSignature) -> MatmulDims | None:
     return MatmulDims(out[0] * math.prod(out[2:]), weight[0] // groups, k, groups, size)
 
 
-def attention_dims(key: OpSignature) -> MatmulDims | None:
+def attention_qk_matmul_dims(key: OpSignature) -> MatmulDims | None:
     """Return the dimensions of the query-key matmul, or None if the shapes do not determine them."""
     _, shapes, _ = key
     # In backward, the first tensor is the output gradient, which has the shape of the queries.
@@ -105,7 +105,7 @@ def equivalent_matmul_dims(key: OpSignature | None) -> MatmulDims | None:
     """Return the matmul dimensions of a non-empty matmul, convolution or attention operator, otherwise None."""
     if key is None:
         return None
-    functions = {"product": matmul_dims, "convolution": convolution_dims, "attention": attention_dims}
+    functions = {"product": matmul_dims, "convolution": convolution_dims, "attention": attention_qk_matmul_dims}
     find_dims = functions.get(kernel_class(key[0]))
     dims = None if find_dims is None else find_dims(key)
     return dims if dims is not None and dims.flop else None

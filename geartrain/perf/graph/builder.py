@@ -15,7 +15,7 @@ from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, Stag
 from geartrain.perf.graph.parameter_sync_cost import FlatBufferState, FullyShardState, GraphNodeRecorder, ModelState
 from geartrain.perf.graph.partitioned_model import LocalModelChunk, PartitionedModel, RankLocalModelBlock
 from geartrain.perf.graph.pipeline_actions import ActionKind, PipelineAction, actions_by_stage, prefetches_receives
-from geartrain.perf.graph.sharded_head import HeadGraphBuilder
+from geartrain.perf.graph.sharded_classifier import ShardedClassifierGraphBuilder
 from geartrain.perf.layout import MeshAxes, exclude_axes
 
 _cached_pipeline_actions = lru_cache(maxsize=8)(actions_by_stage)
@@ -180,7 +180,9 @@ class _StageGraphBuilder:
                 if unit is not needed_first_in_backward:
                     state.after_forward(unit)
         if self._layout.head:
-            nodes += HeadGraphBuilder(self._model.workload, self._layout, self._model.head_layers).build(samples)
+            nodes += ShardedClassifierGraphBuilder(self._model.workload, self._layout, self._model.head_layers).build(
+                samples
+            )
 
     def _backward(self, chunk: LocalModelChunk, samples: int, kind: ActionKind, last: bool) -> None:
         state, nodes = self._state, self._out.nodes

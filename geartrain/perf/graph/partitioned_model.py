@@ -13,7 +13,7 @@ from geartrain.perf.graph.framework_profiles import FrameworkProfile, select_fra
 from geartrain.perf.graph.fsdp_units import enclosing_module, padded_shard_numel, unit_modules
 from geartrain.perf.graph.kernel_sharding import find_matmul, shard_parameter
 from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
-from geartrain.perf.graph.sharded_head import split_off_head
+from geartrain.perf.graph.sharded_classifier import split_off_head
 from geartrain.perf.graph.weight_slicing import WeightSlicing
 from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload

@@ -95,7 +95,7 @@ def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network:
         network: Communication costs. With None communication is free, which leaves compute and pipeline bubbles.
     """
     posted = dict[Hashable, float]()  # times of sends, and of arrivals at collectives across stages
-    stages = [_PipelineStageClock(stage, timer, network, posted) for stage, timer in enumerate(timers)]
+    stages = [_PipelineStageSimulator(stage, timer, network, posted) for stage, timer in enumerate(timers)]
     return _run_stages(stages, graphs, posted)
 
 
@@ -116,13 +116,13 @@ def trace_schedule(
 ) -> list[list[ScheduledSpan]]:
     """Schedule a step like `schedule`, and return the activities of each pipeline stage."""
     posted = dict[Hashable, float]()
-    stages = [_RecordingStageClock(stage, timer, network, posted) for stage, timer in enumerate(timers)]
+    stages = [_RecordingStageSimulator(stage, timer, network, posted) for stage, timer in enumerate(timers)]
     _run_stages(stages, graphs, posted)
     return [stage.spans for stage in stages]
 
 
 def _run_stages(
-    stages: Sequence[_PipelineStageClock], graphs: Sequence[Subgraph], posted: dict[Hashable, float]
+    stages: Sequence[_PipelineStageSimulator], graphs: Sequence[Subgraph], posted: dict[Hashable, float]
 ) -> float:
     """Advance all pipeline stages to the end of the step, and return that time in seconds."""
     running = [stage.run(graph) for stage, graph in zip(stages, graphs, strict=True)]
@@ -136,7 +136,7 @@ def _run_stages(
 _StreamOperation = StreamBusyTime | MeshCollective | AsyncCollective | AsyncHostOp | StageSend | StageRecv | WaitEvent
 
 
-class _PipelineStageClock:
+class _PipelineStageSimulator:
     """Tracks the predicted time of one pipeline stage's host, compute stream and communication streams."""
 
     def __init__(
@@ -241,7 +241,7 @@ class _PipelineStageClock:
         return program
 
 
-class _RecordingStageClock(_PipelineStageClock):
+class _RecordingStageSimulator(_PipelineStageSimulator):
     """A pipeline stage's clock that also records, in `spans`, what the stage does at which time."""
 
     def _iter_operations(self, graph: Subgraph) -> Iterator[_StreamOperation]:

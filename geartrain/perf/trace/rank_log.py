@@ -12,8 +12,8 @@ from typing import Any
 
 from geartrain.common.units import format_time
 from geartrain.perf.trace.findings import Finding
-from geartrain.perf.trace.script_activity import ScriptActivity
-from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
+from geartrain.perf.trace.script_memory_records import PeakGpuMemory, PlaceholderUse
+from geartrain.perf.trace.script_timing_events import ScriptActivity
 
 OpKey = tuple[Any, ...]
 """Identifier of a transfer or collective, equal on all participating ranks.

@@ -47,7 +47,7 @@ from geartrain.strategies.model_parallel.layout_options import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import check_runs_on_shards, is_elementwise
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
+from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_format import unnest_options
 from geartrain.training.core.strategy_options import Count, Size

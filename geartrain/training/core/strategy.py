@@ -20,7 +20,7 @@ from geartrain.training.core.strategy_options import validate_options
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
-from geartrain.training.task.kind import TaskKind
+from geartrain.training.task.task_kind import TaskKind
 
 
 @dataclass(frozen=True, kw_only=True)

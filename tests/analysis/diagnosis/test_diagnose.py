@@ -7,7 +7,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun
-from geartrain.analysis.diagnosis.replay import RunChange, replay_step_time
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange, replay_step_time
 from geartrain.api.user_script_result import ScriptRun
 from geartrain.engines.real.engine import launch_script
 
@@ -24,7 +24,7 @@ def in_temporary_folder(tmp_path, monkeypatch):
 def simulate_repeatably(*args, script=SCRIPT, cluster="dgx-a100", **options):
     """Simulate a script on two ranks, and check that a replay without any change reproduces its step time."""
     run = gt.simulate(script, args, cluster=cluster, workers=2, repeatable=True, **options)
-    replayed = replay_step_time(RecordedRun(run.record, run.time_breakdown), RunChange())
+    replayed = replay_step_time(RecordedRun(run.record, run.time_breakdown), WhatIfChange())
     assert replayed == pytest.approx(run.step_time, rel=0.02)
     return run
 

@@ -6,7 +6,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.perf.compute.compute_models import MeasuredCompute, OpCost, forward_op_cost, kernel_op_cost, step_times
 from geartrain.perf.compute.kernel_classification import kernel_class
 from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
-from geartrain.perf.compute.matmul_dims import MatmulDims, attention_dims, convolution_dims, matmul_dims
+from geartrain.perf.compute.matmul_dims import MatmulDims, attention_qk_matmul_dims, convolution_dims, matmul_dims
 from geartrain.perf.compute.timing_table import TimingEntry, TimingTable
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 from tests.perf.compute.test_compute_models import DEVICE
@@ -116,7 +116,9 @@ def test_convolution_dims_are_equal_in_forward_and_backward():
 
 def test_attention_dims_follow_query_and_key_shapes():
     shapes = ((2, 8, 16, 64), (2, 8, 32, 64), (2, 8, 32, 64), (2, 8, 16, 64))
-    assert attention_dims(("aten._scaled_dot_product_attention.default", shapes, ())) == MatmulDims(16, 32, 64, 16)
+    assert attention_qk_matmul_dims(("aten._scaled_dot_product_attention.default", shapes, ())) == MatmulDims(
+        16, 32, 64, 16
+    )
 
 
 def test_unknown_operator_is_elementwise():

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.distributed.parallel.apply_layout.axis_collective import AxisCollective
 from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
+from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import AxisCollective
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.layout import CommOverlap, ParallelLayout

@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.distributed.collectives.background import BackgroundCollectives
-from geartrain.distributed.parallel.apply_layout.axis_collective import AxisCollective, CallbackWork
 from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
+from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import AxisCollective, CallbackWork
 from geartrain.perf.graph.nodes import CollectiveKind
 from geartrain.perf.layout import BlockPlan, MeshAxes, exclude_axes
 from geartrain.training.core.context import Queue

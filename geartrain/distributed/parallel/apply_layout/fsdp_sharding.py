@@ -16,7 +16,6 @@ from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.sharding import is_view, reduce_missing_grads_as_zeros, run_fsdp_post_backward
-from geartrain.distributed.parallel.apply_layout.axis_collective import AxisCollective
 from geartrain.distributed.parallel.apply_layout.block_dependencies import BlockCall, ForwardTrace
 from geartrain.distributed.parallel.apply_layout.fsdp_collectives import (
     FSDPUnitAllGather,
@@ -26,6 +25,7 @@ from geartrain.distributed.parallel.apply_layout.fsdp_collectives import (
 )
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer, WeightLoader
 from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
+from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import AxisCollective
 from geartrain.distributed.parallel.apply_layout.offloading import OffloadTransfers
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import uneven_chunk
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in

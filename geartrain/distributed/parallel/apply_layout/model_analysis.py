@@ -24,10 +24,10 @@ from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.graph.pipeline_partition import balance_chunks
 from geartrain.perf.layout import ParallelLayout
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
+from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.task.batch import Batch
+from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.rng import fork_rng
 
 _VERIFICATION_BATCH_SIZE = 2

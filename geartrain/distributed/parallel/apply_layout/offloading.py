@@ -18,7 +18,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.output_files import reserve_file_space
 from geartrain.common.torch_compat.sharding import hook_fsdp_unshard
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
-from geartrain.distributed.parallel.host_stream import HostStream
+from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.compute.offload import disk_transfer_cost, host_copy_cost, host_gather_cost
 from geartrain.training.core.backward import step_optimizer_on_host
@@ -37,7 +37,7 @@ class OffloadTransfers:
     """
 
     def __init__(self, ctx: Context) -> None:
-        self._to_device, self._to_host = HostStream(ctx, "to device"), HostStream(ctx, "to host")
+        self._to_device, self._to_host = CpuOffloadStream(ctx, "to device"), CpuOffloadStream(ctx, "to host")
         self.wait_for_gradients: Callable[[], Any] = lambda: None
 
     def prefetch_parameters(self, module: nn.Module, *, is_sharded: bool) -> None:
@@ -131,7 +131,7 @@ class DelayedOptimizerStep(HostOptimizerStep):
         self.replace_parameters({shard: [copy] for shard, copy in self._copies.items()})
         self.parameters = trained
         self._named_parameters = {name: self._copies[shard] for name, shard in shards.items()}
-        self._stream = HostStream(ctx, "optimizer")
+        self._stream = CpuOffloadStream(ctx, "optimizer")
         self._wait_for_update: Callable[[], Any] = lambda: None
 
     def _step_optimizer(self) -> None:

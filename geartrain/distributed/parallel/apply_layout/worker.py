@@ -31,7 +31,7 @@ from geartrain.distributed.parallel.apply_layout.pipeline_stages import BlockSha
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import MeshModelParallelGroup
 from geartrain.distributed.parallel.layer_sharding.base import apply_splits
-from geartrain.distributed.parallel.stage_state import load_stage_state_dict, stage_state_dict
+from geartrain.distributed.parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
 from geartrain.training.core.backward import weighted_backward
@@ -43,8 +43,8 @@ from geartrain.training.core.sharded_replicas import ShardHooks, is_elementwise,
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 
 _REPLICA_AXES = ("dp_replicate",)
 _ParameterGroups = list[tuple[dist.ProcessGroup, list[nn.Parameter]]]

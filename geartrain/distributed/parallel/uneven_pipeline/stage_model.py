@@ -18,8 +18,8 @@ from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forw
 from geartrain.perf.workload.pipeline_chunks import chunks_by_parameter, layers_by_block, split_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.task.batch import Batch
+from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 
 
 class StageModel(ABC):

@@ -30,8 +30,8 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.sync_batch_norm import SyncBatchNormMode
 from geartrain.training.task.batch import Batch
+from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from geartrain.common.seeding import derive_seed
 from geartrain.distributed.collectives.p2p import wait_all
-from geartrain.distributed.parallel.stage_state import load_stage_state_dict, stage_state_dict
+from geartrain.distributed.parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
 from geartrain.distributed.parallel.uneven_pipeline.executor import LOSS_SUMS_SPEC, PipelineRank, PipelineStep
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel, WorkloadStageModel

@@ -36,7 +36,7 @@ def to_user_visible_device(device: Any) -> torch.device:
 class _TensorProperty(property):
     """A replacement for a built-in property of `Tensor`."""
 
-    def standing_in_for(self, original: Any) -> _TensorProperty:
+    def replacing_attribute(self, original: Any) -> _TensorProperty:
         """Pass the original getter to `__torch_function__`, since subclasses such as ShardedTensor look it up."""
         vars(self)["__get__"] = original.__get__
         return self
@@ -67,9 +67,11 @@ class DeviceTranslator:
     def install(self) -> None:
         """Patch the tensor properties and methods that report or change the device."""
         tensor: Any = Tensor
-        tensor.device = _TensorProperty(_user_visible_device).standing_in_for(_TensorBase.device)
+        tensor.device = _TensorProperty(_user_visible_device).replacing_attribute(_TensorBase.device)
         tensor.is_cuda = property(_is_cuda)
-        tensor.data = _TensorProperty(_TensorBase.data.__get__, self._set_tensor_data).standing_in_for(_TensorBase.data)
+        tensor.data = _TensorProperty(_TensorBase.data.__get__, self._set_tensor_data).replacing_attribute(
+            _TensorBase.data
+        )
         tensor.to = self._with_device_translation(_TensorBase.to)
         tensor.new_tensor, tensor.new = self._make_new_tensor_method(), _legacy_new
         tensor.cuda, tensor.type = self._make_cuda_method(), _patched_tensor_type

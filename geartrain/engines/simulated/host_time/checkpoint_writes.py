@@ -16,7 +16,7 @@ import torch
 
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
-from geartrain.perf.trace.script_activity import TimeCategory
+from geartrain.perf.trace.script_timing_events import TimeCategory
 
 
 def time_checkpoint_writes(host: SimulatedHost, shapes_only: bool) -> None:

@@ -19,7 +19,7 @@ from geartrain.common.torch_compat import OpOverload, in_backward
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.trace.script_activity import ActivityEvent, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, TimeCategory
 
 # Typical of one server core, which is what torchrun's OMP_NUM_THREADS=1 gives a rank.
 _DISPATCH_SECONDS = 2e-6
@@ -46,7 +46,11 @@ class ScriptOpTimingMode(OpTimingMode):
         was_running, gpu_ops = host.pause_meter(), host.gpu_ops
         try:
             result = super().__torch_dispatch__(func, types, args, kwargs)
-            if self.suspended and host.gpu_ops == gpu_ops and _is_cpu_array(args if result is None else result, args):
+            if (
+                self.suspended
+                and host.gpu_ops == gpu_ops
+                and _is_nonscalar_cpu_op(args if result is None else result, args)
+            ):
                 self._charge_host(func, args, kwargs, result)
             return result
         finally:
@@ -91,8 +95,8 @@ class ScriptOpTimingMode(OpTimingMode):
             host.record_event(event, begin)
 
 
-def _is_cpu_array(output: Any, args: Any) -> bool:
-    """Return whether an operator computed on the CPU. The launch time covers scalars, such as Adam's step counts."""
+def _is_nonscalar_cpu_op(output: Any, args: Any) -> bool:
+    """Return whether an operator ran on the CPU. Scalar ones, like Adam's step counts, count as launch time instead."""
     output, operand = _first_leaf(output), _first_leaf(args)
     if type(output) not in (Tensor, torch.nn.Parameter) or not output.is_cpu:
         return False

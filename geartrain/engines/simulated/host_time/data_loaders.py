@@ -21,12 +21,12 @@ from torch.utils.data import get_worker_info
 
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import without_modes_of_type
-from geartrain.common.torch_compat.loader_hooks import observe_worker_loaders, wrap_batch_fetch, wrap_loader_next
+from geartrain.common.torch_compat.dataloader_hooks import observe_worker_loaders, wrap_batch_fetch, wrap_loader_next
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.perf.capture.call_sites import current_script_line
 from geartrain.perf.capture.op_cost import OpCostCache
-from geartrain.perf.trace.script_activity import ActivityEvent, PrefetchQueue, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, PrefetchQueue, TimeCategory
 
 WORKER_STARTUP_SECONDS = 0.01
 """Approximate time to fork one worker from a process that has imported PyTorch."""

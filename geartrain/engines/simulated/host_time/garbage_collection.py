@@ -13,7 +13,7 @@ from time import thread_time
 
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.perf.capture.call_sites import runs_script_code
-from geartrain.perf.trace.script_activity import TimeCategory
+from geartrain.perf.trace.script_timing_events import TimeCategory
 
 PYTORCH_HEAP_SECONDS = 0.1
 """Assumed time to scan the several hundred thousand objects that importing PyTorch and its compiler creates."""

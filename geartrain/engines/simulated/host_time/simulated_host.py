@@ -8,11 +8,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.host_time.python_meter import PythonTimeMeter
+from geartrain.engines.simulated.host_time.python_time_sampler import PythonTimeMeter
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.call_sites import current_comm_call_site, current_script_line
 from geartrain.perf.compute.offload import HostResourcesPerRank
-from geartrain.perf.trace.script_activity import ActivityEvent, HostInterval, ScriptActivity, SourceLine, TimeCategory
+from geartrain.perf.trace.script_timing_events import (
+    ActivityEvent,
+    HostInterval,
+    ScriptActivity,
+    SourceLine,
+    TimeCategory,
+)
 
 # Recording stops after the first step that exceeds both soft limits, which bounds the time that replays take.
 _ENOUGH_EVENTS, _ENOUGH_STEPS, _MAX_EVENTS = 100_000, 5, 2_000_000

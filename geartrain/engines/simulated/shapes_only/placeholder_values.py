@@ -12,7 +12,7 @@ from torch import Tensor
 
 from geartrain.common.usercode.stack_frames import innermost_model_location, is_called_from_file
 from geartrain.engines.simulated.shapes_only.storage import storage_of
-from geartrain.perf.trace.script_reports import PlaceholderEffect, PlaceholderUse
+from geartrain.perf.trace.script_memory_records import PlaceholderEffect, PlaceholderUse
 
 RANKING_OPS = frozenset({"topk", "sort", "argmax", "argmin", "max", "min", "multinomial"})
 """Operators whose integer outputs select elements by value, as a mixture-of-experts router does."""

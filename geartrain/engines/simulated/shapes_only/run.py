@@ -8,7 +8,10 @@ from functools import partial
 
 from geartrain.common.errors import RunError
 from geartrain.engines.simulated.hide_host_gpus import write_output
-from geartrain.engines.simulated.shapes_only.mirrored_group import MirroredGroupState, MoreRanksNeeded
+from geartrain.engines.simulated.shapes_only.equivalent_rank_collectives import (
+    EquivalentRanksGroupState,
+    MoreRanksNeeded,
+)
 from geartrain.engines.simulated.shapes_only.rank_symmetry import RankSymmetry
 from geartrain.engines.simulated.simulation_state import Fabric, format_ranks
 from geartrain.perf.trace.rank_log import RunRecord
@@ -31,7 +34,7 @@ def run_shapes_only(make_fabric: Callable[[], Fabric], run: Callable[[Fabric], R
     symmetry = RankSymmetry(placement.num_ranks, required_ranks=frozenset(required))
     while True:
         fabric.running_ranks = sorted(symmetry.classes)
-        fabric.make_group_state = partial(MirroredGroupState, symmetry)
+        fabric.make_group_state = partial(EquivalentRanksGroupState, symmetry)
         try:
             return replace(run(fabric), equivalent_ranks=symmetry.classes)
         except MoreRanksNeeded as request:

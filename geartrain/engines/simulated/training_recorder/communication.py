@@ -18,19 +18,19 @@ from geartrain.common.torch_compat.introspection import has_plain_storage
 from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
 from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
-from geartrain.engines.simulated.training_recorder.provenance import (
+from geartrain.engines.simulated.training_recorder.records import (
+    ActivationExchange,
+    RecordWriter,
+    current_script_location,
+)
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
     ACTIVATION,
     BATCH_STATISTICS,
     GRADIENT,
     LOSSY,
     MODEL,
-    ProvenanceTracker,
     StorageState,
-)
-from geartrain.engines.simulated.training_recorder.records import (
-    ActivationExchange,
-    RecordWriter,
-    current_script_location,
+    TensorDependencyTracker,
 )
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors
 from geartrain.engines.simulated.user_scripts.process_group import SchedulerBackedWork
@@ -52,7 +52,7 @@ class CommunicationObserver:
     def __init__(
         self,
         rank: int,
-        tracker: ProvenanceTracker,
+        tracker: TensorDependencyTracker,
         forward: ForwardObserver,
         parameters: ParameterObserver,
         writer: RecordWriter,
@@ -87,7 +87,7 @@ class CommunicationObserver:
         tracker, location = self._tracker, current_script_location()
         tracker.comm_count += 1
         tracker.step.joined |= is_called_from_file(sys._getframe(), "algorithms", "join.py") and not self._forward.depth
-        bits = tracker.combined_bits(inputs) | tracker.functional_input_bits
+        bits = tracker.combined_dependency_mask(inputs) | tracker.functional_input_bits
         if kind not in ("barrier", "broadcast") and bits != MODEL:
             tracker.step.eval_reduced |= bool(tracker.step.inputs) and not tracker.step.backward_location
         if inputs and len(ranks) > 1:

@@ -17,13 +17,13 @@ from torch.utils.data import DistributedSampler, get_worker_info
 
 from geartrain.common.torch_compat.introspection import LOADER_ITERATOR_CLASS, MAP_FETCHER_CLASS, observe_loader_passes
 from geartrain.engines.simulated.training_recorder.forward_passes import find_tensors
-from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import (
     LoaderPass,
     RecordWriter,
     WorkerRandomState,
     current_script_location,
 )
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_bytes, hash_tensors
 
 SHORT_EPOCH_BATCHES = 32
@@ -39,7 +39,7 @@ class LoaderObserver:
         shorten_epochs: Whether to end a `for` loop over a long loader after `SHORT_EPOCH_BATCHES`.
     """
 
-    def __init__(self, tracker: ProvenanceTracker, writer: RecordWriter, shorten_epochs: bool) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, shorten_epochs: bool) -> None:
         self._tracker, self._writer, self._shorten_epochs = tracker, writer, shorten_epochs
         self._current: weakref.WeakKeyDictionary[Any, LoaderPass] = weakref.WeakKeyDictionary()
         self._unwritten: list[LoaderPass] = []

@@ -16,8 +16,8 @@ import torch.distributed as dist
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.training_recorder.file_journal import FileJournal
-from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import FileAccess, RecordWriter, current_script_location
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
 
 _CHANGED_PATH_ARGUMENTS = {
     "os.mkdir": ((0, 2),),
@@ -36,7 +36,7 @@ _SERIALIZERS = ("torch.serialization", "torch.jit", "safetensors", "numpy", "pan
 class FileObserver:
     """Backs up files before the script changes them, and records the accesses that could race between ranks."""
 
-    def __init__(self, tracker: ProvenanceTracker, writer: RecordWriter, journal: FileJournal) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, journal: FileJournal) -> None:
         self._tracker, self._writer, self._journal = tracker, writer, journal
         self._busy_threads: set[int] = set()
         self._lock_count, self._joined_group = 0, False

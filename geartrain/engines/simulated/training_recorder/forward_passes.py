@@ -15,8 +15,13 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.usercode.stack_frames import is_called_from_file
-from geartrain.engines.simulated.training_recorder.provenance import DATA, EVALUATION, MODEL, ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import ModelInput, current_script_location
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
+    DATA,
+    EVALUATION,
+    MODEL,
+    TensorDependencyTracker,
+)
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_samples, local_array
 
 _MODE_DEPENDENT_LAYERS = (
@@ -53,7 +58,7 @@ class ForwardObserver:
         on_forward: Called when a forward pass starts.
     """
 
-    def __init__(self, tracker: ProvenanceTracker) -> None:
+    def __init__(self, tracker: TensorDependencyTracker) -> None:
         self._tracker = tracker
         self.depth = 0
         self.trained_models: dict[int, nn.Module] = {}
@@ -103,7 +108,9 @@ class ForwardObserver:
         if self._input_bits_step != tracker.step.index:
             self._input_bits_step, self._input_bits = tracker.step.index, 0
         bits, expired = DATA, 0
-        if not tracker.combined_bits(tensors) & MODEL and not any(tensor.requires_grad for tensor in tensors):
+        if not tracker.combined_dependency_mask(tensors) & MODEL and not any(
+            tensor.requires_grad for tensor in tensors
+        ):
             # Batches are often slices of one storage, which must not accumulate the bits of earlier batches.
             expired = self._input_bits | EVALUATION
             bits |= self._record_samples(tensors) | (0 if training else EVALUATION)

@@ -18,7 +18,12 @@ from geartrain.common.torch_compat.introspection import (
 )
 from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
-from geartrain.engines.simulated.training_recorder.provenance import (
+from geartrain.engines.simulated.training_recorder.records import (
+    RecordWriter,
+    current_script_location,
+)
+from geartrain.engines.simulated.training_recorder.shuffles import record_shuffle
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
     ACTIVATION,
     BATCH_STATISTICS,
     DATA,
@@ -26,14 +31,9 @@ from geartrain.engines.simulated.training_recorder.provenance import (
     GRADIENT,
     LOSSY,
     MODEL,
-    ProvenanceTracker,
     StorageState,
+    TensorDependencyTracker,
 )
-from geartrain.engines.simulated.training_recorder.records import (
-    RecordWriter,
-    current_script_location,
-)
-from geartrain.engines.simulated.training_recorder.shuffles import record_shuffle
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors, local_array
 
 _INPUT_LAYER_OPS = frozenset(("mm", "addmm", "bmm", "mv", "convolution", "embedding"))
@@ -48,7 +48,7 @@ _UNSCALE_OP = "_amp_foreach_non_finite_check_and_unscale_"
 _HALF_EPSILONS = {dtype: torch.finfo(dtype).eps for dtype in (torch.float16, torch.bfloat16)}
 
 
-class ProvenanceMode(DispatchMode):
+class TensorDependencyMode(DispatchMode):
     """Gives each operator's outputs the dependencies of its inputs, and checks its accesses to memory.
 
     Attributes:
@@ -59,7 +59,11 @@ class ProvenanceMode(DispatchMode):
     supports_higher_order_operators = True
 
     def __init__(
-        self, tracker: ProvenanceTracker, forward: ForwardObserver, comm: CommunicationObserver, writer: RecordWriter
+        self,
+        tracker: TensorDependencyTracker,
+        forward: ForwardObserver,
+        comm: CommunicationObserver,
+        writer: RecordWriter,
     ) -> None:
         super().__init__()
         self._tracker, self._forward, self._comm, self._writer = tracker, forward, comm, writer
@@ -81,13 +85,13 @@ class ProvenanceMode(DispatchMode):
         if not isinstance(func, OpOverload):
             result = func(*args, **kwargs)
             for output in _flatten_tensors((result,)):
-                tracker.state_of(output).bits |= tracker.combined_bits(tensors)
+                tracker.state_of(output).bits |= tracker.combined_dependency_mask(tensors)
             return result
         op = operator_signature(func)
         if op.is_view:
             return func(*args, **kwargs)
         if "c10d" in op.namespace or op.namespace == "_dtensor":
-            tracker.functional_input_bits = tracker.combined_bits(tensors)
+            tracker.functional_input_bits = tracker.combined_dependency_mask(tensors)
             try:
                 return func(*args, **kwargs)
             finally:
@@ -206,13 +210,13 @@ def _draws_random_numbers(op: OperatorSignature, arguments: Mapping[str, Any]) -
 
 
 def _mixes_samples(
-    op: OperatorSignature, arguments: Mapping[str, Any], output: Tensor, tracker: ProvenanceTracker
+    op: OperatorSignature, arguments: Mapping[str, Any], output: Tensor, tracker: TensorDependencyTracker
 ) -> bool:
     """Return whether an operator computes a statistic over the batch, other than a scalar sum or mean."""
     if op.name in _NONLINEAR_OPS:  # the root of a mean, as in RMSE, or a ratio of sums, as in the Dice loss
         operand = arguments.get("other" if op.name == "div" else "self")
         is_scalar = isinstance(operand, Tensor) and operand.requires_grad and not operand.dim()
-        return is_scalar and bool(tracker.combined_bits(_flatten_tensors((operand,))) & DATA)
+        return is_scalar and bool(tracker.combined_dependency_mask(_flatten_tensors((operand,))) & DATA)
     if "batch_norm" in op.name:
         return bool(arguments.get("training")) or op.name.endswith("with_update")
     dims = arguments.get("dim")

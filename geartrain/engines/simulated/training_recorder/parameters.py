@@ -13,13 +13,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from geartrain.common.torch_compat.introspection import has_comm_hook, is_flattened_by_fsdp
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
-from geartrain.engines.simulated.training_recorder.provenance import GRADIENT, MODEL, ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import (
     ParameterRecord,
     ParameterSnapshot,
     RecordWriter,
     ScriptStep,
 )
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import GRADIENT, MODEL, TensorDependencyTracker
 from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSketcher, local_array, scalar_value
 
 _WRAPPER_ATTRIBUTES = frozenset(
@@ -42,7 +42,7 @@ class _TrackedParameter:
 class ParameterObserver:
     """Tracks the parameters of the trained modules and of all stepped optimizers."""
 
-    def __init__(self, tracker: ProvenanceTracker, forward: ForwardObserver, writer: RecordWriter) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, forward: ForwardObserver, writer: RecordWriter) -> None:
         self._tracker, self._forward, self._writer = tracker, forward, writer
         self._by_id: dict[int, _TrackedParameter] = {}
         self._by_slot: dict[tuple[int, str], _TrackedParameter] = {}

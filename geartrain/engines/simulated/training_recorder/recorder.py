@@ -17,15 +17,14 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from geartrain.engines.simulated.fake_cuda.graphs.capture import graph_state
-from geartrain.engines.simulated.training_recorder import comparable_runs
+from geartrain.engines.simulated.training_recorder import reference_run_patches
 from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
 from geartrain.engines.simulated.training_recorder.data_loaders import LoaderObserver
 from geartrain.engines.simulated.training_recorder.file_access import FileObserver
 from geartrain.engines.simulated.training_recorder.file_journal import FileJournal
 from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
-from geartrain.engines.simulated.training_recorder.operators import ProvenanceMode
+from geartrain.engines.simulated.training_recorder.operators import TensorDependencyMode
 from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
-from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import (
     GradientDiscard,
     PrintedText,
@@ -36,6 +35,7 @@ from geartrain.engines.simulated.training_recorder.records import (
     current_script_location,
 )
 from geartrain.engines.simulated.training_recorder.shuffles import hash_global_generators, observe_shuffles
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
 from geartrain.engines.simulated.training_recorder.tensor_summary import local_array, scalar_value
 from geartrain.engines.simulated.user_scripts.scheduler_client import SchedulerClient
 
@@ -72,11 +72,11 @@ def record_training(
     os.environ["WANDB_MODE"] = "disabled"
     torch.compiler.set_stance("force_eager")  # fused kernels would hide the data flow
     if options.batch_factor > 1:
-        comparable_runs.scale_loader_batches(options.batch_factor)
+        reference_run_patches.scale_loader_batches(options.batch_factor)
     if options.split_invariant:
-        comparable_runs.disable_dropout_and_batch_statistics()
+        reference_run_patches.disable_dropout_and_batch_statistics()
     if options.loss_scale is not None:
-        comparable_runs.set_initial_loss_scale(options.loss_scale)
+        reference_run_patches.set_initial_loss_scale(options.loss_scale)
     recorder = TrainingRecorder(options, RecordWriter(folder, client.sim_thread.rank), client, stop)
     try:
         with recorder.install(journal):
@@ -98,7 +98,7 @@ class TrainingRecorder:
         self, options: RecordingOptions, writer: RecordWriter, client: SchedulerClient, stop: Callable[[], None]
     ) -> None:
         self._options, self._writer, self._shared, self._stop = options, writer, client.shared, stop
-        self._tracker = tracker = ProvenanceTracker()
+        self._tracker = tracker = TensorDependencyTracker()
         self._forward = ForwardObserver(tracker)
         self._parameters = ParameterObserver(tracker, self._forward, writer)
         self._comm = CommunicationObserver(client.sim_thread.rank, tracker, self._forward, self._parameters, writer)
@@ -113,9 +113,9 @@ class TrainingRecorder:
         self._manually_updated: list[Tensor] = []
         self._comm_count_at_update, self._deadline = 0, float("inf")
 
-    def install(self, journal: FileJournal) -> ProvenanceMode:
+    def install(self, journal: FileJournal) -> TensorDependencyMode:
         """Install all hooks, and return the dispatch mode under which the script must run."""
-        mode = ProvenanceMode(self._tracker, self._forward, self._comm, self._writer)
+        mode = TensorDependencyMode(self._tracker, self._forward, self._comm, self._writer)
         mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._start_forward
         os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
         self._forward.install()
@@ -211,7 +211,7 @@ class TrainingRecorder:
     def _finish_update(self, tensors: list[Tensor]) -> None:
         self._parameters.finish_update(tensors, self._comm_count_at_update)
         if self._updated_step is self._tracker.step:
-            self._tracker.start_next_step()
+            self._tracker.reset_for_next_step()
 
     def _on_gradient_applied(self, target: Tensor) -> None:
         if self._forward.depth or self._shared.steps.in_update:

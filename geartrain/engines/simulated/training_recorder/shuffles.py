@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 
 from geartrain.common.usercode.stack_frames import is_called_from_file
-from geartrain.engines.simulated.training_recorder.provenance import ProvenanceTracker
 from geartrain.engines.simulated.training_recorder.records import (
     DrawnPermutation,
     RecordWriter,
     current_script_location,
 )
+from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_bytes
 
 _MIN_PERMUTATION_SIZE = 8
@@ -34,7 +34,7 @@ def hash_global_generators() -> int:
     return hash_bytes(pickle.dumps((random.getstate(), np.random.get_state())))
 
 
-def observe_shuffles(tracker: ProvenanceTracker, writer: RecordWriter) -> None:
+def observe_shuffles(tracker: TensorDependencyTracker, writer: RecordWriter) -> None:
     """Record the shuffles of `random`, `numpy.random`, and the generators of `numpy.random.default_rng`."""
 
     def observe(shuffle: Callable[..., Any], get_state: Callable[..., object], is_method: bool) -> Any:

@@ -30,18 +30,18 @@ from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     graph_state,
 )
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
-from geartrain.engines.simulated.host_time.recorded_streams import CompletionTime, RecordedGpuTimeline
+from geartrain.engines.simulated.host_time.gpu_stream_recorder import CompletionTime, RecordedGpuTimeline
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
-from geartrain.engines.simulated.script_memory.gpu_profile import GpuMemoryProfile
+from geartrain.engines.simulated.script_memory.gpu_memory_tracker import GpuMemoryProfile
 from geartrain.engines.simulated.user_scripts.compile_fusion import CompileFusion
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, stored_bytes
 from geartrain.perf.compute.async_launch_timing import KernelLaunch
 from geartrain.perf.compute.compute_models import OpCost
 from geartrain.perf.compute.offload import host_copy_cost
-from geartrain.perf.trace.script_activity import TimeCategory
+from geartrain.perf.trace.script_timing_events import TimeCategory
 
 _COPY_OP: Any = torch.ops.aten.copy_.default
 _SYNC_SECONDS = 10e-6

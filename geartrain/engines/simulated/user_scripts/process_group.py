@@ -44,7 +44,7 @@ from geartrain.engines.simulated.user_scripts.backend_checks import (
     device_types,
     reject_dtensor,
 )
-from geartrain.engines.simulated.user_scripts.captured_work import CapturedWork, capture_collective
+from geartrain.engines.simulated.user_scripts.cuda_graph_collectives import GraphCapturedWork, capture_collective
 from geartrain.engines.simulated.user_scripts.futures import LazyFuture, resolve_future_if_blocked
 from geartrain.engines.simulated.user_scripts.gpu_timing import SimulatedGpu
 from geartrain.engines.simulated.user_scripts.scheduler_client import WorkResult, current_user_stack, get_client
@@ -374,7 +374,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         reject_dtensor("send" if is_send else "recv", tensor)
         gpu, client = self._find_gpu([tensor]), get_client()
         if gpu is not None and graph_state.capture is not None:
-            return CapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
+            return GraphCapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
         uses_nccl = self._uses_nccl(gpu)
         check_message_supported(tensor, peer, uses_nccl)
         (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])

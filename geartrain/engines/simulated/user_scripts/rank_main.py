@@ -40,7 +40,7 @@ from geartrain.engines.simulated.host_time.data_loaders import DataLoaderTiming
 from geartrain.engines.simulated.host_time.garbage_collection import time_garbage_collection
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
-from geartrain.engines.simulated.script_memory.gpu_profile import GpuMemoryProfile
+from geartrain.engines.simulated.script_memory.gpu_memory_tracker import GpuMemoryProfile
 from geartrain.engines.simulated.shapes_only.placeholder_values import placeholder_uses
 from geartrain.engines.simulated.shapes_only.script_hooks import ShapesOnlyCpuMode, install_script_hooks
 from geartrain.engines.simulated.user_scripts.context import RankSetup, set_current_rank_setup
@@ -57,7 +57,7 @@ from geartrain.engines.simulated.user_scripts.virtual_clock import ScriptClock, 
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.fused_kernel_cost import fused_kernel_cost
 from geartrain.perf.compute.compute_models import MissingDtypeWarning
-from geartrain.perf.trace.script_activity import ActivityEvent, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, TimeCategory
 
 _LOOPBACK_ADDRESS = "127.0.0.1"
 

@@ -38,8 +38,8 @@ from geartrain.engines.simulated.user_scripts.shared_memory import (
     view_shared_memory_tensor,
 )
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp
-from geartrain.perf.trace.script_activity import ScriptActivity, TimeCategory
-from geartrain.perf.trace.script_reports import PeakGpuMemory, PlaceholderUse
+from geartrain.perf.trace.script_memory_records import PeakGpuMemory, PlaceholderUse
+from geartrain.perf.trace.script_timing_events import ScriptActivity, TimeCategory
 
 REQUEST_WAIT_SECONDS = 0.02
 """Wall-clock seconds to wait for a rank's next request before checking whether its thread is blocked (heuristic)."""

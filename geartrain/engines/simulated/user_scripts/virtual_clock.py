@@ -26,7 +26,7 @@ from geartrain.engines.simulated.user_scripts.scheduler_client import (
     main_thread_client,
     thread_client,
 )
-from geartrain.perf.trace.script_activity import TimeCategory
+from geartrain.perf.trace.script_timing_events import TimeCategory
 
 START_UNIX_TIME = 1_767_225_600.0
 """Value of `time.time()` at the start of a run: 2026-01-01, fixed for reproducibility."""

@@ -19,7 +19,7 @@ from geartrain.models.tasks.graph.model_probe import check_edge_inputs_are_used
 from geartrain.models.tasks.graph.networks import GNN_CLASS_NAMES, build_gnn
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
-from geartrain.training.task.kind import TaskKind
+from geartrain.training.task.task_kind import TaskKind
 
 GRAPH_TASKS = TaskKind(
     description="a graph task",

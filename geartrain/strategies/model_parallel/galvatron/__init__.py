@@ -65,10 +65,10 @@ class Galvatron(PipelineLayoutSearch):
         searches = [search for pp in self.pipeline_degrees(evaluator) for search in self._solve_stages(pp, evaluator)]
         for search in sorted(searches, key=lambda search: search.estimated_seconds):
             if search.estimated_seconds < evaluator.best_seconds:
-                search.propose_uniform_layouts()
-                search.propose_per_layer_layouts()
+                search.evaluate_uniform_layouts()
+                search.evaluate_per_layer_layouts()
         if searches and not evaluator.best:
-            min(searches, key=lambda search: search.min_bytes).propose_per_layer_layouts()
+            min(searches, key=lambda search: search.min_bytes).evaluate_per_layer_layouts()
 
     def _solve_stages(self, pp: int, evaluator: LayoutEvaluator) -> list[PerLayerSearch]:
         """Search for each layer's parallelism with `pp` pipeline stages and increasing numbers of micro-batches."""

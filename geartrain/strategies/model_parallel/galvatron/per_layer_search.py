@@ -55,7 +55,7 @@ class PerLayerSearch:
     def _pipeline_seconds(self, stage_seconds: Sequence[float]) -> float:
         return max(stage_seconds) + (sum(stage_seconds) - max(stage_seconds)) / self._num_microbatches
 
-    def propose_uniform_layouts(self) -> None:
+    def evaluate_uniform_layouts(self) -> None:
         """Predict the step cost of the most promising layouts that parallelize all layers in the same way."""
         estimates, stages = dict[LayerParallelism, float](), self._costs.layers_by_stage
         for choice, table in zip(self._choices, self._tables, strict=True):
@@ -68,7 +68,7 @@ class PerLayerSearch:
                 plan = {layer.name: choice for layers in stages for layer in layers}
                 self._evaluator.evaluate(self._build_strategy(choice.zero_stage, plan))
 
-    def propose_per_layer_layouts(self) -> None:
+    def evaluate_per_layer_layouts(self) -> None:
         """Evaluate the fastest per-layer layout that fits in memory, with and without sharding embedding and head."""
         counts = Counter(self._choices_by_layer([max(0, index) for index in self._upper_indices]).values())
         common = max(self._choices, key=counts.__getitem__)
@@ -78,7 +78,7 @@ class PerLayerSearch:
         # The dynamic program does not know that a single layer raises the tensor degree of the embedding and the head.
         narrower = [choice for choice in self._choices if choice.tp <= common.tp and not choice.strided_tp]
         if narrower and strategy.tp > common.tp:
-            PerLayerSearch(self._costs, self._num_microbatches, narrower).propose_per_layer_layouts()
+            PerLayerSearch(self._costs, self._num_microbatches, narrower).evaluate_per_layer_layouts()
 
     def _fit_to_memory(self, zero_stage: int) -> Parallel:
         """Bisect the memory budgets of all pipeline stages at once, to find the fastest layout that fits.

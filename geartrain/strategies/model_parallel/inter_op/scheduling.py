@@ -102,7 +102,9 @@ def schedule_kernels(
     while sorter.is_active():
         ready.update(sorter.get_ready())
         for index in sorted(ready, key=lambda index: (-priority[index], index)):
-            if free_streams and _fit_together([demands[other] for other in (*seconds_left, index)], max_workspace):
+            if free_streams and _can_run_concurrently(
+                [demands[other] for other in (*seconds_left, index)], max_workspace
+            ):
                 started[index] = ScheduledKernel(index, demands[index], free_streams.pop(), now)
                 seconds_left[index] = demands[index].seconds
                 ready.remove(index)
@@ -116,7 +118,7 @@ def schedule_kernels(
     return list(started.values())
 
 
-def _fit_together(demands: Sequence[KernelDemand], max_workspace: float) -> bool:
+def _can_run_concurrently(demands: Sequence[KernelDemand], max_workspace: float) -> bool:
     occupancy = math.fsum(demand.occupancy for demand in demands)
     return occupancy <= 1 and sum(demand.workspace for demand in demands) <= max_workspace
 

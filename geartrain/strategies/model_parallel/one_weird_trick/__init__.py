@@ -13,7 +13,7 @@ from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.graph.cost import layout_cost
-from geartrain.perf.graph.sharded_head import final_linear_layers
+from geartrain.perf.graph.sharded_classifier import classifier_linear_names
 from geartrain.perf.layout import ActivationExchange, ParallelLayout, ShardedHead
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
@@ -121,7 +121,7 @@ class OneWeirdTrick(Strategy):
         if num_workers == 1:
             return
         if isinstance(task, TimingOnlyTask):
-            self._build_layout(final_linear_layers(task.workload), num_workers)
+            self._build_layout(classifier_linear_names(task.workload), num_workers)
         else:
             self._verified_layout(task, num_workers)
 
@@ -138,7 +138,7 @@ class OneWeirdTrick(Strategy):
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
             return _ShardedHeadReplayWorker(
-                ctx, task, self._build_layout(final_linear_layers(workload), ctx.num_workers)
+                ctx, task, self._build_layout(classifier_linear_names(workload), ctx.num_workers)
             )
         # Import lazily: DTensor and FSDP take as long to load as PyTorch, and predictions do not need them.
         from geartrain.strategies.model_parallel.one_weird_trick.worker import ShardedHeadWorker
@@ -154,7 +154,7 @@ class OneWeirdTrick(Strategy):
         if num_workers == 1:
             return Single().cost(workload, placement, batch, compute_model)
         self.resolve_options(workload, placement, batch)
-        layout = self._build_layout(final_linear_layers(workload), num_workers)
+        layout = self._build_layout(classifier_linear_names(workload), num_workers)
         assert layout.head is not None
         cost = layout_cost(workload, _with_global_batch(layout, batch), placement, batch, compute_model)
         notes = [f"sharded over {num_workers} workers: {', '.join(layout.head.layers)}"]

@@ -16,8 +16,8 @@ from geartrain.common.torch_compat.sharding import intercept_module_calls
 from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.layout import ShardedHead
 from geartrain.training.task.batch import Batch
+from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
-from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 _NUM_EXAMPLE_SAMPLES = 2

@@ -11,7 +11,7 @@ from geartrain.models.tasks.graph.task import GRAPH_TASKS, GraphTask
 from geartrain.strategies.sparse.distgnn.model_check import check_model_can_be_partitioned
 from geartrain.strategies.sparse.distgnn.partition import Partitioner
 from geartrain.strategies.sparse.distgnn.worker import AggregateExchange, GraphPartitionWorker
-from geartrain.strategies.sparse.subgraph_layers import is_attention_layer
+from geartrain.strategies.sparse.gnn_partition_layers import is_attention_layer
 from geartrain.training.strategy_api import Context, Equivalence, Paper, Range, Strategy, StrategyError, Task, Worker
 
 _DEFAULT_DELAY = 5

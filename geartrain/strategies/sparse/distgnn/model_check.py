@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks.graph.data import NodeGraph, compute_gcn_degrees, select_rows
 from geartrain.models.tasks.graph.networks import import_graph_library
-from geartrain.strategies.sparse.subgraph_layers import LocalGraph, run_on_subgraph
-from geartrain.strategies.sparse.subgraph_verification import find_subgraph_mismatch
+from geartrain.strategies.sparse.gnn_partition_check import find_subgraph_mismatch
+from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, run_on_subgraph
 from geartrain.training.task.definition import Task
 
 _LIKELY_CAUSE = (

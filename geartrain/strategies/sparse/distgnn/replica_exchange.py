@@ -64,7 +64,7 @@ class _ReplicaRoutes:
         return _IncomingRows(received, work)
 
 
-class _SubstituteTotals(torch.autograd.Function):
+class _ReplaceWithReplicaTotals(torch.autograd.Function):
     """Autograd function that replaces local partial sums by `totals`, and applies `reduce_grad` in backward."""
 
     @staticmethod
@@ -77,7 +77,7 @@ class _SubstituteTotals(torch.autograd.Function):
         return ctx.reduce_grad(grad), None, None
 
 
-_substitute_totals: Callable[[Tensor, Tensor, Callable[[Tensor], Tensor]], Tensor] = _SubstituteTotals.apply
+_substitute_totals: Callable[[Tensor, Tensor, Callable[[Tensor], Tensor]], Tensor] = _ReplaceWithReplicaTotals.apply
 
 
 class BlockingReplicaReducer:

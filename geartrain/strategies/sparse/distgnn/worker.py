@@ -15,7 +15,7 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.sparse.distgnn.partition import GraphPartition, Partitioner, partition_graph
 from geartrain.strategies.sparse.distgnn.replica_exchange import BlockingReplicaReducer, DelayedReplicaReducer
-from geartrain.strategies.sparse.subgraph_layers import LocalGraph, ReplicaReducer, run_on_subgraph
+from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, ReplicaReducer, run_on_subgraph
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker
 from geartrain.training.task.evaluation import isolated_evaluation
 

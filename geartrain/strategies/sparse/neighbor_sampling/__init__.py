@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from geartrain.models.tasks.graph.data import NodeGraph, compute_gcn_degrees, select_rows
 from geartrain.models.tasks.graph.task import GRAPH_TASKS, GraphTask
+from geartrain.strategies.sparse.gnn_partition_check import find_subgraph_mismatch
+from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, run_on_subgraph
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
 from geartrain.strategies.sparse.neighbor_sampling.worker import SampledGraphWorker
-from geartrain.strategies.sparse.subgraph_layers import LocalGraph, run_on_subgraph
-from geartrain.strategies.sparse.subgraph_verification import find_subgraph_mismatch
 from geartrain.training.strategy_api import Context, Equivalence, Paper, Range, Strategy, StrategyError, Task, Worker
 
 _UNSUPPORTED_OPTIONS = "a layer has options or hooks that change its aggregation, such as a reversed flow"

@@ -17,8 +17,8 @@ from geartrain.perf.capture.compute_accounting import add_simulated_op_time, unc
 from geartrain.perf.capture.op_cost import stored_bytes
 from geartrain.perf.compute.offload import host_copy_cost, host_gather_cost, host_sampling_cost
 from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, run_on_subgraph
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
-from geartrain.strategies.sparse.subgraph_layers import LocalGraph, run_on_subgraph
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker
 
 

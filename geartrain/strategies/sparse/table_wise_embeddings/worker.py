@@ -18,7 +18,7 @@ from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
+from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.core.worker import StepResult
 from geartrain.training.strategy_api import Context, StrategyError, Task, TaskWorker, TrainingLoop
 from geartrain.training.task.batch import Batches

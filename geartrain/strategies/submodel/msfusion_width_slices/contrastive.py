@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.training.strategy_api import Batch, Stateful, StrategyError, Task
-from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.rng import fork_rng
 
 

@@ -7,7 +7,7 @@ import pytest
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
 from geartrain.perf.graph.framework_compute import with_eager_timing
-from geartrain.perf.trace.script_activity import TimeCategory
+from geartrain.perf.trace.script_timing_events import TimeCategory
 
 pytestmark = pytest.mark.multi
 CLUSTER = load_cluster("dgx-a100")

@@ -33,7 +33,7 @@ _MODULE_NAMES = {name.rsplit(".", depth)[0] for name in _CONTENTS for depth in r
 
 def install_library_fallbacks() -> None:
     """Provide the fallbacks to every later import in this process."""
-    sys.meta_path.insert(0, _StandInImporter())
+    sys.meta_path.insert(0, _FallbackModuleImporter())
     patch_on_import(
         {
             "deepspeed.ops.op_builder.builder": patch_deepspeed_builder,
@@ -46,7 +46,7 @@ def install_library_fallbacks() -> None:
     )
 
 
-class _StandInImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+class _FallbackModuleImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Imports the stand-ins, even where the real packages are installed, if the script sees a GPU."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:

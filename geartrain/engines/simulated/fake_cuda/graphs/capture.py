@@ -120,7 +120,7 @@ class GraphRecording:
         with compute_accounting.uncharged():
             result = self._run_without_side_effects(op, kernel, args, kwargs)
         arguments = map_nested(Tensor, self._make_ref, (args, kwargs))
-        outputs = [self._make_ref(tensor, in_pool=True) for tensor in _new_tensors(result, (args, kwargs))]
+        outputs = [self._make_ref(tensor, in_pool=True) for tensor in _outputs_excluding_inputs(result, (args, kwargs))]
         self._nodes.append(_GraphNode(replayed, arguments, outputs, self._timeline.current, True))
         return result
 
@@ -163,7 +163,7 @@ class GraphRecording:
         args, kwargs = map_nested(GraphTensorRef, to_tensor, node.arguments)
         if node.is_kernel:
             with compute_accounting.uncharged():  # its time is a node of its own
-                results = _new_tensors(node.function(*args, **kwargs), (args, kwargs))
+                results = _outputs_excluding_inputs(node.function(*args, **kwargs), (args, kwargs))
                 for ref, result in zip(node.outputs, results, strict=True):
                     ref.store_result(result, self._relabeler)
         else:
@@ -226,7 +226,7 @@ class GraphRecording:
         return run
 
 
-def _new_tensors(result: Any, arguments: Any) -> list[Tensor]:
+def _outputs_excluding_inputs(result: Any, arguments: Any) -> list[Tensor]:
     argument_ids = set(map(id, nested_tensors(arguments)))
     return [tensor for tensor in nested_tensors(result) if id(tensor) not in argument_ids]
 

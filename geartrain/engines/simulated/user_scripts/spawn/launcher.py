@@ -65,7 +65,7 @@ class WorkerLauncher:
         store = RemoteStore()
         with override_rendezvous(lambda: store, self._rank, self._world_size, self._check_no_deferred_workers):
             main()
-        self._launch_deferred()
+        self._launch_queued_processes()
 
     def _install_patches(self) -> None:
         """Patch `torch.multiprocessing.start_processes`, which `spawn` calls, and `Process.start`."""
@@ -94,8 +94,8 @@ class WorkerLauncher:
         spawn_module.start_processes = vars(torch.multiprocessing)["start_processes"] = start_processes
         setattr(BaseProcess, "start", start)  # noqa: B010  (mypy rejects assigning to a method)
 
-    def _launch_deferred(self) -> None:
-        """Run the workers that were started one by one, now that their number is known."""
+    def _launch_queued_processes(self) -> None:
+        """Launch the workers that `Process.start()` has queued, now that the world size is known."""
         workers, self._deferred = self._deferred, []
         if workers:
             self._launch(workers)
@@ -114,15 +114,15 @@ class WorkerLauncher:
 
     def _defer_process(self, process: Any) -> None:
         self._deferred.append(self._make_worker(copy.copy(process).run, process._start_method))
-        process._popen = _WorkerHandle(self._launch_deferred)
+        process._popen = _WorkerHandle(self._launch_queued_processes)
         if len(self._deferred) == self._world_size:
-            self._launch_deferred()
+            self._launch_queued_processes()
 
     def _launch(self, workers: Sequence[_SpawnedWorker]) -> None:
         ranks = self._select_ranks(len(workers))
         running = {rank: workers[ranks.index(rank)] for rank in self._running_ranks if rank in ranks}
         if self._rank != min(running):
-            while self._run_next_worker():
+            while self._receive_and_run_spawn_target():
                 pass
             raise SystemExit(0)
         if not self._ranks and len(running) > 1:
@@ -131,7 +131,7 @@ class WorkerLauncher:
         self._ranks = ranks
         for rank, worker in running.items():
             self._store.set(f"worker {rank}/{self._num_launches}", pickle.dumps(pickle_worker(worker, worker.is_fork)))
-        self._run_next_worker()
+        self._receive_and_run_spawn_target()
         self._store.wait([f"end of worker {rank}/{self._num_launches}" for rank in running])
 
     def _release_ranks(self) -> None:
@@ -147,7 +147,7 @@ class WorkerLauncher:
         problem = f"the script starts {count} workers, but the simulation has {self._world_size} ranks"
         _raise_launch_error(problem, f"use --ranks {count}")
 
-    def _run_next_worker(self) -> bool:
+    def _receive_and_run_spawn_target(self) -> bool:
         """Wait for this rank's next worker and run it. Return False if the parent has ended instead."""
         message = self._store.get(f"worker {self._rank}/{self._num_launches}")
         if not message:

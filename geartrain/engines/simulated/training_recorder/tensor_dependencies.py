@@ -40,7 +40,7 @@ class StorageState:
     in_flight: list[Any] = field(default_factory=list)
 
 
-class ProvenanceTracker:
+class TensorDependencyTracker:
     """Holds the current training step and the dependencies of all storages.
 
     Attributes:
@@ -69,7 +69,7 @@ class ProvenanceTracker:
             state.bits, state.is_parameter = MODEL, True
         return state
 
-    def combined_bits(self, tensors: Iterable[Tensor]) -> int:
+    def combined_dependency_mask(self, tensors: Iterable[Tensor]) -> int:
         """Return the union of the dependencies of `tensors`."""
         bits = 0
         for tensor in tensors:
@@ -94,7 +94,7 @@ class ProvenanceTracker:
             if bit in self._on_trained:
                 self._on_trained[bit]()
 
-    def start_next_step(self) -> None:
+    def reset_for_next_step(self) -> None:
         """Begin a new step, in which the current dependencies no longer count."""
         self.step = ScriptStep(index=self.step.index + 1)
         self._on_trained, self._trained_bits = {}, 0

@@ -26,7 +26,7 @@ class MoreRanksNeeded(GeartrainError):
         self.symmetry = symmetry
 
 
-class MirroredGroupState(SimulatedGroupState):
+class EquivalentRanksGroupState(SimulatedGroupState):
     """A group whose absent members enter each collective at the same time and with the same data as a running one.
 
     Sibling groups, such as the other data-parallel groups of a node, have no running member. Their transfers are

@@ -10,7 +10,7 @@ from geartrain.common.torch_compat import in_backward
 from geartrain.engines.simulated.discrete_event.cuda_streams import GPU_COMPUTE_ENGINE, GpuTimeline, StreamKey
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.perf.capture.call_sites import current_script_line
-from geartrain.perf.trace.script_activity import ActivityEvent, EventAction, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, EventAction, TimeCategory
 
 
 class CompletionTime(float):

@@ -28,7 +28,7 @@ from geartrain.common.usercode.stack_frames import SourceLocation, innermost_mod
 from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.memory import allocator_cache_bytes, gpu_memory_overhead
-from geartrain.perf.trace.script_reports import PeakGpuMemory, short_source_line
+from geartrain.perf.trace.script_memory_records import PeakGpuMemory, short_source_line
 
 _MAX_LOGGED_EVENTS = 500_000
 _NUM_LISTED_ALLOCATIONS = 5

@@ -41,7 +41,7 @@ def set_initial_loss_scale(scale: float) -> None:
 
 
 def disable_dropout_and_batch_statistics() -> None:
-    """Turn off dropout and make batch norm use fixed statistics. Both depend on how a batch is split."""
+    """Globally disable dropout, and give batch norm mean 0 and variance 1. Both depend on how a batch is split."""
     attention = F.scaled_dot_product_attention
 
     def attention_without_dropout(*args: Any, **kwargs: Any) -> Tensor:

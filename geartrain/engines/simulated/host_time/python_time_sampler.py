@@ -18,7 +18,7 @@ from types import CodeType, FrameType
 
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
-from geartrain.perf.trace.script_activity import SourceLine
+from geartrain.perf.trace.script_timing_events import SourceLine
 
 MIN_GAP_SECONDS = 200e-6
 """Shorter gaps are the ordinary Python code between operators, which the modeled launch time includes."""
@@ -31,7 +31,7 @@ _RESUME_OPCODE = dis.opmap["RESUME"]
 
 
 @dataclass
-class _GapSamples:
+class _PythonStackSamples:
     """The stack samples of one or more gaps, weighted by the CPU seconds since the previous sample."""
 
     gap_seconds: float = 0.0
@@ -39,7 +39,7 @@ class _GapSamples:
     script_samples: int = 0
     seconds_by_line: dict[SourceLine | None, float] = field(default_factory=lambda: defaultdict(float))
 
-    def merge(self, other: _GapSamples) -> None:
+    def merge(self, other: _PythonStackSamples) -> None:
         self.gap_seconds += other.gap_seconds
         self.sampled_seconds += other.sampled_seconds
         self.script_samples += other.script_samples
@@ -66,8 +66,8 @@ class PythonTimeMeter:
     def __init__(self) -> None:
         self.running = False
         self._gap_start = self._last_sample_time = 0.0
-        self._samples: _GapSamples | None = None
-        self._samples_by_stack: dict[int, _GapSamples] = defaultdict(_GapSamples)
+        self._samples: _PythonStackSamples | None = None
+        self._samples_by_stack: dict[int, _PythonStackSamples] = defaultdict(_PythonStackSamples)
 
     def start_sampling(self) -> None:
         """Start the timer and the first gap. The timer ticks only while this process computes in user mode."""
@@ -86,7 +86,7 @@ class PythonTimeMeter:
         seconds = thread_time() - self._gap_start
         if seconds < MIN_GAP_SECONDS:
             return 0.0, None
-        samples = self._samples or _GapSamples()
+        samples = self._samples or _PythonStackSamples()
         samples.gap_seconds = seconds
         if seconds < 2 * _LONG_SAMPLE_SECONDS:
             pooled = self._samples_by_stack[_call_stack_hash()]
@@ -103,7 +103,7 @@ class PythonTimeMeter:
             self._gap_start += thread_time() - start
 
     def _record_sample(self, frame: FrameType, seconds: float) -> None:
-        samples = self._samples = self._samples or _GapSamples()
+        samples = self._samples = self._samples or _PythonStackSamples()
         samples.sampled_seconds += seconds
         is_deferred = frame.f_code.co_code[frame.f_lasti] == _RESUME_OPCODE
         if is_deferred:

@@ -71,7 +71,7 @@ def _layer_group_layout(num_groups: int) -> ParallelLayout:
     return ParallelLayout(mesh=(("pp", num_groups),), default=BlockPlan(cpu_offload=True), num_microbatches=num_groups)
 
 
-class SpilledModel:
+class OffloadedModel:
     """One rank's handle to a model in shared host memory. All ranks must create it together.
 
     Args:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
 
-class ModelTurn(NamedTuple):
+class LayerGroupTask(NamedTuple):
     """An entry in a model's queue of work.
 
     With two layer groups, the queue repeats: load, forward 0, backward 1, backward 0, update. A load turn evaluates and
@@ -43,7 +43,7 @@ class LongestRemainingFirst:
         self._steps, self._num_groups, self._num_devices = steps, num_groups, num_devices
         self._positions = dict.fromkeys(range(len(steps)), 0)
         self._seconds = [[math.inf] * (2 * num_groups + 1) for _ in steps]
-        self._running, self.reserved = dict[int, ModelTurn](), dict[int, ModelTurn]()
+        self._running, self.reserved = dict[int, LayerGroupTask](), dict[int, LayerGroupTask]()
         self._groups_on_host = [0] * len(steps)
 
     @property
@@ -55,14 +55,14 @@ class LongestRemainingFirst:
         """Record that the gradients of one more layer group of `model` have reached the host."""
         self._groups_on_host[model] += 1
 
-    def start_ready_updates(self) -> list[ModelTurn]:
+    def start_ready_updates(self) -> list[LayerGroupTask]:
         """Start and return the updates of the models whose gradients are all on the host."""
         ready = [turn for turn in self._waiting_turns() if self._groups_on_host[turn.model] == self._num_groups]
         for turn in ready:
             self._groups_on_host[turn.model] = 0
         return ready
 
-    def assign_free_devices(self) -> dict[int, ModelTurn]:
+    def assign_free_devices(self) -> dict[int, LayerGroupTask]:
         """Start a turn on every free device for which there is one, and return those turns by device."""
         started = {}
         for device in sorted(
@@ -89,27 +89,27 @@ class LongestRemainingFirst:
         if is_last:
             del self._positions[model]
 
-    def _turn_at(self, model: int, position: int) -> ModelTurn:
+    def _turn_at(self, model: int, position: int) -> LayerGroupTask:
         offset = position % (2 * self._num_groups + 1)
         if offset in (0, 2 * self._num_groups):
-            return ModelTurn(model, position, "update" if offset else "load", None)
+            return LayerGroupTask(model, position, "update" if offset else "load", None)
         if offset < self._num_groups:
-            return ModelTurn(model, position, "forward", offset - 1)
-        return ModelTurn(model, position, "backward", 2 * self._num_groups - 1 - offset)
+            return LayerGroupTask(model, position, "forward", offset - 1)
+        return LayerGroupTask(model, position, "backward", 2 * self._num_groups - 1 - offset)
 
-    def _waiting_turns(self) -> list[ModelTurn]:
+    def _waiting_turns(self) -> list[LayerGroupTask]:
         busy = {turn.model for turn in self._running.values()}
         return [self._turn_at(model, position) for model, position in self._positions.items() if model not in busy]
 
-    def _unreserved(self, turns: Iterable[ModelTurn]) -> list[ModelTurn]:
+    def _unreserved(self, turns: Iterable[LayerGroupTask]) -> list[LayerGroupTask]:
         return [turn for turn in turns if turn not in self.reserved.values()]
 
-    def _choose_turn(self, device: int, turns: Iterable[ModelTurn]) -> ModelTurn | None:
+    def _choose_turn(self, device: int, turns: Iterable[LayerGroupTask]) -> LayerGroupTask | None:
         own = range(device, len(self._steps), self._num_devices)
         allowed = (turn for turn in turns if turn.group is not None or (turn.phase == "load" and turn.model in own))
         return max(allowed, key=lambda turn: (self._remaining_seconds(turn), -turn.position), default=None)
 
-    def _remaining_seconds(self, turn: ModelTurn) -> float:
+    def _remaining_seconds(self, turn: LayerGroupTask) -> float:
         times = self._seconds[turn.model]
         if math.inf in times:
             return math.inf

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from geartrain.analysis.diagnosis.recorded_run import RecordedRank, RecordedRun
 from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
 from geartrain.perf.trace.rank_log import OpKey
-from geartrain.perf.trace.script_activity import ActivityEvent, PrefetchQueue
+from geartrain.perf.trace.script_timing_events import ActivityEvent, PrefetchQueue
 
 
 @dataclass(frozen=True)
-class RunChange:
+class WhatIfChange:
     """A hypothetical change to a script.
 
     Attributes:
@@ -28,21 +28,21 @@ class RunChange:
     rewrite: Callable[[int, int, ActivityEvent], ActivityEvent | None] | None = None
     transfer_scales: Mapping[OpKey, float | None] = field(default_factory=dict)
 
-    def combined_with(self, other: RunChange) -> RunChange:
+    def combined_with(self, other: WhatIfChange) -> WhatIfChange:
         """Return the change that makes this one and then `other`."""
 
         def rewrite(rank: int, step: int, event: ActivityEvent) -> ActivityEvent | None:
             changed = self.rewrite(rank, step, event) if self.rewrite else event
             return other.rewrite(rank, step, changed) if other.rewrite and changed else changed
 
-        return RunChange(rewrite, {**self.transfer_scales, **other.transfer_scales})
+        return WhatIfChange(rewrite, {**self.transfer_scales, **other.transfer_scales})
 
 
 class _RankReplay:
     """The clocks of one replayed rank."""
 
     def __init__(
-        self, run: RecordedRun, rank: RecordedRank, change: RunChange, post_times: dict[OpKey, list[float]]
+        self, run: RecordedRun, rank: RecordedRank, change: WhatIfChange, post_times: dict[OpKey, list[float]]
     ) -> None:
         self.now = self._launch_clock = self._last_update = 0.0
         self.step_ends: list[float] = []
@@ -132,7 +132,7 @@ class _RankReplay:
             self._done[transfer_id] = end
 
 
-def _replay_ranks(run: RecordedRun, change: RunChange) -> list[_RankReplay]:
+def _replay_ranks(run: RecordedRun, change: WhatIfChange) -> list[_RankReplay]:
     post_times: dict[OpKey, list[float]] = defaultdict(list)
     replays = [_RankReplay(run, rank, change, post_times) for rank in run.ranks]
     runnable = [replay.run_events() for replay in replays]
@@ -147,7 +147,7 @@ def _replay_ranks(run: RecordedRun, change: RunChange) -> list[_RankReplay]:
     return replays
 
 
-def replay_step_time(run: RecordedRun, change: RunChange) -> float:
+def replay_step_time(run: RecordedRun, change: WhatIfChange) -> float:
     """Return the mean seconds of a steady-state step after `change`, or those of the whole run if it has no steps."""
     replays = _replay_ranks(run, change)
     run_end = max((replay.now for replay in replays), default=0.0)
@@ -156,5 +156,5 @@ def replay_step_time(run: RecordedRun, change: RunChange) -> float:
 
 def isolated_step_times(run: RecordedRun) -> list[float]:
     """Return each rank's seconds per step if it never communicated, and so never waited for another rank."""
-    replays = _replay_ranks(run, RunChange(transfer_scales=dict.fromkeys(run.num_participants)))
+    replays = _replay_ranks(run, WhatIfChange(transfer_scales=dict.fromkeys(run.num_participants)))
     return [run.window.mean_seconds([replay.step_ends], replay.now) for replay in replays]

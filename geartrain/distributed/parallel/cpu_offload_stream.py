@@ -15,7 +15,7 @@ from geartrain.perf.compute.offload import host_copy_cost
 from geartrain.training.core.context import Context
 
 
-class HostStream:
+class CpuOffloadStream:
     """A background task that runs jobs in order. Each `start` method returns a function that waits for the result."""
 
     def __init__(self, ctx: Context, name: str) -> None:

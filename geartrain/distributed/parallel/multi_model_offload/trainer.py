@@ -16,15 +16,15 @@ from torch import Tensor
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.apply_layout.deferred_init import reject_gradient_hooks
-from geartrain.distributed.parallel.host_stream import HostStream
-from geartrain.distributed.parallel.sharp.scheduler import LongestRemainingFirst, ModelTurn
-from geartrain.distributed.parallel.sharp.spilled_model import SpilledModel, StepInProgress
+from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
+from geartrain.distributed.parallel.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
+from geartrain.distributed.parallel.multi_model_offload.scheduler import LayerGroupTask, LongestRemainingFirst
 from geartrain.perf.capture.compute_accounting import HOST_SYNC, add_simulated_op_time, uncharged
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.shared_devices import SoloContext, single_rank_context
+from geartrain.training.shared_devices import SingleRankContext, single_rank_context
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
@@ -58,12 +58,12 @@ class SharpTrainer:
                     rank.run_device_turn(turn, following)
         return rank.records
 
-    def _assigned_turns(self, ctx: Context) -> Iterator[tuple[ModelTurn, ModelTurn | None]]:
+    def _assigned_turns(self, ctx: Context) -> Iterator[tuple[LayerGroupTask, LayerGroupTask | None]]:
         """Follow the schedule of all ranks, and yield each turn of this one with the turn that it can prefetch."""
         scheduler = LongestRemainingFirst(self.remaining_steps, self.num_groups, ctx.num_workers)
         log = ctx.control_plane.open_coordination_log("turns")
 
-        def assign_own_device() -> list[tuple[ModelTurn, ModelTurn | None]]:
+        def assign_own_device() -> list[tuple[LayerGroupTask, LayerGroupTask | None]]:
             turn = scheduler.assign_free_devices().get(ctx.rank)
             return [(turn, scheduler.reserved.get(ctx.rank))] if turn else []
 
@@ -89,17 +89,17 @@ class _SharpRank:
         alone, own = single_rank_context(ctx), range(ctx.rank, len(config.trainers), ctx.num_workers)
         self._ctx, self.records = ctx, list[dict[str, Any]]()
         self._models = [
-            SpilledModel(ctx, trainer.task, config.num_groups, config.folder / str(index), verify=index in own)
+            OffloadedModel(ctx, trainer.task, config.num_groups, config.folder / str(index), verify=index in own)
             for index, trainer in enumerate(config.trainers)
         ]
         self._loops = {i: _PausableTrainer(alone, i, config.trainers[i], self._models[i]) for i in own}
-        self._streams = {name: HostStream(ctx, name) for name in ("to device", "to host", "optimizer")}
+        self._streams = {name: CpuOffloadStream(ctx, name) for name in ("to device", "to host", "optimizer")}
         threads = "main", "to host", "optimizer"
         self._logs = {thread: ctx.control_plane.open_coordination_log("turns") for thread in threads}
-        self._copies = dict[ModelTurn, Callable[[], list[Tensor]]]()
+        self._copies = dict[LayerGroupTask, Callable[[], list[Tensor]]]()
         self._wait_for_gradients: Callable[[], Any] = lambda: None
 
-    def run_device_turn(self, turn: ModelTurn, following: ModelTurn | None) -> None:
+    def run_device_turn(self, turn: LayerGroupTask, following: LayerGroupTask | None) -> None:
         """Run a load, forward or backward turn, and prefetch the weights of the `following` one."""
         start, result, start_copy = self._ctx.clock.now(), {}, self._streams["to device"].start_copy_to_device
         weights_may_change = following and following.model == turn.model and turn.phase == "load"
@@ -127,7 +127,7 @@ class _SharpRank:
         self._wait_for_gradients()  # or gradients could pile up on the device
         self._wait_for_gradients = self._streams["to host"].start_job_after_kernels(store_gradients)
 
-    def start_update(self, turn: ModelTurn) -> None:
+    def start_update(self, turn: LayerGroupTask) -> None:
         """Step a model's optimizer, in the background unless it may need the global random number generators."""
         worker = self._loops[turn.model].worker
 
@@ -141,7 +141,7 @@ class _SharpRank:
         else:
             update_model("main")
 
-    def _report_turn(self, thread: str, turn: ModelTurn, start: float, result: dict[str, Any]) -> None:
+    def _report_turn(self, thread: str, turn: LayerGroupTask, start: float, result: dict[str, Any]) -> None:
         end, rank = self._ctx.clock.now(), self._ctx.rank
         self.records.append({**turn._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
         self._logs[thread].post(["turn ended", turn.model, end - start, bool(result)])
@@ -157,17 +157,17 @@ class _PausableTrainer:
     Its thread runs only while the caller waits, because they share the global random number generators.
     """
 
-    worker: _SpilledModelWorker
+    worker: _OffloadedModelWorker
 
-    def __init__(self, ctx: Context, index: int, trainer: Trainer, model: SpilledModel) -> None:
+    def __init__(self, ctx: Context, index: int, trainer: Trainer, model: OffloadedModel) -> None:
         self._resumed, self._paused = ctx.queue(), ctx.queue()
         num_threads = torch.get_num_threads()
 
         def train_model() -> None:
             self._resumed.get()
             torch.set_num_threads(num_threads)
-            self.worker = _SpilledModelWorker(trainer.task, ctx.seed, model, self._pause)
-            self._paused.put(SoloContext(ctx, index, step_numbers=None).train_model(trainer, self.worker))
+            self.worker = _OffloadedModelWorker(trainer.task, ctx.seed, model, self._pause)
+            self._paused.put(SingleRankContext(ctx, index, step_numbers=None).train_model(trainer, self.worker))
 
         ctx.spawn(train_model, f"model {index}", daemon=True)
 
@@ -181,12 +181,12 @@ class _PausableTrainer:
         return dict(self._paused.get())
 
 
-class _SpilledOptimizerStep(OptimizerStep):
+class _OffloadedOptimizerStep(OptimizerStep):
     def _step_optimizer(self) -> None:
         step_optimizer_on_host(self._task, self.optimizer)
 
 
-class _SpilledModelWorker(Worker):
+class _OffloadedModelWorker(Worker):
     """Steps a spilled model's optimizer on the CPU, once the devices have run forward and backward.
 
     Attributes:
@@ -194,12 +194,12 @@ class _SpilledModelWorker(Worker):
     """
 
     @uncharged()
-    def __init__(self, task: Task, seed: int, spilled: SpilledModel, wait_for_update: Callable[[], None]) -> None:
+    def __init__(self, task: Task, seed: int, spilled: OffloadedModel, wait_for_update: Callable[[], None]) -> None:
         self.model, self._spilled, self._wait_for_update = task.build_model(seed), spilled, wait_for_update
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
             if name in spilled.state:
                 tensor.data = spilled.state[name].copy_(tensor.detach())
-        self._optimizer = _SpilledOptimizerStep(task, self.model)
+        self._optimizer = _OffloadedOptimizerStep(task, self.model)
         for name, parameter in self.model.named_parameters():  # the devices run a model that has no optimizer
             reject_gradient_hooks(name, parameter)
             if parameter.requires_grad != (name in spilled.gradients):

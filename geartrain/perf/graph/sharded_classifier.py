@@ -14,7 +14,7 @@ from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Wor
 from geartrain.perf.workload.transforms import ELEMENT_SIZES
 
 
-def final_linear_layers(workload: Workload) -> tuple[str, ...]:
+def classifier_linear_names(workload: Workload) -> tuple[str, ...]:
     """Return the names of the trainable linear layers that end a model and take `(batch, features)` inputs."""
     names = list[str]()
     for layer in reversed(workload.layers):
@@ -30,7 +30,7 @@ def final_linear_layers(workload: Workload) -> tuple[str, ...]:
 
 def has_parameter_heavy_head(workload: Workload) -> bool:
     """Return whether a model's final linear layers hold most, but not all, of its parameters, as in AlexNet."""
-    head = ShardedHead(layers=final_linear_layers(workload))
+    head = ShardedHead(layers=classifier_linear_names(workload))
     numel = sum(parameter.numel for parameter in workload.parameters if head.owns_parameter(parameter.name))
     return workload.num_parameters / 2 < numel < workload.num_parameters
 
@@ -45,7 +45,7 @@ def split_off_head(workload: Workload, head: ShardedHead) -> tuple[Workload, tup
     return replace(workload, layers=(*workload.layers[:start], *free_layers)), workload.layers[start:]
 
 
-class HeadGraphBuilder:
+class ShardedClassifierGraphBuilder:
     """Builds the kernels and collectives of all forward and backward rounds of a sharded classifier head.
 
     Args:

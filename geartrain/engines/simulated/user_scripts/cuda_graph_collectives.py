@@ -14,7 +14,7 @@ from geartrain.engines.simulated.fake_cuda.graphs.capture import capturable, che
 from geartrain.engines.simulated.user_scripts.futures import LazyFuture
 
 
-class CapturedWork(dist.Work):
+class GraphCapturedWork(dist.Work):
     """Handle to an operation that each replay starts with `start(tensors)`. `result` is the value of `result()`."""
 
     def __init__(self, start: Callable[[Any], dist.Work], tensors: Any, result: list[Tensor]) -> None:
@@ -54,7 +54,7 @@ class CapturedWork(dist.Work):
         return future
 
 
-def capture_collective(call: CollectiveCall, launch: Callable[[CollectiveCall], dist.Work]) -> CapturedWork:
+def capture_collective(call: CollectiveCall, launch: Callable[[CollectiveCall], dist.Work]) -> GraphCapturedWork:
     """Make each replay of the graph that is being captured call `launch` with the same buffers."""
     if call.kind == "barrier":
         check_not_capturing("A barrier")
@@ -64,4 +64,4 @@ def capture_collective(call: CollectiveCall, launch: Callable[[CollectiveCall], 
         return launch(replace(template, items=[CollectiveBuffers(*pair) for pair in buffers]))
 
     outputs = [tensor for item in call.items for tensor in item.outputs]
-    return CapturedWork(start, [(list(item.inputs), list(item.outputs)) for item in call.items], outputs)
+    return GraphCapturedWork(start, [(list(item.inputs), list(item.outputs)) for item in call.items], outputs)
