@@ -25,7 +25,7 @@ from geartrain.analysis.predict.derived_metrics import memory_pressure_overhead,
 from geartrain.analysis.runs.predict_rows import predict_row, sort_for_cache_reuse
 from geartrain.analysis.runs.row_to_spec import build_run_spec
 from geartrain.analysis.runs.run_table import RunSettings, read_run_table
-from geartrain.analysis.runs.scores import ALL_SOURCES, BASELINE_MFU, score_by_source, select_scored_rows
+from geartrain.analysis.runs.scores import ALL_SOURCES, BASELINE_MFU, rows_with_reliable_measurements, score_by_source
 from geartrain.perf.graph.framework_profiles import FRAMEWORKS_DIR, FrameworkTiming, with_framework_options
 
 DEFAULT_TIMING = asdict(FrameworkTiming())
@@ -232,7 +232,7 @@ def format_percent(fraction, decimals=0):
 
 
 def held_out_errors(path, quick):
-    rows = select_scored_rows(read_run_table(path))[: 2 if quick else None]
+    rows = rows_with_reliable_measurements(read_run_table(path))[: 2 if quick else None]
     predictions = {run_id: value for *_, by_id in fit_frameworks(rows) for run_id, value in by_id.items()}
     scores = score_by_source(rows, [predictions[row["id"]] for row in rows])
     yield Header(
@@ -256,7 +256,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("csv")
     unfitted, unfitted_rows = {}, []
-    for name, rows, timing, predictions in fit_frameworks(select_scored_rows(read_run_table(parser.parse_args().csv))):
+    for name, rows, timing, predictions in fit_frameworks(
+        rows_with_reliable_measurements(read_run_table(parser.parse_args().csv))
+    ):
         accuracy = summarize_accuracy(rows, predictions)
         write_profile_tables(name, timing=timing | FIXED_TIMING.get(name, {}), validation=accuracy)
         print(f"{name}: {timing}\n  cross-validated: {accuracy}")

@@ -13,7 +13,6 @@ from rich.console import Console
 
 from geartrain.analysis.planner import gpu_rental_cost
 from geartrain.analysis.planner.batch_size import default_token_batch
-from geartrain.analysis.planner.convergence import ConvergenceStats
 from geartrain.analysis.planner.emit.registry import EMIT_TARGETS, framework_for_target
 from geartrain.analysis.planner.export import PlanInputNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
@@ -22,6 +21,7 @@ from geartrain.analysis.planner.plan_types import Plan, PlanRequest
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
 from geartrain.analysis.planner.prices import PricesLike, load_list_prices, parse_prices
 from geartrain.analysis.planner.search import plan as find_plan
+from geartrain.analysis.planner.steps_to_target import ConvergenceStats
 from geartrain.api import user_args
 from geartrain.api.plan_result import PlanResult
 from geartrain.api.progress import ProgressOption, ProgressUpdate

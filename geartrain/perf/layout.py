@@ -115,7 +115,7 @@ class ShardedHead:
         """Return whether the parameter with this qualified name belongs to one of the sharded linear layers."""
         return name.rpartition(".")[0] in self.layers
 
-    def samples_by_round(self, local_batches: Sequence[int]) -> list[list[int]]:
+    def rank_batch_sizes_by_round(self, local_batches: Sequence[int]) -> list[list[int]]:
         """Return the samples that each rank contributes to each sub-batch of the sharded classifier head."""
         ranks = range(len(local_batches))
         if self.exchange == "broadcast":

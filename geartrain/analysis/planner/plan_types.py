@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from geartrain.analysis.planner.convergence import ConvergenceStats
+from geartrain.analysis.planner.steps_to_target import ConvergenceStats
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.perf.cluster.spec import Cluster

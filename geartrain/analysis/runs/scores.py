@@ -55,7 +55,7 @@ class _ComparedRun(NamedTuple):
     predicted: RowPrediction
 
 
-def select_scored_rows(rows: Iterable[CsvRow]) -> list[CsvRow]:
+def rows_with_reliable_measurements(rows: Iterable[CsvRow]) -> list[CsvRow]:
     """Return the training runs that have a measurement, except those marked as incomplete or erratic (grade C).
 
     Raises:

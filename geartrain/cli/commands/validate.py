@@ -8,7 +8,7 @@ from pathlib import Path
 
 from geartrain.analysis.runs.predict_rows import predict_rows
 from geartrain.analysis.runs.run_table import read_run_table
-from geartrain.analysis.runs.scores import select_scored_rows
+from geartrain.analysis.runs.scores import rows_with_reliable_measurements
 from geartrain.analysis.validation.case_config import (
     STUDIES_DIR,
     VALIDATION_CONFIG_FILE,
@@ -16,8 +16,8 @@ from geartrain.analysis.validation.case_config import (
     load_validation_config,
 )
 from geartrain.analysis.validation.case_runner import CASE_RESULTS_DIR, RUNS_DIR
-from geartrain.analysis.validation.measured_runs import measured_run_sections
 from geartrain.analysis.validation.network_model_checks import check_network
+from geartrain.analysis.validation.prediction_error_tables import measured_run_sections
 from geartrain.analysis.validation.published_results import check_published_results
 from geartrain.analysis.validation.report_section import ValidationSection, print_section, validation_json
 from geartrain.analysis.validation.simulator_accuracy import (
@@ -135,7 +135,7 @@ def _run_selected_validations(options: ValidateOptions, out: Path | None) -> tup
 
 
 def _score_measured_runs(path: Path) -> dict[str, ValidationSection]:
-    rows = select_scored_rows(read_run_table(path))
+    rows = rows_with_reliable_measurements(read_run_table(path))
     with stderr_progress(len(rows)) as progress:
         return measured_run_sections(rows, predict_rows(rows, progress))
 

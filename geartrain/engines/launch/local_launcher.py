@@ -24,8 +24,8 @@ from typing import Any
 import cloudpickle
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException, Std
 
-from geartrain.common.deferred_data import deferred_data_folder
 from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.common.lazy_pickled_data import deferred_data_folder
 from geartrain.common.platforms import require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.common.units import parse_time

@@ -30,8 +30,8 @@ from typing import Any, Literal, NoReturn, Protocol
 import cloudpickle
 import torch
 
-from geartrain.common.deferred_data import deferred_data_folder
 from geartrain.common.errors import GeartrainError, RunError
+from geartrain.common.lazy_pickled_data import deferred_data_folder
 from geartrain.engines.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter

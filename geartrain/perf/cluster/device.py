@@ -25,7 +25,7 @@ from geartrain.perf.cluster.field_types import (
     Watts,
     not_empty,
 )
-from geartrain.perf.cluster.parsing import is_path, parse_spec, preset_files
+from geartrain.perf.cluster.parsing import is_path, parse_toml_as, preset_files
 
 _GPU_ALIASES: Mapping[str, tuple[str, ...]] = {
     "a100-pcie-80gb": ("a100-pcie", "A100 80GB PCIe"),
@@ -96,9 +96,9 @@ class Device(FrozenSpec):
 def load_device(name_or_path: str | Path) -> Device:
     """Load a device preset or TOML file. Raises `UnknownNameError` or `ClusterError` on failure."""
     if is_path(name_or_path):
-        return parse_spec(Device, read_text(name_or_path, "device file", ClusterError), str(name_or_path), "device")
+        return parse_toml_as(Device, read_text(name_or_path, "device file", ClusterError), str(name_or_path), "device")
     preset = resolve_gpu_name(str(name_or_path))
-    return parse_spec(Device, preset_files("devices")[preset], f"device {preset}", "device")
+    return parse_toml_as(Device, preset_files("devices")[preset], f"device {preset}", "device")
 
 
 def resolve_gpu_name(name: str) -> str:

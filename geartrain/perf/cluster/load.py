@@ -25,7 +25,7 @@ from geartrain.perf.cluster.nccl_tests_output import is_nccl_tests_output
 from geartrain.perf.cluster.overrides import Overrides
 from geartrain.perf.cluster.parsing import (
     is_path,
-    parse_spec,
+    parse_toml_as,
     preset_files,
 )
 from geartrain.perf.cluster.spec import Cluster, CollectivesConfig, Host, LinkSpec, NodeGroup, Star
@@ -95,7 +95,7 @@ def _format_device_summary(device: Device) -> str:
 
 def parse_cluster(text: str, location: str = "text") -> Cluster:
     """Parse a cluster from TOML. `location`, such as a file path, appears in error messages."""
-    return parse_spec(Cluster, text, location, "cluster")
+    return parse_toml_as(Cluster, text, location, "cluster")
 
 
 def dump_cluster(cluster: Cluster) -> str:

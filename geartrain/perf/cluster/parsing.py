@@ -24,7 +24,7 @@ def is_path(name_or_path: str | Path) -> bool:
     return isinstance(name_or_path, Path) or has_file_suffix or "/" in text or os.sep in text
 
 
-def parse_spec(kind: type[_ModelT], text: str, location: str, noun: str) -> _ModelT:
+def parse_toml_as(kind: type[_ModelT], text: str, location: str, noun: str) -> _ModelT:
     """Parse TOML into `kind`, or raise a `ClusterError` that names `location` and lists every problem."""
     data = parse_toml(text, location, ClusterError)
     try:

@@ -9,7 +9,7 @@ from typing import Any
 from geartrain.common.errors import ClusterError
 from geartrain.common.units import format_bandwidth
 from geartrain.perf.cluster.device import load_device, resolve_gpu_name
-from geartrain.perf.cluster.parsing import parse_spec, preset_files
+from geartrain.perf.cluster.parsing import parse_toml_as, preset_files
 from geartrain.perf.cluster.spec import Cluster
 
 _SERVER_PRESET_BY_GPU: Mapping[str, str] = {
@@ -75,7 +75,7 @@ def typical_cluster(
             raise ClusterError(f"{name} must be a positive number, not {value!r}")
     gpu = resolve_gpu_name(gpu)
     preset = _SERVER_PRESET_BY_GPU[gpu]
-    server = parse_spec(Cluster, preset_files("presets")[preset], f"preset {preset}", "cluster")
+    server = parse_toml_as(Cluster, preset_files("presets")[preset], f"preset {preset}", "cluster")
     data = server.model_dump(exclude_none=True)
     node, topology = data["nodes"][0], data["topology"]
 

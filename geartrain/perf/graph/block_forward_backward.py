@@ -337,7 +337,7 @@ class _BlockGraphBuilder:
             return
         is_trainable = weight.index >= 0
         needs_input_grad = sum(k.count for k in local.layer.backward_kernels if is_matmul(k)) > is_trainable
-        local.layer = slicing.slice_layer(local.layer, weight, self._size)
+        local.layer = slicing.layer_cost_with_sliced_weight(local.layer, weight, self._size)
         local.pre_forward_collectives += slicing.collectives("all_gather", weight, self._size)
         if needs_input_grad:
             local.backward_collectives += local.pre_forward_collectives

@@ -18,7 +18,7 @@ from geartrain.perf.graph.builder import StepGraph, build_step_graph
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.mesh_network import MeshNetwork
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
-from geartrain.perf.graph.pipeline_network import PipelineNetwork, has_unequal_pipelines, pipeline_ranks
+from geartrain.perf.graph.pipeline_network import PipelineCommCostModel, has_unequal_pipelines, pipeline_ranks
 from geartrain.perf.graph.scheduler import DeviceTimer, schedule
 from geartrain.perf.layout import MeshAxes, ParallelLayout
 from geartrain.perf.memory import allocator_cache_bytes, total_bytes
@@ -198,7 +198,7 @@ def _find_slowest_pipeline(
     """Time each distinct data-parallel replica of a pipeline, and return the slowest one's stages and network."""
     seen, scheduled = set[Hashable](), []
     for ranks in pipeline_ranks(layout):
-        network = PipelineNetwork(layout, placement, ranks)
+        network = PipelineCommCostModel(layout, placement, ranks)
         stages = [max((work_by_rank[rank] for rank in row), key=_compute_seconds) for row in ranks.tolist()]
         graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
         times = [network.seconds(node, stage) for stage, graph in enumerate(graphs) for node in graph.communication]

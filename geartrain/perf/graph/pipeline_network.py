@@ -33,7 +33,7 @@ def pipeline_ranks(layout: ParallelLayout) -> NDArray[np.int64]:
     return np.stack([layout.group_array(coupled, stage) for stage in range(layout.pp)], axis=1)
 
 
-class PipelineNetwork(MeshNetwork):
+class PipelineCommCostModel(MeshNetwork):
     """Times the collectives and sends of one pipeline replica, while all other replicas and stages use the links too.
 
     Args:

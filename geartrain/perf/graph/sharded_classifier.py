@@ -72,7 +72,7 @@ class ShardedClassifierGraphBuilder:
         """Yield the sharded classifier head's operations. Each sub-batch overlaps with its neighbors' transfers."""
         global_batch = self._head.global_batch or local_batch * self._num_ranks
         local_batches = [even_split_size(global_batch, self._num_ranks, rank) for rank in range(self._num_ranks)]
-        rounds = self._head.samples_by_round(local_batches)
+        rounds = self._head.rank_batch_sizes_by_round(local_batches)
         exchanges = [self._input_collective(index, max(samples)) for index, samples in enumerate(rounds)]
         gradient_bytes = self._shard_numel * self._workload.element_size
         buffer_bytes = exchanges[0].nbytes * min(3, len(rounds))

@@ -25,7 +25,7 @@ class WeightSlicing:
         """Return the unsharded weight of `layer` if it is sliced."""
         return next((weight for weight in self.weights if weight.name == f"{layer.name}.weight"), None)
 
-    def slice_layer(self, layer: Layer, weight: ParameterSpec, element_size: int) -> Layer:
+    def layer_cost_with_sliced_weight(self, layer: Layer, weight: ParameterSpec, element_size: int) -> Layer:
         """Return a linear layer's costs with one matmul per slice, and the memory of one unsharded slice."""
         one_slice = shard_layer(layer, "rows", self.num_slices)
         forward = [self._repeat_matmul(kernel) for kernel in one_slice.forward_kernels]

@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks.graph.batches import NodeBatch
 from geartrain.models.tasks.graph.data import NodeGraph
-from geartrain.models.tasks.graph.model_probe import build_test_graph, build_test_model, explain_model_errors
+from geartrain.models.tasks.graph.model_dry_run import build_test_graph, build_test_model, explain_model_errors
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng

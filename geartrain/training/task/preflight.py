@@ -51,7 +51,7 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         _check_optimizer(task, model)
         if torch.cuda.is_available() or _is_too_large_for_trial(model):
             return ()
-        counts_items = _check_forward(task, model, example)
+        counts_items = _dry_run_train_and_eval(task, model, example)
     return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_varying_ignored_label_counts(first_batch) else ()
 
 
@@ -95,7 +95,7 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
         raise TaskError("lr_scheduler does not schedule the optimizer it was given; use its argument")
 
 
-def _check_forward(task: Task, model: nn.Module, example: Batch) -> bool:
+def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch) -> bool:
     """Try the task's loss, backward and metrics once, and return whether the loss also reports an item (token)
     count.
     """

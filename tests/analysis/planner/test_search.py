@@ -17,10 +17,10 @@ from geartrain.analysis.planner import (
     search_space,
     simulation_rerank,
 )
-from geartrain.analysis.planner.convergence import ConvergenceStats
 from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.analysis.planner.search import plan
+from geartrain.analysis.planner.steps_to_target import ConvergenceStats
 from geartrain.analysis.predict.analytical import predict
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.perf.workload.spec import Block

@@ -7,7 +7,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.analysis.runs.predict_rows import RowPrediction, predict_row
-from geartrain.analysis.runs.scores import score_by_source, select_scored_rows
+from geartrain.analysis.runs.scores import rows_with_reliable_measurements, score_by_source
 from geartrain.cli import main
 from geartrain.perf.cluster import typical_cluster
 
@@ -117,7 +117,7 @@ def test_scores_match_a_hand_calculation():
         {"oom": "yes"},
         {"step_s": "99", "grade": "C"},
     ]
-    rows = select_scored_rows([ROW | {"group": "g"} | row for row in cells])
+    rows = rows_with_reliable_measurements([ROW | {"group": "g"} | row for row in cells])
     predictions = [
         RowPrediction(id="a", step_time=seconds, fits=fits, allocated=11 * 2**30, reserved=13 * 2**30)
         for seconds, fits in [(1, False), (2.2, True), (2.8, True), (2.5, True), (1, False)]

@@ -17,8 +17,8 @@ from typing import Any
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from geartrain.common.deferred_data import read_deferred_data_files
 from geartrain.common.errors import RunError
+from geartrain.common.lazy_pickled_data import read_deferred_data_files
 from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.host_discovery import LaunchTopology
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store

@@ -44,7 +44,7 @@ _current_save = _SaveState()
 
 
 def install_checkpoint_hooks() -> None:
-    """Permanently patch pickling, `torch.save`, `torch.load`, safetensors, distributed checkpoints and renaming."""
+    """Permanently patch the saving, loading and pickling of tensors to work with those that hold no data."""
     tensor: Any = Tensor
     tensor.__reduce_ex__ = _pickle_without_data(tensor.__reduce_ex__)
     torch.serialization.add_safe_globals([_rebuild_dataless])
@@ -77,7 +77,7 @@ def _pickle_without_data(reduce: Callable[..., Any]) -> Callable[..., Any]:
         if not storage.is_dataless(tensor):
             return reduce(tensor, protocol)
         like = torch.empty(0, dtype=tensor.dtype, device=tensor.device)  # `map_location` applies to this tensor
-        return _rebuild_dataless, (like, tuple(tensor.shape), storage.uniform_value(tensor), tensor.requires_grad)
+        return _rebuild_dataless, (like, tuple(tensor.shape), storage.constant_fill_value(tensor), tensor.requires_grad)
 
     return reduce_without_data
 

@@ -17,7 +17,7 @@ from geartrain.engines.simulated.shapes_only import storage
 from geartrain.engines.simulated.shapes_only.placeholder_values import (
     RANKING_OPS,
     fill_value,
-    note_index_use,
+    note_placeholder_indices_read,
     note_placeholder_use,
     write_balanced_indices,
 )
@@ -88,7 +88,7 @@ class ShapesOnlyOperator:
                 return self._kernel(*args, **kwargs)
             for tensor in placeholders:
                 if not is_floating(tensor):
-                    note_index_use(self._name, tensor)
+                    note_placeholder_indices_read(self._name, tensor)
             if self._name == "index":
                 args = args[0], _masks_to_indices(args[1])
             elif self._returns_number or self._has_dynamic_shape:
@@ -262,7 +262,7 @@ def _expand_uniform_value(tensor: Tensor) -> Tensor:
     """Return a tensor that a real kernel can read in place of a dataless one."""
     if not is_dataless(tensor):
         return tensor
-    return torch.tensor(storage.uniform_value(tensor), device="cpu").to(tensor.dtype).expand(tensor.shape)
+    return torch.tensor(storage.constant_fill_value(tensor), device="cpu").to(tensor.dtype).expand(tensor.shape)
 
 
 def _first_element(tensor: Tensor) -> Tensor:
@@ -272,7 +272,7 @@ def _first_element(tensor: Tensor) -> Tensor:
 def _nonzero_indices(mask: Tensor) -> Tensor:
     """Return `mask.nonzero()` for a mask that may be a placeholder."""
     if is_dataless(mask):
-        count = mask.numel() if storage.uniform_value(mask) else 0
+        count = mask.numel() if storage.constant_fill_value(mask) else 0
         like = torch.empty(count, mask.dim(), dtype=torch.int64, device=_META)
         return storage.new_placeholder(like, 0, dataless=storage.is_large(like))
     return mask.nonzero()

@@ -29,7 +29,7 @@ def note_placeholder_use(effect: PlaceholderEffect) -> None:
         placeholder_uses[_use_at_current_line(effect)] = None
 
 
-def note_index_use(op_name: str, indices: Tensor) -> None:
+def note_placeholder_indices_read(op_name: str, indices: Tensor) -> None:
     """Record that an operator reads integer placeholders, if they route tokens or set the cost of attention."""
     if (routing := getattr(storage_of(indices), "routing", None)) is not None:
         placeholder_uses[routing] = None

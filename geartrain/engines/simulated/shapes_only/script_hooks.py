@@ -68,7 +68,7 @@ def install_script_hooks(gpu_kernels: KernelWrappers | None) -> None:
     untyped_storage.resize_ = storages.resize_host_storage = lambda self, nbytes: (
         self if storage.resize_if_unbacked(self, nbytes) else resize(self, nbytes)
     )
-    untyped_storage.clone = lambda self: _clone_dataless(self) if hasattr(self, "uniform_value") else clone(self)
+    untyped_storage.clone = lambda self: _clone_dataless(self) if hasattr(self, "constant_fill_value") else clone(self)
     tensor.tolist, tensor.numpy = _note_reads(tensor.tolist), _note_reads(tensor.numpy)
     install_checkpoint_hooks()
     _apply_mode_to_new_threads()
@@ -77,7 +77,7 @@ def install_script_hooks(gpu_kernels: KernelWrappers | None) -> None:
 def _clone_dataless(original: Any) -> Any:
     """Clone a dataless storage, as `copy.deepcopy` does for the layers of a model."""
     like = torch.empty(original.nbytes(), dtype=torch.uint8, device="meta")
-    clone = storage.storage_of(storage.new_placeholder(like, original.uniform_value, dataless=True))
+    clone = storage.storage_of(storage.new_placeholder(like, original.constant_fill_value, dataless=True))
     if original.device.type == "cuda":
         clone.home = original.device
     return clone

@@ -54,7 +54,7 @@ class _ReservedAddresses:
 
 
 @functools.cache
-def _reserved_addresses() -> _ReservedAddresses:
+def _virtual_address_space() -> _ReservedAddresses:
     for size in _ADDRESS_SPACE_SIZES:
         try:
             return _ReservedAddresses(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE))
@@ -64,7 +64,7 @@ def _reserved_addresses() -> _ReservedAddresses:
 
 
 def _new_dataless_storage(nbytes: int) -> Any:
-    return _storage_from_pointer(_reserved_addresses().next_address(nbytes), _CPU, nbytes)
+    return _storage_from_pointer(_virtual_address_space().next_address(nbytes), _CPU, nbytes)
 
 
 @functools.cache
@@ -76,7 +76,7 @@ def _size_field_offset() -> int:
 
 def resize_if_unbacked(storage: Any, nbytes: int) -> bool:
     """Resize `storage` and return True if it has no memory behind it. Otherwise, return False."""
-    if not hasattr(storage, "uniform_value") or storage.data_ptr() not in _reserved_addresses():
+    if not hasattr(storage, "constant_fill_value") or storage.data_ptr() not in _virtual_address_space():
         return False
     ctypes.c_int64.from_address(storage._cdata + _size_field_offset()).value = nbytes
     return True
@@ -88,13 +88,13 @@ def is_floating(tensor: Tensor) -> bool:
 
 
 def is_large(tensor: Tensor) -> bool:
-    """Return whether the storage of `tensor` is too large to hold values on a GPU."""
+    """Return whether the storage of `tensor` exceeds the size up to which a simulated GPU keeps its data."""
     return bool(storage_of(tensor).nbytes() > (MAX_FLOAT_BYTES if is_floating(tensor) else MAX_INTEGER_BYTES))
 
 
 def is_dataless(tensor: Tensor) -> bool:
     """Return whether `tensor` holds no values."""
-    return tensor.layout is torch.strided and hasattr(storage_of(tensor), "uniform_value")
+    return tensor.layout is torch.strided and hasattr(storage_of(tensor), "constant_fill_value")
 
 
 def is_placeholder(tensor: Tensor) -> bool:
@@ -108,9 +108,9 @@ def mark_placeholder(tensor: Tensor) -> None:
         storage_of(tensor).is_placeholder = True
 
 
-def uniform_value(tensor: Tensor) -> Any:
+def constant_fill_value(tensor: Tensor) -> Any:
     """Return the number that stands for all elements of a dataless tensor."""
-    return storage_of(tensor).uniform_value
+    return storage_of(tensor).constant_fill_value
 
 
 def default_value(tensor: Tensor) -> float:
@@ -125,7 +125,7 @@ def new_placeholder(like: Tensor, value: Any, *, dataless: bool) -> Tensor:
     tensor = _empty(0, dtype=like.dtype, device=_CPU).set_(storage, like.storage_offset(), like.shape, like.stride())
     storage.is_placeholder = True
     if dataless:
-        storage.uniform_value = value
+        storage.constant_fill_value = value
     else:
         tensor.fill_(value)
     return tensor
@@ -135,7 +135,7 @@ def write_placeholder(tensor: Tensor, value: Any = None) -> None:
     """Stand in for a write to a CPU tensor. A large one becomes dataless, and a small one is filled with `value`."""
     storage, value = storage_of(tensor), default_value(tensor) if value is None else value
     storage.is_placeholder = True
-    if hasattr(storage, "uniform_value") or is_large(tensor):
-        storage.uniform_value = value
+    if hasattr(storage, "constant_fill_value") or is_large(tensor):
+        storage.constant_fill_value = value
     else:
         tensor.data.fill_(value)

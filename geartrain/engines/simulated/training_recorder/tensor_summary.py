@@ -52,7 +52,7 @@ class TensorSummary:
 
 
 class TensorSketcher:
-    """Summarizes the values and gradients of one parameter, given its initial values."""
+    """Reduces a parameter or its gradient to a few random projections, which can be compared across shardings."""
 
     def __init__(self, initial: NDArray[Any]) -> None:
         hashes = initial.astype(np.float32).ravel().view(np.uint32) * _HASH_MULTIPLIER

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from geartrain.common.deferred_data import DeferredData
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import record_input_file
+from geartrain.common.lazy_pickled_data import DeferredData
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.training.task.rng import fork_rng
 

@@ -15,7 +15,7 @@ from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.models.tasks.graph.batches import GraphBatches, NodeBatch
 from geartrain.models.tasks.graph.data import GraphSource, add_reverse_edges, is_class_labels, read_edge_list
-from geartrain.models.tasks.graph.model_probe import check_edge_inputs_are_used
+from geartrain.models.tasks.graph.model_dry_run import check_edge_inputs_are_used
 from geartrain.models.tasks.graph.networks import GNN_CLASS_NAMES, build_gnn
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.common.deferred_data import DeferredData
 from geartrain.common.errors import TaskError
+from geartrain.common.lazy_pickled_data import DeferredData
 from geartrain.common.optional_imports import import_from_extra
 from geartrain.training.task.rng import fork_rng
 

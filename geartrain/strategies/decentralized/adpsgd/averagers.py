@@ -111,7 +111,7 @@ class PassiveAverager(PairAverager):
         return
 
     def stop(self) -> None:
-        return
+        """Do nothing: a passive rank serves its peers until it exits."""
 
     def _loop(self) -> None:
         with suppress(*CONNECTION_ERRORS):

@@ -73,7 +73,7 @@ class BackboneHeadForward:
         return output
 
     def run_head(self, features: Tensor, batch: Batch, first_row: int, seed: int, fill: float = 0.0) -> BatchLoss:
-        """Run the head on all rows of `features`, and return the loss of those that belong to `batch`.
+        """Run the classifier on the gathered `features`, skipping the backbone, and return the loss of `batch`.
 
         Args:
             features: Head inputs of shape `(rows, features)`. Those of `batch` start at `first_row`.

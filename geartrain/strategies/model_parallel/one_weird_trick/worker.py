@@ -78,7 +78,7 @@ class ShardedHeadWorker(ParallelWorker):
         """Run the classifier head forward and backward on each sub-batch, and return the gradients of `features`."""
         rank = self._ctx.rank
         local_batches, seed = self._gather_batch_sizes_and_seed(batch)
-        rounds = self._head.samples_by_round(local_batches)
+        rounds = self._head.rank_batch_sizes_by_round(local_batches)
         local_inputs = features.detach().split([samples[rank] for samples in rounds])
         wait_for_inputs = self._start_input_exchange(local_inputs[0], rounds[0], 0)
         wait_for_gradient: _WaitForTensor | None = None

@@ -14,6 +14,10 @@ import torch
 
 from geartrain.engines.simulated.fake_cuda.fallbacks.apex import APEX_MODULES
 from geartrain.engines.simulated.fake_cuda.fallbacks.deepspeed_ops import patch_deepspeed_builder
+from geartrain.engines.simulated.fake_cuda.fallbacks.disable_triton import (
+    hide_triton_from_transformers,
+    reject_triton_launches,
+)
 from geartrain.engines.simulated.fake_cuda.fallbacks.flash_attn import (
     FLASH_ATTN_MODULES,
     FLASH_ATTN_VERSION,
@@ -21,10 +25,6 @@ from geartrain.engines.simulated.fake_cuda.fallbacks.flash_attn import (
     replace_hub_kernels,
 )
 from geartrain.engines.simulated.fake_cuda.fallbacks.symmetric_memory import register_unfused_kernels
-from geartrain.engines.simulated.fake_cuda.fallbacks.triton_kernels import (
-    hide_triton_from_transformers,
-    reject_triton_launches,
-)
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 
 _CONTENTS = APEX_MODULES | FLASH_ATTN_MODULES

@@ -2,7 +2,7 @@
 
 import pickle
 
-from geartrain.common.deferred_data import DeferredData, deferred_data_folder, read_deferred_data_files
+from geartrain.common.lazy_pickled_data import DeferredData, deferred_data_folder, read_deferred_data_files
 
 
 def test_value_travels_in_a_file_that_can_be_moved(tmp_path):
