@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
@@ -20,10 +22,38 @@ def wrap_loader_next(wrapper: MethodWrapper) -> None:
     _wrap_method(_BaseDataLoaderIter, "__next__", wrapper)
 
 
+def wrapped_method_caller() -> FrameType:
+    """Return the frame that called the wrapped method. Call this directly from the `MethodWrapper` installed last."""
+    return sys._getframe(3)  # above this function, the wrapper and the patched method
+
+
 def wrap_batch_fetch(wrapper: MethodWrapper) -> None:
-    """Wrap the loading and collation of a batch. The instance has the loader's `collate_fn` as an attribute."""
+    """Wrap the loading and collation of a batch. The instance has the loader's `dataset` and `collate_fn`."""
     for fetcher in (_MapDatasetFetcher, _IterableDatasetFetcher):
         _wrap_method(fetcher, "fetch", wrapper)
+
+
+def observe_loader_passes(on_start: Callable[[Any, Any], None], on_indices: Callable[[Any, Any], None]) -> None:
+    """Call `on_start(iterator, loader)` before each pass over a loader, and `on_indices(iterator, indices)` per batch.
+
+    `on_start` may be called twice in a row.
+    """
+
+    def notify_start(method: Callable[..., None]) -> Callable[..., None]:
+        def start(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+            on_start(iterator, loader)
+            method(iterator, loader, *args, **kwargs)
+
+        return start
+
+    def notify_indices(iterator: Any, next_index: Callable[[], Any]) -> Any:
+        indices = next_index()
+        on_indices(iterator, indices)
+        return indices
+
+    for name in ("__init__", "_reset"):
+        setattr(_BaseDataLoaderIter, name, notify_start(getattr(_BaseDataLoaderIter, name)))
+    _wrap_method(_BaseDataLoaderIter, "_next_index", notify_indices)
 
 
 def observe_worker_loaders(

@@ -1,4 +1,4 @@
-"""Read-only access to the private state of operators, DTensors, DDP, FSDP1 and data loaders."""
+"""Read-only access to the private state of operators, DTensors, DDP and FSDP1."""
 
 from __future__ import annotations
 
@@ -9,12 +9,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves as tree_leaves
-from torch.utils.data._utils.fetch import _MapDatasetFetcher
-from torch.utils.data.dataloader import _BaseDataLoaderIter
-
-LOADER_ITERATOR_CLASS: Any = _BaseDataLoaderIter
-MAP_FETCHER_CLASS: Any = _MapDatasetFetcher
-"""Its `fetch` method loads one batch from its map-style `dataset`."""
 
 
 class OperatorSignature(NamedTuple):
@@ -70,25 +64,3 @@ def has_comm_hook(ddp_module: Any) -> bool:
 def is_flattened_by_fsdp(parameter: Tensor) -> bool:
     """Return whether `parameter` is a flat parameter of FSDP1 or a view of one."""
     return bool(getattr(parameter, "_is_flat_param", False) or getattr(parameter, "_fsdp_flattened", False))
-
-
-def observe_loader_passes(on_start: Callable[[Any, Any], None], on_indices: Callable[[Any, Any], None]) -> None:
-    """Call `on_start(iterator, loader)` before each pass over a loader, and `on_indices(iterator, indices)` per batch.
-
-    `on_start` may be called twice in a row.
-    """
-
-    def notify_start(method: Callable[..., None]) -> Callable[..., None]:
-        def start(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
-            on_start(iterator, loader)
-            method(iterator, loader, *args, **kwargs)
-
-        return start
-
-    def next_index(iterator: Any) -> Any:
-        indices = original_next_index(iterator)
-        on_indices(iterator, indices)
-        return indices
-
-    base, original_next_index = LOADER_ITERATOR_CLASS, LOADER_ITERATOR_CLASS._next_index
-    base.__init__, base._reset, base._next_index = notify_start(base.__init__), notify_start(base._reset), next_index

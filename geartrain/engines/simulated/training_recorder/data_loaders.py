@@ -5,7 +5,6 @@ from __future__ import annotations
 import dis
 import pickle
 import random
-import sys
 import weakref
 from collections.abc import Callable
 from types import FrameType
@@ -13,9 +12,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DistributedSampler, get_worker_info
+from torch.utils.data import DistributedSampler, IterableDataset, get_worker_info
 
-from geartrain.common.torch_compat.introspection import LOADER_ITERATOR_CLASS, MAP_FETCHER_CLASS, observe_loader_passes
+from geartrain.common.torch_compat.dataloader_hooks import (
+    observe_loader_passes,
+    wrap_batch_fetch,
+    wrap_loader_next,
+    wrapped_method_caller,
+)
 from geartrain.engines.simulated.training_recorder.forward_passes import find_tensors
 from geartrain.engines.simulated.training_recorder.records import (
     LoaderPass,
@@ -48,9 +52,8 @@ class LoaderObserver:
     def install(self) -> None:
         """Patch PyTorch's data loaders in this process and in the workers that it forks."""
         observe_loader_passes(self._start_pass, self._record_indices)
-        next_batch, fetch = LOADER_ITERATOR_CLASS.__next__, MAP_FETCHER_CLASS.fetch
-        LOADER_ITERATOR_CLASS.__next__ = lambda iterator: self._next_batch(next_batch, iterator, sys._getframe(1))
-        MAP_FETCHER_CLASS.fetch = lambda fetcher, indices: self._fetch_batch(fetch, fetcher, indices)
+        wrap_loader_next(self._next_batch)
+        wrap_batch_fetch(self._fetch_batch)
 
     def write_passes(self) -> None:
         """Write the passes that have yielded a batch."""
@@ -80,29 +83,30 @@ class LoaderObserver:
             if len(recorded) < _NUM_RECORDED and isinstance(index, int | np.integer):
                 recorded.append(int(index))
 
-    def _next_batch(self, next_batch: Callable[[Any], Any], iterator: Any, caller: FrameType) -> Any:
+    def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
         loader_pass = self._current[iterator]
         loader_pass.last_step = self._tracker.step.index
         is_long = self._shorten_epochs and (loader_pass.length or 0) > 2 * SHORT_EPOCH_BATCHES
         # Only a `for` loop is sure to expect StopIteration.
-        if is_long and loader_pass.num_batches == SHORT_EPOCH_BATCHES and _is_in_for_statement(caller):
+        if is_long and loader_pass.num_batches == SHORT_EPOCH_BATCHES and _is_in_for_statement(wrapped_method_caller()):
             loader_pass.shortened = True
             self._writer.write(loader_pass)  # now, in case the early end makes the run fail
             self._unwritten = [other for other in self._unwritten if other is not loader_pass]
             raise StopIteration
-        batch = next_batch(iterator)
+        batch = load()
         loader_pass.num_batches += 1
         if loader_pass.num_workers > 1 and len(loader_pass.batch_hashes) < _NUM_RECORDED:
             loader_pass.batch_hashes.append(hash_tensors(find_tensors(batch)))
         return batch
 
-    def _fetch_batch(self, fetch: Callable[[Any, Any], Any], fetcher: Any, indices: Any) -> Any:
+    def _fetch_batch(self, fetcher: Any, fetch: Callable[[], Any]) -> Any:
         worker = get_worker_info()
-        if worker is None or self._worker_has_fetched:
-            return fetch(fetcher, indices)
+        # The workers of an iterable dataset may share a seed on purpose, to shuffle alike before they shard.
+        if worker is None or self._worker_has_fetched or isinstance(fetcher.dataset, IterableDataset):
+            return fetch()
         self._worker_has_fetched = True
         before = _generator_states(fetcher.dataset)
-        batch = fetch(fetcher, indices)
+        batch = fetch()
         for name, state in _generator_states(fetcher.dataset).items():
             if before.get(name, state) != state:
                 digest, location = hash_bytes(before[name] + state), current_script_location()
