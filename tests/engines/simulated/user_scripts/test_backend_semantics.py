@@ -35,6 +35,27 @@ assert value.cuda().is_cuda and torch.cuda.is_available()
     simulate(IMPORTS + text, cluster=load_cluster("local"))
 
 
+def test_backward_hook_can_wait_for_futures_in_native_code(simulate):
+    """Another thread requests the result, possibly before the scheduler has seen the launch."""
+    text = """
+import select, time
+dist.init_process_group("gloo")
+def all_reduce(grad):
+    return torch.futures.wait_all([dist.all_reduce(grad.clone(), async_op=True).get_future()])[0][0]
+for _ in range(3):
+    weight = torch.ones(2, requires_grad=True)
+    weight.register_hook(all_reduce)
+    dist.barrier()
+    if rank == 0:
+        time.sleep(1)  # a delay in virtual time
+    else:
+        select.select([], [], [], 0.2)  # a delay in real time
+    (weight * (rank + 1)).sum().backward()
+    assert weight.grad.tolist() == [3, 3]
+"""
+    simulate(IMPORTS + text)
+
+
 def test_nccl_ordering_and_argument_checks(simulate):
     text = """
 for complete in (dist.barrier, torch.cuda.synchronize, lambda: dist.all_reduce(x.clone())):
