@@ -80,6 +80,28 @@ train(model, range(2))
     assert {name: Path(name).read_text() for name in original} == original and not Path("new").exists()
 
 
+def test_output_starts_by_saying_that_no_training_step_was_seen(tmp_path, capfd):
+    script = tmp_path / "barrier.py"
+    script.write_text("import torch.distributed as dist\ndist.init_process_group('gloo')\ndist.barrier()")
+    assert exit_code(str(script)) == 0
+    assert capfd.readouterr().out.startswith("No training step was seen, so training was not checked.")
+
+
+def test_only_for_loops_are_cut_short_and_iterable_workers_may_share_a_seed(check_text):
+    text = f"""{TRAINING}
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+class ShuffledThenSharded(IterableDataset):
+    def __iter__(self):
+        yield from torch.randperm(8, generator=self.generator)[2 * rank + get_worker_info().id :: 2 * world]
+dataset, long_loader = ShuffledThenSharded(), DataLoader(range(70))
+dataset.generator = torch.Generator()
+assert len([batch for batch in long_loader]) == 32 and len(list(long_loader)) == 70
+train(model, DataLoader(dataset, num_workers=2))
+"""
+    code, report = check_text(text, "--cluster", "local", "train.py")
+    assert (code, report["findings"]) == (0, [])
+
+
 def test_failed_run_reports_its_error_and_output(check_text):
     code, report = check_text("open('out', 'a').close()\nprint('loading data')\n1 / 0", "train.py")
     assert (code, report["status"], report["findings"]) == (1, "failed", [])

@@ -50,7 +50,12 @@ class ScriptCheckReport(Result):
         count = f"{len(self.findings) or 'No'} finding{'s' * (len(self.findings) != 1)}"
         extent = f"{self.workers} ranks, {self.steps} step{'s' * (self.steps != 1)}"
         extent += f", {len(self.suppressed)} suppressed" if self.suppressed else ""
-        headline = f"{self.script} failed" if self.error else f"{count} in {self.script}"
+        if self.error:
+            headline = f"{self.script} failed"
+        elif self.steps:
+            headline = f"{count} in {self.script}"
+        else:
+            headline = f"No training step was seen, so training was not checked. {count} in {self.script}"
         yield Paragraph(wrap_text(f"{headline} ({extent})"), "bold")
         if self.error:
             yield Paragraph(self.error, "red")
