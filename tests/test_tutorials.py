@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.multi]
 
 EXPECTED_FILES = {
     "tutorials/train.md": ["runs/rings/model/model.safetensors"],
-    "tutorials/compare.md": ["loss.pdf", "runs/compare/report.html"],
+    "tutorials/compare.md": ["accuracy.pdf", "runs/compare/report.html"],
     "tutorials/plan.md": ["lora-plan/accelerate.yaml", "lora-plan/train.sh", "lora-plan/plan.html"],
     "how-to/write-a-strategy.md": ["runs/slowmo/report.html"],
 }

@@ -83,7 +83,8 @@ def check_script(
         return run
 
     checker = ScriptChecker(partial(record_run, _DEFAULT_CLUSTER if cluster is None else cluster), workers, steps)
-    if cluster is None and checker.run.error and not checker.run.num_steps:
+    is_gpu_script = any(rank.exit and rank.exit.requested_nccl for rank in checker.run.ranks)
+    if cluster is None and checker.run.error and not (checker.run.num_steps or is_gpu_script):
         # A CPU script may fail beside a GPU: `fully_shard`, for example, moves the model there.
         on_cpu = ScriptChecker(partial(record_run, LOCAL_CLUSTER_NAME), workers, steps)
         if any(step.first_payload is not None for step in on_cpu.run.steps_at(0)):  # the ranks train together

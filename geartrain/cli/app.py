@@ -83,7 +83,7 @@ def _print_version_or_help(
     epilog=(
         "Examples:\n\n"
         "geartrain compare --task my_task.py:task --cluster ethernet-1g --ranks 4 --strategies ddp,local_sgd,powersgd "
-        "--target-metric 0.9 --seeds 0,1,2 --plot loss.pdf --keep-models --out runs/a\n\n"
+        "--target-metric 0.9 --seeds 0,1,2 --plot accuracy.pdf --keep-models --out runs/a\n\n"
         "geartrain compare --task digits --engine real --ranks 2,4 --steps 100\n\n"
         "geartrain compare --resume runs/a\n\n"
         "geartrain compare --workload resnet50 --cluster ethernet-1g,ethernet-10g "
@@ -148,7 +148,8 @@ def compare(
         typer.Option(metavar="LIST", help="Try these multiples of the learning rate; report each strategy's best."),
     ] = None,
     plot: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Draw the loss against time as .pdf, .png or .svg.")
+        Path | None,
+        typer.Option(metavar="FILE", help="Draw the loss or --target-metric against time as .pdf, .png or .svg."),
     ] = None,
     compute: Annotated[
         str | None,

@@ -121,3 +121,11 @@ def test_failed_run_reports_its_error_and_output(check_text):
 def test_invalid_request_exits_with_2(arguments, message, capsys):
     assert exit_code(*arguments) == 2
     assert message in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize(("backend", "status"), [("gloo", "passed"), ("nccl", "failed")])
+def test_only_a_cpu_script_is_checked_again_without_gpus(check_text, backend, status):
+    text = TRAINING.replace('"gloo"', f'"{backend}" if torch.cuda.is_available() else "gloo"')
+    _, report = check_text(f"{text}assert not torch.cuda.is_available()\ntrain(model, range(3))\n", "train.py")
+    assert report["status"] == status
+    assert any("without GPUs" in note for note in report["notes"]) == (status == "passed")

@@ -162,10 +162,16 @@ def _seed_statistics_legend(grid: ComparisonGrid) -> list[str]:
     return [*([seeds] if grid.seeds else []), *([search] if grid.lr_scales else [])]
 
 
+def describe_verdict(comparison: GridResults) -> str:
+    """Return `describe_winner` for the runs of each strategy's best learning rate."""
+    runs = [run for trial in comparison.trials for run in trial.runs]
+    return describe_winner(runs, has_target=bool(_describe_targets(comparison.grid.targets)))
+
+
 def comparison_display_items(comparison: GridResults, details: bool = False) -> Iterator[DisplayItem]:
     """Yield the winner of a comparison, its table and its failed runs. `details` adds columns and their definitions."""
     grid = comparison.grid
-    answer, _, reasons = describe_winner([run for trial in comparison.trials for run in trial.runs]).partition("\n")
+    answer, _, reasons = describe_verdict(comparison).partition("\n")
     yield from (Paragraph(line, "yellow") for line in out_of_memory_messages(comparison))
     yield Paragraph(answer, "bold")
     yield Paragraph(reasons and reasons + "\n")

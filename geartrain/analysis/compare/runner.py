@@ -18,9 +18,8 @@ from geartrain.analysis.compare.grid_results import (
 )
 from geartrain.analysis.compare.output_folder import ComparisonFolder, open_comparison_folder
 from geartrain.analysis.compare.plot import learning_curves
-from geartrain.analysis.compare.results_table import collect_warnings, comparison_display_items
+from geartrain.analysis.compare.results_table import collect_warnings, comparison_display_items, describe_verdict
 from geartrain.analysis.compare.single_run import ComparisonRunResult
-from geartrain.analysis.compare.winner_summary import describe_winner
 from geartrain.analysis.report.html_report import report_html
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.analysis.report.run_loader import read_runs
@@ -39,7 +38,7 @@ class Comparison(GridResults, Result):
     @property
     def verdict(self) -> str:
         """Names the best strategy and the reason, or explains why no winner is declared."""
-        return describe_winner([run for trial in self.trials for run in trial.runs])
+        return describe_verdict(self)
 
     def plot(self, x: Literal["time", "step"] = "time", y: Literal["loss", "metric"] = "loss") -> alt.LayerChart:
         """Return the learning curves as an Altair chart, which `.save(path)` writes as PDF, PNG or SVG.

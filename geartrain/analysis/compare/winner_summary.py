@@ -21,14 +21,15 @@ _NO_WINNER_MESSAGE = (
     "No winner is declared, because these strategies learn differently: train a task to a --target-loss or "
     "--target-metric that they reach."
 )
+_TARGET_MISSED_MESSAGE = "No strategy reaches the target in every run; raise --steps, or ease the target."
 
 
-def describe_winner(results: Sequence[ComparisonRunResult]) -> str:
+def describe_winner(results: Sequence[ComparisonRunResult], has_target: bool = False) -> str:
     """Name the best strategy at each cluster's largest world size, or explain why there is none.
 
     If all strategies produce the same weights, they are ranked by step time. If any changes convergence, only the time
     to reach a target loss or metric counts. Runs that differ only in their seed are averaged.
-    The first line is the answer, and the others give reasons.
+    The first line is the answer, and the others give reasons. `has_target` says whether a target was requested.
     """
     trials = [trial for trial in group_trials(results) if trial.statistics("step_time")]
     if not trials:
@@ -43,6 +44,8 @@ def describe_winner(results: Sequence[ComparisonRunResult]) -> str:
         setup = [cluster] * (len(clusters) > 1) + [f"{max(world_sizes)} workers"] * (len(world_sizes) > 1)
         answer, *reasons = _describe_best_strategy(rivals)
         lines += [f"{answer} ({', '.join(setup)})." if setup else f"{answer}.", *reasons]
+    if has_target and not _rank_by_time_to_target(trials):
+        return "\n".join([_TARGET_MISSED_MESSAGE, *lines])
     return "\n".join(filter(None, [*lines, _describe_first_to_target(trials)]))
 
 

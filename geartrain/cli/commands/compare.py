@@ -118,7 +118,9 @@ def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_fla
 
 
 def _write_figure(comparison: Comparison, path: Path) -> None:
-    write_plot(comparison.plot(), path)
+    targets = comparison.grid.targets
+    shows_metric = targets and targets.metric is not None and any(run.evaluations for run in comparison.results)
+    write_plot(comparison.plot(y="metric" if shows_metric else "loss"), path)
     print_notes(f"figure: {path}")
 
 

@@ -181,3 +181,8 @@ def test_injected_faults_are_compared_with_fault_free_run():
     for result in comparison.results:
         assert result.faults.training_time == result.faults.training_time_without_events > 0
         assert result.as_json()["restarts"] == 0
+
+
+def test_missed_target_is_the_first_line():
+    results = run_grid(grid(), RecordingProgress()).results
+    assert describe_winner(results, has_target=True).startswith("No strategy reaches the target in every run;")

@@ -129,6 +129,8 @@ def _render_trainer_files(job: JobEstimate, arguments: dict[str, Any], command: 
     usage = f"Usage, in this folder: sh {LAUNCH_SCRIPT} SCRIPT.py [ARGS]. The script must pass the values in {uses}."
     if workload.recipe.tuning != "full":
         usage += f" It must load the base model in {_TORCH_DTYPE_NAMES[workload.dtype]}."
+    if planned_layout(job).activation_checkpoint == "full" and not arguments["gradient_checkpointing"]:
+        usage += " Leave gradient_checkpointing off: FSDP checkpoints the activations."
     files = {name: _format_json(config) for name, config in configs.items()}
     return files | {LAUNCH_SCRIPT: render_launch_script(job, usage, command)}
 

@@ -140,7 +140,9 @@ class TrainingRecorder:
         self._loaders.write_passes()
         if reason != "error":
             self._parameters.snapshot_weights(self._tracker.step)
-        self._writer.write(RankExit(reason, self._tracker.step, "".join(self._output), self._has_optimizer))
+        requested_nccl = torch.distributed.is_initialized() and torch.distributed.get_backend() == "nccl"
+        output = "".join(self._output)
+        self._writer.write(RankExit(reason, self._tracker.step, output, self._has_optimizer, requested_nccl))
 
     def _observe_zero_grad(self, owner_class: Any, get_parameters: Callable[[Any], Iterable[Tensor]]) -> None:
         zero_grad = owner_class.zero_grad

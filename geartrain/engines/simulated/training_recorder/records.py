@@ -223,6 +223,7 @@ class RankExit:
     tail: ScriptStep
     output: str
     has_optimizer: bool
+    requested_nccl: bool
 
     @property
     def stopped(self) -> bool:
