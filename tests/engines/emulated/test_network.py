@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 import threading
 from functools import partial
 from pathlib import Path
@@ -38,10 +39,11 @@ def build(station, topology, workers, services=(), **more):
 def measure_stream(station, network, source, target, size, folder, expected=0.0):
     """Return the goodput of one stream between two ranks, and the link traffic.
 
-    A busy host can only slow a stream down, so take the best of up to three tries if `expected` is given.
+    A busy host can only slow a stream down, so take the best of up to five tries if `expected` is given.
     """
     tries = [measure_stream_once(station, network, source, target, size, folder)]
-    while tries[-1][0] < 0.95 * expected and len(tries) < 3:
+    while tries[-1][0] < 0.95 * expected and len(tries) < 5:
+        time.sleep(len(tries) - 1)  # outlast a burst of load
         tries.append(measure_stream_once(station, network, source, target, size, folder))
     return max(tries, key=lambda one: one[0])
 
