@@ -4,8 +4,8 @@ import json
 import os
 import subprocess
 import sys
-import time
 import threading
+import time
 from functools import partial
 from pathlib import Path
 from pickle import dumps
