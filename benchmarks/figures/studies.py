@@ -97,15 +97,15 @@ def exposed_by_size() -> str:
     for name in ("7b", "13b", "70b"):
         steps = [(n, predict_step(n, size=name)) for n in RANKS]
         lines.append((name.upper(), [(n, 100 * step.exposed_communication / step.step_time) for n, step in steps]))
-    return render_plot(
-        "Sizes of models on H100, sharded over all", lines, devices(RANKS), "exposed (% of the step)", log=False
-    )
+    return render_plot("FSDP on H100, by model size", lines, devices(RANKS), "exposed (% of the step)", log=False)
 
 
 def strong_scaling() -> str:
     ranks = [16, 32, 64, 128, 256]
     lines: Lines = [("predicted", [(n, 100 * llm_scaling.strong_scaling_mfu(ranks=n)) for n in ranks])]
-    return render_plot("7B, 32 sequences in all, best layout, H100", lines, devices(ranks), "MFU (%)", log=False)
+    return render_plot(
+        "7B, global batch of 32 sequences, best layout, H100", lines, devices(ranks), "MFU (%)", log=False
+    )
 
 
 def all_reduces() -> str:
@@ -115,7 +115,10 @@ def all_reduces() -> str:
         predicted = [(result.args["size"] / 2**20, bus_bandwidth(**result.args) / 1e9) for result in selected]
         lines.append((f"{nodes} nodes, predicted", predicted))
         lines.append(
-            (f"{nodes} nodes, read", [(result.args["size"] / 2**20, result.published / 1e9) for result in selected])
+            (
+                f"{nodes} nodes, published",
+                [(result.args["size"] / 2**20, result.published / 1e9) for result in selected],
+            )
         )
     x_axis = ChartAxis(title="size (MiB)", log=True, include_zero=False, ticks=(1, 16, 64, 256, 1024))
     return render_plot("All-reduce on nodes of 8 H100", lines, x_axis, "bus bandwidth (GB/s)", dashed=[1, 3, 5])
@@ -131,7 +134,7 @@ def bandwidths() -> str:
         (name, [(n, interconnects.bus_bandwidth(machine_name=name, ranks=n, reached=0.85) / 1e9) for n in counts])
         for name, counts in _COUNTS.items()
     ]
-    return render_plot("All-reduce of 1 GB, by rings of links", lines, devices((2, 4, 8, 16)), "bus bandwidth (GB/s)")
+    return render_plot("Ring all-reduce of 1 GB", lines, devices((2, 4, 8, 16)), "bus bandwidth (GB/s)")
 
 
 def efficiencies(workload: str, title: str) -> str:
@@ -140,7 +143,7 @@ def efficiencies(workload: str, title: str) -> str:
         return [(n, 100 * interconnects.efficiency(ranks=n, **options)) for n in counts]
 
     lines = [(name, predicted(name, counts)) for name, counts in _COUNTS.items()]
-    return render_plot(f"{title}, 64 samples a device", lines, devices((2, 4, 8, 16)), "efficiency (%)", log=False)
+    return render_plot(f"{title}, 64 samples per GPU", lines, devices((2, 4, 8, 16)), "efficiency (%)", log=False)
 
 
 # large-scale-archs
@@ -149,7 +152,7 @@ def efficiencies(workload: str, title: str) -> str:
 def lemma_1() -> str:
     counts = [1, 2, 4, 8, 16, 32, 64]
     lines: Lines = [
-        (f"{100 * share:g} % do not shrink", [(n, 100 * scaling_bounds.efficiency(n, share)) for n in counts])
+        (f"{100 * share:g} % serial", [(n, 100 * scaling_bounds.efficiency(n, share)) for n in counts])
         for share in (0.01, 0.037, 0.091, 0.2)
     ]
     lines.append(
@@ -159,7 +162,7 @@ def lemma_1() -> str:
         )
     )
     return render_plot(
-        "Lemma 1: what does not shrink with devices", lines, devices(counts), "efficiency (%)", dashed=[4], log=False
+        "Efficiency by the serial fraction of a step", lines, devices(counts), "efficiency (%)", dashed=[4], log=False
     )
 
 
@@ -169,15 +172,14 @@ def lemma_2() -> str:
         size = parameter_server_scaling.parameter_bytes(workload=workload)
         options = {"workers": workers, "bandwidth": 1.25e9, "compute": 1.0}
         counts = range(1, workers + 1)
-        lines.append(
-            (f"{title}, lemma", [(n, scaling_bounds.push_pull_round_time(size, servers=n, **options)) for n in counts])
-        )
+        bounds = [(n, scaling_bounds.push_pull_round_time(size, workers, n, 1.25e9, 1.0)) for n in counts]
+        lines.append((f"{title}, lemma", bounds))
         predicted = [
             (float(n), parameter_server_scaling.round_time(workload=workload, servers=n, **options)) for n in counts
         ]
         lines.append((f"{title}, simulated", predicted))
     return render_plot(
-        "Lemma 2: a round of 1 s of computing, 10 Gbit/s",
+        "Step time with 1 s of compute, at 10 Gbit/s",
         lines,
         ChartAxis(title="servers", include_zero=False, ticks=range(1, 9)),
         "seconds",
@@ -193,7 +195,7 @@ def convolution_batches() -> str:
         for batch in (1, *batches[3:])
     ]
     lines: Lines = [
-        ("algorithms chosen within the memory left", [(batch, batch / best.seconds) for batch, best in predicted]),
+        ("best algorithms that fit in memory", [(batch, batch / best.seconds) for batch, best in predicted]),
         ("no workspaces", [(batch, batch / seconds) for batch, seconds in plain]),
     ]
     return render_plot(
@@ -217,7 +219,7 @@ def kernels_alone() -> str:
         )
         lines.append((f"{name}, published", [(result.args["samples"], -100 * result.published) for result in figures]))
     x_axis = ChartAxis(title="batch", log=True, include_zero=False, ticks=(512, 1024, 2048, 4096))
-    title = "What a sum of kernels leaves out of a step, V100"
+    title = "Step time outside kernels, V100"
     return render_plot(title, lines, x_axis, "% of the step", dashed=[1, 3], log=False)
 
 
@@ -231,7 +233,7 @@ def resnet50() -> str:
         )
         lines.append((f"{device}, measured", [(result.args["batch"], 1e3 * result.published) for result in selected]))
     return render_plot(
-        "ResNet-50, a step", lines, ChartAxis(title="batch", ticks=(16, 32, 64)), "milliseconds", dashed=[1, 3, 5]
+        "Step time of ResNet-50", lines, ChartAxis(title="batch", ticks=(16, 32, 64)), "milliseconds", dashed=[1, 3, 5]
     )
 
 
