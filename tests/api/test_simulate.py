@@ -24,7 +24,8 @@ dist.destroy_process_group()
 @pytest.mark.multi
 def test_simulate_reports_time_and_traffic(workdir):
     (workdir / "train.py").write_text(SCRIPT)
-    found = gt.simulate("train.py", [250_000], cluster="ethernet-1g", workers=2, compute="constant:0 s")
+    options = {"cluster": "ethernet-1g", "workers": 2, "compute": "constant:0 s", "repeatable": True}
+    found = gt.simulate("train.py", [250_000], **options)
     assert [one["bytes_sent"] for one in found.records()] == [1_000_000, 1_000_000]
     assert found.time == pytest.approx(1e6 / 1.25e8, rel=0.02)  # a ring of two sends everything once
     assert repr(found).startswith("8.1 ms in total, slowed most by exposed all_reduce\n")
