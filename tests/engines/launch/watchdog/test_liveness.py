@@ -172,7 +172,7 @@ def test_working_thread_is_reported_active(function):
 
 
 def run_while_sampling(function):
-    """Run `function` while another thread samples its variables, and return the number of samples."""
+    """Repeat `function` until another thread has sampled its variables more than ten times."""
     stop, main, looks = threading.Event(), threading.get_ident(), [0]
 
     def look():
@@ -183,11 +183,13 @@ def run_while_sampling(function):
     thread = threading.Thread(target=look)
     thread.start()
     try:
-        function()
+        before = looks[0]
+        while looks[0] <= before + 10:
+            assert thread.is_alive()
+            function()
     finally:
         stop.set()
         thread.join()
-    return looks[0]
 
 
 def test_sampling_does_not_keep_locals_alive():
@@ -202,7 +204,7 @@ def test_sampling_does_not_keep_locals_alive():
             alive[gone() is not None] += 1
 
     alive = {True: 0, False: 0}
-    assert run_while_sampling(drops) > 10
+    run_while_sampling(drops)
     assert alive[True] <= 1 + alive[False] // 1000  # the other thread may hold one for the moment of its look
 
 
@@ -212,7 +214,7 @@ def test_sampling_does_not_break_eval(text):
         for number in range(20_000):
             assert eval(text) == number + 1
 
-    assert run_while_sampling(evaluates) > 10
+    run_while_sampling(evaluates)
 
 
 def test_sampling_does_not_break_exec_assignments():
@@ -221,4 +223,4 @@ def test_sampling_does_not_break_exec_assignments():
         exec("for value in range(100_000): same = value\nassert same == value == 99_999\nfound['end'] = value")
         return found["end"]
 
-    assert run_while_sampling(lambda: [executes() for _ in range(10)]) > 10
+    run_while_sampling(lambda: [executes() for _ in range(10)])
