@@ -1,1 +1,1 @@
-"""How closely predictions, simulation and emulation match measurements."""
+"""Benchmarks that compare predictions, simulation and emulation with measurements."""

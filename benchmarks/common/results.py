@@ -1,4 +1,4 @@
-"""What a benchmark yields, and how it is published.
+"""Defines the tables and files that benchmarks yield, and writes them into the docs.
 
 A benchmark is a generator function of `quick`. It yields a `Header` followed by rows (tuples of cells), strings
 (paragraphs) and `File`s. Its text replaces the region of the same name in a Markdown page:

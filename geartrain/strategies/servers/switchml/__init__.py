@@ -154,7 +154,7 @@ class SwitchML(Strategy):
         super().__post_init__()
         if self.payload is not None and self.payload % 4:
             raise StrategyError(
-                f"switchml: payload={self.payload} is not a whole number of 32-bit integers; give a multiple of 4"
+                f"switchml: payload={self.payload} must be a multiple of 4 bytes, the size of a 32-bit integer"
             )
 
     def roles(self, num_workers: int) -> Roles:
