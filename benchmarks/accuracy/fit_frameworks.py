@@ -21,11 +21,16 @@ from scipy.optimize import least_squares
 
 from benchmarks.common.results import File, Header
 from geartrain.analysis.predict.analytical import estimate_step_cost, predict
-from geartrain.analysis.predict.derived_metrics import memory_pressure_overhead, step_overhead
-from geartrain.analysis.runs.predict_rows import predict_row, sort_for_cache_reuse
-from geartrain.analysis.runs.row_to_spec import build_run_spec
-from geartrain.analysis.runs.run_table import RunSettings, read_run_table
-from geartrain.analysis.runs.scores import ALL_SOURCES, BASELINE_MFU, rows_with_reliable_measurements, score_by_source
+from geartrain.analysis.predict.derived_metrics import loop_and_overlap_overhead, memory_pressure_overhead
+from geartrain.analysis.run_tables.accuracy_scores import (
+    ALL_SOURCES,
+    BASELINE_MFU,
+    accuracy_by_data_source,
+    rows_with_reliable_measurements,
+)
+from geartrain.analysis.run_tables.csv_columns import RunSettings, read_run_table
+from geartrain.analysis.run_tables.predict_rows import predict_row, sort_for_cache_reuse
+from geartrain.analysis.run_tables.row_to_spec import build_run_spec
 from geartrain.perf.graph.framework_profiles import FRAMEWORKS_DIR, FrameworkTiming, with_framework_options
 
 DEFAULT_TIMING = asdict(FrameworkTiming())
@@ -88,7 +93,7 @@ def linearize_step_time(row):
         cost = estimate_step_cost(varied, spec.placement())
         return (
             cost.step_time
-            + step_overhead(varied, spec.placement(), cost.hidden_communication, simulated=False)
+            + loop_and_overlap_overhead(varied, spec.placement(), cost.hidden_communication, simulated=False)
             + memory_pressure_overhead(varied, memory, cost.step_time)
         )
 
@@ -234,7 +239,7 @@ def format_percent(fraction, decimals=0):
 def held_out_errors(path, quick):
     rows = rows_with_reliable_measurements(read_run_table(path))[: 2 if quick else None]
     predictions = {run_id: value for *_, by_id in fit_frameworks(rows) for run_id, value in by_id.items()}
-    scores = score_by_source(rows, [predictions[row["id"]] for row in rows])
+    scores = accuracy_by_data_source(rows, [predictions[row["id"]] for row in rows])
     yield Header(
         "source", "framework", "runs", "median error", "90th percentile", "median error of 40 % MFU", "said to fit"
     )

@@ -12,7 +12,7 @@ from torch import nn
 
 import geartrain as gt
 from benchmarks.common.results import File, Header, Outputs
-from geartrain.analysis.compare.seed_aggregation import Trial
+from geartrain.analysis.compare.seed_aggregation import SeedGroup
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
 from geartrain.analysis.report.rendering import render_svg
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -84,7 +84,7 @@ class EncoderAndHead(Digits):
         return ("conv1", "conv2", "conv3", "hidden", "output")
 
 
-def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[float], steps: int) -> Trial:
+def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[float], steps: int) -> SeedGroup:
     """Train with every seed and learning rate, and return the runs of the best rate."""
     comparison = gt.compare(
         task=EncoderAndHead(),
@@ -99,10 +99,10 @@ def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[floa
         evaluate_every=4,
         jobs=1,
     )
-    return comparison.trials[0]
+    return comparison.best_lr_seed_groups[0]
 
 
-def draw_accuracy(trials: Sequence[Trial], bandwidth: str) -> alt.LayerChart:
+def draw_accuracy(trials: Sequence[SeedGroup], bandwidth: str) -> alt.LayerChart:
     """Return a chart of accuracy against training time, which leaves out gathering the weights for evaluation."""
     series = []
     for color, trial in enumerate(trials):
@@ -149,7 +149,7 @@ def draw_timeline(strategy: gt.Strategy, cluster: Cluster) -> alt.LayerChart:
     return alt.LayerChart(layer=[bars], title=f"Two steps of {strategy}", width=640, height=130)
 
 
-def compare_strategies(cluster: Cluster, quick: bool) -> list[Trial]:
+def compare_strategies(cluster: Cluster, quick: bool) -> list[SeedGroup]:
     """Return the tuned runs of gear, asynchronous SGD and the exact strategies with the shortest predicted steps."""
     setup = (task_workload(EncoderAndHead()), Placement(cluster, WORKERS), BATCH)
     ddp, *pipelines = (min(texts, key=lambda text: parse(text).cost(*setup).step_time) for texts in EXACT_BASELINES)
@@ -161,7 +161,7 @@ def compare_strategies(cluster: Cluster, quick: bool) -> list[Trial]:
     return trials + [tune_learning_rate(strategy, cluster, exact_lr, MAX_STEPS) for strategy in (*pipelines, "single")]
 
 
-def format_trial(trial: Trial) -> tuple[str, str]:
+def format_trial(trial: SeedGroup) -> tuple[str, str]:
     """Return the seconds to the target and the milliseconds per step."""
     step, target = trial.statistics("step_time"), trial.statistics("time_to_target")
     return (

@@ -29,7 +29,7 @@ def scaling_rows(label, task, worker_counts=(1, 2, 4), **options):
     for workers, step in steps.items():
         times = (f"{1e3 * getattr(step, phase):.2f}" for phase in PHASES)
         speedup = workers * steps[1].step_time / step.step_time
-        yield label, workers, *times, f"{step.loading / step.step_time:.0%}", f"{speedup:.2f}"
+        yield label, workers, *times, f"{step.data_loading_time / step.step_time:.0%}", f"{speedup:.2f}"
 
 
 def sampled_edges_per_cpu_second(graph):

@@ -6,7 +6,7 @@ import math
 import statistics
 
 from benchmarks.common.results import Header, Outputs
-from geartrain.analysis.studies.krasulina_streaming_pca import Krasulina
+from geartrain.analysis.studies.krasulina_streaming_pca import KrasulinaPCATask
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
@@ -58,7 +58,7 @@ def principal_component(quick: bool) -> Outputs:
     counts = (10**3, 10**4) if quick else (10**3, 10**4, 10**5, 10**6)
     yield Header("batch", *(f"after {count:,} samples" for count in counts))
     for batch, c, published in PUBLISHED:
-        tasks = [Krasulina(c=c, samples=counts[-1], data=dataset) for dataset in range(1 if quick else 5)]
+        tasks = [KrasulinaPCATask(c=c, samples=counts[-1], data=dataset) for dataset in range(1 if quick else 5)]
         runs = [
             errors("streams", task, batch, counts[-1] // batch, workers=2, every=max(1, 1000 // batch))
             for task in tasks

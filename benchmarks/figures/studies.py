@@ -152,13 +152,17 @@ def efficiencies(workload: str, title: str) -> str:
 def lemma_1() -> str:
     counts = [1, 2, 4, 8, 16, 32, 64]
     lines: Lines = [
-        (f"{100 * share:g} % serial", [(n, 100 * scaling_bounds.efficiency(n, share)) for n in counts])
+        (f"{100 * share:g} % serial", [(n, 100 * scaling_bounds.amdahl_efficiency(n, share)) for n in counts])
         for share in (0.01, 0.037, 0.091, 0.2)
     ]
     lines.append(
         (
             "20 %, simulated",
-            [(n, 100 * parameter_server_scaling.efficiency(devices=n, overhead=0.2)) for n in counts if n <= 16],
+            [
+                (n, 100 * parameter_server_scaling.simulated_scaling_efficiency(devices=n, overhead=0.2))
+                for n in counts
+                if n <= 16
+            ],
         )
     )
     return render_plot(
@@ -175,7 +179,8 @@ def lemma_2() -> str:
         bounds = [(n, scaling_bounds.push_pull_round_time(size, workers, n, 1.25e9, 1.0)) for n in counts]
         lines.append((f"{title}, lemma", bounds))
         predicted = [
-            (float(n), parameter_server_scaling.round_time(workload=workload, servers=n, **options)) for n in counts
+            (float(n), parameter_server_scaling.simulated_round_time(workload=workload, servers=n, **options))
+            for n in counts
         ]
         lines.append((f"{title}, simulated", predicted))
     return render_plot(
@@ -191,7 +196,7 @@ def convolution_batches() -> str:
     batches = [1, 2, 4, 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128]
     predicted = [(batch, convolution_choice.best_algorithms("vgg16", batch)) for batch in batches]
     plain = [
-        (batch, convolution_choice.time_without_workspace(workload="vgg16", samples=batch))
+        (batch, convolution_choice.conv_time_without_workspace(workload="vgg16", samples=batch))
         for batch in (1, *batches[3:])
     ]
     lines: Lines = [
@@ -215,7 +220,7 @@ def kernels_alone() -> str:
             if result.args["model"] == model
         ]
         lines.append(
-            (f"{name}, predicted", [(result.args["samples"], -100 * result.predicted()) for result in figures])
+            (f"{name}, predicted", [(result.args["samples"], -100 * result.compute_prediction()) for result in figures])
         )
         lines.append((f"{name}, published", [(result.args["samples"], -100 * result.published) for result in figures]))
     x_axis = ChartAxis(title="batch", log=True, include_zero=False, ticks=(512, 1024, 2048, 4096))
@@ -229,7 +234,7 @@ def resnet50() -> str:
     for device in gpu_roofline_fit.PEAK_FLOPS_AND_BANDWIDTH:
         selected = [result for result in figures if result.args["device"] == device]
         lines.append(
-            (f"{device}, predicted", [(result.args["batch"], 1e3 * result.predicted()) for result in selected])
+            (f"{device}, predicted", [(result.args["batch"], 1e3 * result.compute_prediction()) for result in selected])
         )
         lines.append((f"{device}, measured", [(result.args["batch"], 1e3 * result.published) for result in selected]))
     return render_plot(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from geartrain.analysis.compare.fault_impact import cluster_without_faults
-from geartrain.analysis.conformance.check_report import CheckOutcome, CheckReport, is_unverified
-from geartrain.analysis.conformance.suite import ConformanceSuite
+from geartrain.analysis.conformance.check_report import CheckOutcome, CheckReport, passed_without_reference
+from geartrain.analysis.conformance.strategy_checks import ConformanceSuite
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.run_config import default_strategies, validate_batch_size
@@ -87,8 +87,8 @@ def check(
             reporter.start(str(strategy))
             results = list(suite.run(strategy))
             outcomes += results
-            if is_unverified(results, strategy.effect == "exact"):
+            if passed_without_reference(results, strategy.effect == "exact"):
                 unverified.append(str(strategy))
             reporter.done(str(strategy))
     subject = f"{user_args.format_task(task)} on {workers} worker(s), batch {batch}"
-    return CheckReport(subject, tuple(outcomes), (*warnings, *suite.notes), tuple(unverified))
+    return CheckReport(subject, tuple(outcomes), (*warnings, *suite.task_change_notes), tuple(unverified))

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from geartrain.analysis.compare.fault_impact import cluster_without_faults
 from geartrain.analysis.script_check.checker import ScriptChecker
+from geartrain.analysis.script_check.ignored_findings import parse_ignored_rules, partition_suppressed_findings
 from geartrain.analysis.script_check.recorded_run import ScriptRecording, UncheckedRules, record_script
 from geartrain.analysis.script_check.script_report import ScriptCheckReport
-from geartrain.analysis.script_check.suppression import parse_ignored_rules, split_suppressed
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.user_args import ClusterLike
@@ -87,11 +87,13 @@ def check_script(
     if cluster is None and checker.run.error and not (checker.run.num_steps or is_gpu_script):
         # A CPU script may fail beside a GPU: `fully_shard`, for example, moves the model there.
         on_cpu = ScriptChecker(partial(record_run, LOCAL_CLUSTER_NAME), workers, steps)
-        if any(step.first_payload is not None for step in on_cpu.run.steps_at(0)):  # the ranks train together
+        if any(step.first_payload is not None for step in on_cpu.run.step_on_each_rank(0)):  # the ranks train together
             on_cpu.notes.append(f"Checked without GPUs. With them: {checker.run.error.splitlines()[0]}")
             checker = on_cpu
     outcomes = list(checker.apply_rules())
-    findings, suppressed = split_suppressed((item for item in outcomes if isinstance(item, Finding)), ignored)
+    findings, suppressed = partition_suppressed_findings(
+        (item for item in outcomes if isinstance(item, Finding)), ignored
+    )
     return ScriptCheckReport(
         script=str(script),
         workers=workers,

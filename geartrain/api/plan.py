@@ -12,16 +12,16 @@ from pathlib import Path
 from rich.console import Console
 
 from geartrain.analysis.planner import gpu_rental_cost
-from geartrain.analysis.planner.batch_size import default_token_batch
+from geartrain.analysis.planner.batch_size import default_lm_batch_size
+from geartrain.analysis.planner.convergence_stats import ConvergenceStats
 from geartrain.analysis.planner.emit.registry import EMIT_TARGETS, framework_for_target
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
+from geartrain.analysis.planner.gpu_prices import PricesLike, load_list_prices, parse_prices
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.analysis.planner.mesh_search import MeshSearch
 from geartrain.analysis.planner.plan_types import Plan, PlanRequest
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
-from geartrain.analysis.planner.prices import PricesLike, load_list_prices, parse_prices
 from geartrain.analysis.planner.search import plan as find_plan
-from geartrain.analysis.planner.steps_to_target import ConvergenceStats
 from geartrain.api import user_args
 from geartrain.api.plan_result import PlanResult
 from geartrain.api.progress import ProgressOption, ProgressUpdate
@@ -121,7 +121,7 @@ def plan(
             job=job,
             compared=tuple(jobs),
             infeasible=infeasible,
-            skipped=gpu_rental_cost.explain_skipped_jobs(jobs, job, options.max_time),
+            skipped=gpu_rental_cost.explain_rejected_hardware(jobs, job, options.max_time),
             with_megatron=_plan_with_megatron(job, report_status) if len(jobs) == 1 else None,
             config_files=EMIT_TARGETS[emit].render(job, names) if emit else {},
             names=names,
@@ -205,7 +205,7 @@ class PlanOptions:
             return self.batch
         if self.task is not None:  # its data is limited
             return workers * DEFAULT_BATCH_PER_WORKER
-        return default_token_batch(workload, workers, self.tokens) if reads_tokens else None
+        return default_lm_batch_size(workload, workers, self.tokens) if reads_tokens else None
 
 
 def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> LayoutSpace:
@@ -313,10 +313,10 @@ def _plan_with_megatron(job: JobEstimate, progress: ProgressFn) -> JobEstimate |
 
 def _input_names(
     request: PlanRequest, workload: WorkloadLike | None, task: TaskLike | None, cluster: ClusterLike | None
-) -> PlanInputNames:
+) -> ModelAndClusterNames:
     """Return the model and the cluster as the user has named them."""
     task_name = task if isinstance(task, str) else user_args.format_task(task)
-    return PlanInputNames(
+    return ModelAndClusterNames(
         kind="workload" if task is None else "task",
         model_name=task_name or (workload if isinstance(workload, str) else request.workload.name),
         cluster=str(cluster) if isinstance(cluster, str | Path) else request.cluster.name,

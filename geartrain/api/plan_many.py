@@ -8,17 +8,17 @@ from functools import cache
 from typing import Any
 
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate, parse_token_count
-from geartrain.analysis.planner.out_of_memory import no_plan_error
-from geartrain.analysis.planner.plan_types import Plan
-from geartrain.analysis.planner.predictor import Predictor, ProgressFn
-from geartrain.analysis.planner.search import search
-from geartrain.analysis.planner.trial_schedule import (
+from geartrain.analysis.planner.multi_job_schedule import (
     ScheduledTrial,
-    best_job_queue,
+    longest_first_schedule,
     schedule_makespan,
     schedule_trials,
     trial_gpu_counts,
 )
+from geartrain.analysis.planner.out_of_memory import no_plan_error
+from geartrain.analysis.planner.plan_types import Plan
+from geartrain.analysis.planner.predictor import Predictor, ProgressFn
+from geartrain.analysis.planner.search import search
 from geartrain.analysis.predict.number_format import format_duration
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.api import user_args
@@ -58,7 +58,7 @@ class PlanManyResult(Result):
         return schedule_makespan(self.schedule)
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
-        lengths = " or ".join(dict.fromkeys(job.length_text for job in self.jobs))
+        lengths = " or ".join(dict.fromkeys(job.job_size_text for job in self.jobs))
         duration = (
             f"{format_duration(self.total_time)} {'left' if any(self.completed_steps) else 'in all'}, {lengths} each"
         )
@@ -155,7 +155,7 @@ def plan_many(
         schedule=schedule,
         completed_steps=completed,
         hardware=f"{workers} x {gpu}",
-        job_queue_time=schedule_makespan(best_job_queue(times, workers)),
+        job_queue_time=schedule_makespan(longest_first_schedule(times, workers)),
         is_optimal=is_optimal,
     )
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from geartrain.analysis.planner import export, summary
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
-from geartrain.analysis.planner.plan_page import render_plan_page
+from geartrain.analysis.planner.html_report import render_plan_page
 from geartrain.analysis.planner.plan_types import Plan
-from geartrain.analysis.predict.assumptions import assumptions_as_json, likely_range
+from geartrain.analysis.predict.assumptions import assumptions_as_json, prediction_interval
 from geartrain.analysis.predict.number_format import format_number
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result
 from geartrain.api.run import Run
@@ -37,7 +37,7 @@ class PlanResult(Result):
 
     job: JobEstimate
     compared: tuple[JobEstimate, ...]
-    names: export.PlanInputNames
+    names: export.ModelAndClusterNames
     infeasible: Mapping[str, str] = field(default_factory=dict)
     skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
     with_megatron: JobEstimate | None = None
@@ -55,7 +55,7 @@ class PlanResult(Result):
         is_task = self.names.kind == "task"
         return Run(
             task=self.names.model_name if is_task else None,
-            workload=None if is_task else request.checkpointed_workload(best.checkpointing),
+            workload=None if is_task else request.workload_with_activation_checkpointing(best.checkpointing),
             cluster=request.cluster,
             strategy=best.strategy,
             workers=best.ranks,
@@ -70,7 +70,7 @@ class PlanResult(Result):
         prefix = f"{self.names.model_name} on"
         if is_comparison:
             prefix = "Fastest is" if self.job.cost is None else "Cheapest is"
-        yield Paragraph(f"{prefix} {summary.describe_job(self.job)}\n", "bold")
+        yield Paragraph(f"{prefix} {summary.format_plan_headline(self.job)}\n", "bold")
         if is_comparison:
             yield from (summary.time_and_cost_table(self.compared, self.job), Paragraph(""))
         yield from self._summary_fields()
@@ -81,12 +81,12 @@ class PlanResult(Result):
             yield from self._explanation()
 
     def _summary_fields(self) -> Iterator[Paragraph]:
-        yield from summary.summary_fields(self.job)
+        yield from summary.summary_paragraphs(self.job)
         if other := self.with_megatron:
             text = f"{format_number(other.throughput)} tokens/s as {other.plan.best.label} (--emit megatron)"
             yield Paragraph(text, label="Megatron")
         if faster := self.plan.faster_inexact_candidates:
-            saving = 1 - faster[0].score / self.plan.best.score
+            saving = 1 - faster[0].effective_time_per_sample / self.plan.best.effective_time_per_sample
             text = f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
             yield Paragraph(text, label="Inexact")
         for reason, hardware in self.skipped.items():
@@ -115,8 +115,8 @@ class PlanResult(Result):
         return {
             **export.as_json(self.plan, self.names),
             **self.job.as_json(),
-            "total_time_range": likely_range(spec, self.job.seconds),
-            "cost_range": likely_range(spec, self.job.cost),
+            "total_time_range": prediction_interval(spec, self.job.seconds),
+            "cost_range": prediction_interval(spec, self.job.cost),
             **assumptions_as_json(spec),
             "compared": [job.as_json() for job in self.compared],
             "infeasible": dict(self.infeasible),

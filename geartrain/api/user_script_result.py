@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.diagnosis import script_memory
+from geartrain.analysis.diagnosis import gpu_memory_report
 from geartrain.analysis.diagnosis.results import StepDiagnosis
 from geartrain.analysis.predict.memory import RankMemory
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
@@ -67,7 +67,7 @@ class ScriptRun(Result):
     @property
     def memory(self) -> RankMemory | None:
         """The peak memory of the fullest simulated GPU, by category, and whether it fits. None if no GPU was used."""
-        return script_memory.fullest_gpu(self.record)
+        return gpu_memory_report.fullest_gpu_memory(self.record)
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
@@ -75,9 +75,9 @@ class ScriptRun(Result):
         yield Paragraph(diagnosis.format_headline(self.time), "bold")
         yield Paragraph(self._describe_run(), label="Run")
         yield from diagnosis.straggler_paragraphs()
-        yield from script_memory.describe_memory(record)
+        yield from gpu_memory_report.describe_memory(record)
         yield from diagnosis.cause_paragraphs(self.time, details)
-        yield from script_memory.describe_shapes_only(record)
+        yield from gpu_memory_report.describe_shapes_only_assumptions(record)
         if details:
             yield summary_table(self.summary)
         for rank, cause in record.lost.items():
@@ -114,7 +114,7 @@ class ScriptRun(Result):
             "restarts": restarts,
             "lost_work": lost_work,
             **diagnostics,
-            **script_memory.memory_and_shapes_json(self.record),
+            **gpu_memory_report.memory_and_shapes_json(self.record),
         }
 
     def records(self) -> list[dict[str, Any]]:

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 import geartrain as gt
+from geartrain.analysis.planner.gpu_prices import load_list_prices
 from geartrain.analysis.planner.gpu_rental_cost import choose_cheapest_job
-from geartrain.analysis.planner.prices import load_list_prices
 from geartrain.analysis.planner.step_timeline import step_timeline_figure
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.perf.cluster import typical_cluster
@@ -98,8 +98,8 @@ def test_rows_that_look_better_than_the_choice_are_explained():
 @pytest.mark.parametrize(("tight_cost", "chosen"), [(50, "tight"), (95, "roomy")])
 def test_tight_plan_wins_only_by_a_margin(tight_cost, chosen):
     jobs = [
-        SimpleNamespace(hardware="tight", cost=tight_cost, seconds=1, is_tight=True),
-        SimpleNamespace(hardware="roomy", cost=100, seconds=2, is_tight=False),
+        SimpleNamespace(hardware="tight", cost=tight_cost, seconds=1, is_memory_tight=True),
+        SimpleNamespace(hardware="roomy", cost=100, seconds=2, is_memory_tight=False),
     ]
     assert choose_cheapest_job(jobs, None).hardware == chosen
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner, Interrupted
+from geartrain.analysis.calibration.benchmark_runners import BenchmarkInterrupted, EngineBenchmarkRunner
 from geartrain.perf.cluster import find_provenance, load_cluster
 from tests.cli.test_commands import run_cli
 from tests.printed_text import unwrapped
@@ -91,7 +91,7 @@ def test_options_conflicting_with_launcher_are_rejected(monkeypatch, capsys):
     assert code == 2 and "call it once, without a launcher" in unwrapped(told)
 
 
-@pytest.mark.parametrize("what", [Interrupted, KeyboardInterrupt])
+@pytest.mark.parametrize("what", [BenchmarkInterrupted, KeyboardInterrupt])
 def test_ctrl_c_writes_nothing(what, tmp_path, monkeypatch, capsys):
     def interrupted(self, program):
         raise what("Ctrl-C")

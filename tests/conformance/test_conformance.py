@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from geartrain.analysis.conformance.suite import ConformanceSuite
+from geartrain.analysis.conformance.strategy_checks import ConformanceSuite
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated import repeated_op_cost_cache
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -88,7 +88,7 @@ def test_suite_tables_name_known_strategies_and_checks():
 @pytest.mark.parametrize("text", variants_for_check("one_rank"))
 @pytest.mark.parametrize("task", [CurveFitTask(), IntegerGradTask()], ids=lambda task: task.name)
 def test_single_rank_matches_plain_loop(text, task):
-    assert_passed(checks(task, 1).check_single_process(parse(text)))
+    assert_passed(checks(task, 1).check_matches_single_process(parse(text)))
 
 
 @pytest.mark.matrix
@@ -113,17 +113,17 @@ def equivalence_id(value):
 @pytest.mark.matrix
 @pytest.mark.parametrize(("limit", "workers"), equivalence_cases(1, 2, 4), ids=equivalence_id)
 def test_declared_equivalences_hold(limit, workers):
-    assert_passed(checks(integer_task(limit.special_case), workers).check_equivalence(limit))
+    assert_passed(checks(integer_task(limit.special_case), workers).check_declared_equivalence(limit))
     if workers <= 2:  # a sum of two has one order only
         task = CurveFitTask(linear=limit.needs_linear_optimizer)
         tolerance = 0.0 if limit.relation == "equals" else limit.tolerance
-        assert_passed(checks(task, workers, steps=6, tolerance=tolerance).check_equivalence(limit))
+        assert_passed(checks(task, workers, steps=6, tolerance=tolerance).check_declared_equivalence(limit))
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(("text", "workers"), variant_worker_cases("counted_bytes", 1, 2, 3, 5))
 def test_traffic_matches_analytical_model(text, workers):
-    assert_passed(checks(integer_task(parse(text)), workers).check_bytes(parse(text)))
+    assert_passed(checks(integer_task(parse(text)), workers).check_predicted_traffic(parse(text)))
 
 
 # Asynchronous workers receive less often over slow links. DASO's workers take turns and are tested separately.
@@ -138,7 +138,9 @@ LOCKSTEP_VARIANTS = [
 @pytest.mark.parametrize("text", [text for text in LOCKSTEP_VARIANTS if text in FIRST_VARIANTS])
 def test_traffic_matches_analytical_model_with_multiple_nics(text):
     """Uses eight devices on one node and two on the next."""
-    assert_passed(checks(integer_task(parse(text)), 10, batch=16, cluster=MULTI_NIC_CLUSTER).check_bytes(parse(text)))
+    assert_passed(
+        checks(integer_task(parse(text)), 10, batch=16, cluster=MULTI_NIC_CLUSTER).check_predicted_traffic(parse(text))
+    )
 
 
 @pytest.mark.matrix
@@ -153,7 +155,7 @@ def test_three_ranks_agree_with_one_process(text):
 @pytest.mark.matrix
 @pytest.mark.parametrize("text", variants_for_check("several_workers", 16))
 def test_more_ranks_than_elements_in_some_tensors(text):
-    assert_passed(checks(integer_task(parse(text)), 16, steps=1, batch=16).check_single_process(parse(text)))
+    assert_passed(checks(integer_task(parse(text)), 16, steps=1, batch=16).check_matches_single_process(parse(text)))
 
 
 @pytest.mark.matrix
@@ -166,7 +168,9 @@ def test_more_ranks_than_elements_in_some_tensors(text):
 )
 def test_matches_single_process_on_global_batch(text, dtype, tolerance):
     assert_passed(
-        checks(CurveFitTask(dtype), 3, steps=20, batch=12, tolerance=tolerance).check_single_process(parse(text))
+        checks(CurveFitTask(dtype), 3, steps=20, batch=12, tolerance=tolerance).check_matches_single_process(
+            parse(text)
+        )
     )
 
 
@@ -185,7 +189,7 @@ def test_resuming_from_state_dict_matches_uninterrupted(text):
 @pytest.mark.matrix
 @pytest.mark.parametrize(("text", "workers"), variant_worker_cases("awkward_parameters", 1, 2, 3))
 def test_unused_frozen_and_tied_parameters(text, workers):
-    assert_passed(checks(integer_task(parse(text), awkward=True), workers).check_single_process(parse(text)))
+    assert_passed(checks(integer_task(parse(text), awkward=True), workers).check_matches_single_process(parse(text)))
 
 
 @pytest.mark.matrix

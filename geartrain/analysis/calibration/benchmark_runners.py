@@ -16,7 +16,7 @@ from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 
 
-class BenchmarkProgram(Protocol):
+class RankBenchmarkFn(Protocol):
     """A callable that runs on every rank."""
 
     def __call__(self, ctx: Context) -> Any: ...
@@ -26,13 +26,13 @@ class BenchmarkProgram(Protocol):
 class BenchmarkSequence:
     """Runs several benchmarks on every rank in one launch, since starting ranks often takes longer than they do."""
 
-    programs: tuple[BenchmarkProgram, ...]
+    programs: tuple[RankBenchmarkFn, ...]
 
     def __call__(self, ctx: Context) -> tuple[Any, ...]:
         return tuple(program(ctx) for program in self.programs)
 
 
-class Interrupted(Exception):
+class BenchmarkInterrupted(Exception):
     """Raised when Ctrl-C interrupts a benchmark."""
 
 
@@ -56,7 +56,7 @@ class BenchmarkRunner(ABC):
     has_shaped_links: bool
 
     @abstractmethod
-    def run(self, program: BenchmarkProgram) -> list[Any]:
+    def run(self, program: RankBenchmarkFn) -> list[Any]:
         """Call `program` on every rank and return the results in rank order."""
 
 
@@ -76,10 +76,10 @@ class EngineBenchmarkRunner(BenchmarkRunner):
         self.has_shaped_links = self.has_virtual_clock or "real_network" in engine.capabilities
         self.records: list[RunRecord] = []
 
-    def run(self, program: BenchmarkProgram) -> list[Any]:
+    def run(self, program: RankBenchmarkFn) -> list[Any]:
         record = self._engine.run(program, self._cluster, workers=self.num_ranks, meta=self._meta)
         if record.interrupted:
-            raise Interrupted(record.interrupted)
+            raise BenchmarkInterrupted(record.interrupted)
         self.records.append(record)
         return record.results
 
@@ -92,7 +92,7 @@ class LauncherBenchmarkRunner(BenchmarkRunner):
         self.engine, self.num_ranks, self.has_virtual_clock = "real", ctx.num_workers, False
         self.is_main_process, self.is_local, self.has_shaped_links = ctx.rank == 0, False, False
 
-    def run(self, program: BenchmarkProgram) -> list[Any]:
+    def run(self, program: RankBenchmarkFn) -> list[Any]:
         results: list[Any] = [None] * self.num_ranks
         with signed_object_collectives(self._signing_key):
             dist.all_gather_object(results, program(self._ctx), group=self._ctx.workers)

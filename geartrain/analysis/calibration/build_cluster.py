@@ -10,7 +10,7 @@ from geartrain.analysis.calibration.benchmark_runners import BenchmarkRunner
 from geartrain.analysis.calibration.collective_benchmark import TINY_ALL_REDUCE_BYTES
 from geartrain.analysis.calibration.device_benchmark import DeviceThroughput
 from geartrain.analysis.calibration.host_info import RankHostInfo
-from geartrain.analysis.calibration.point_to_point import MeasuredLink, RankPair
+from geartrain.analysis.calibration.point_to_point_benchmark import MeasuredLink, RankPair
 from geartrain.analysis.calibration.topology_fit import LinkFitTolerance, TopologyFit
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.load import local_cluster
@@ -39,7 +39,7 @@ _SIGNIFICANT_DIGITS, _SIMULATED_SIGNIFICANT_DIGITS = (
 )  # significant digits; under a virtual clock the rest is rounding error
 
 
-def round_to_stored_digits(value: float, exact: bool) -> float:
+def round_for_cluster_file(value: float, exact: bool) -> float:
     """Round a measurement for a cluster file: to 4 significant digits, or to 9 if it is `exact` (simulated)."""
     return float(f"{value:.{_SIMULATED_SIGNIFICANT_DIGITS if exact else _SIGNIFICANT_DIGITS}g}")
 
@@ -109,8 +109,8 @@ class CalibrationData:
             f"{self.num_ranks} rank(s), {first.backend}, {first.versions}"
         )
 
-    def notes(self) -> tuple[str, ...]:
-        """Return caveats about the measurements."""
+    def measurement_notes(self) -> tuple[str, ...]:
+        """Return caveats about how far the calibration's measurements can be trusted."""
         return tuple(_measurement_caveats(self))
 
 
@@ -118,7 +118,7 @@ def build_cluster(data: CalibrationData, name: str) -> Cluster:
     """Build the cluster description from the measurements in `data`."""
     fit = data.topology_fit
     topology = fit.topology if fit else local_cluster().topology
-    collectives, algorithms_origin = _collective_algorithms(data)
+    collectives, algorithms_origin = _backend_collective_algorithms(data)
     groups, origins = _build_node_groups(data)
     origins.update(_topology_provenance(data, topology))
     if fit:
@@ -186,7 +186,7 @@ def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], di
     any_number = len(runs) == 1 and (data.topology_fit is None or data.topology_fit.homogeneous)
     groups, origins = [], {}
     for index, ranks in enumerate(runs):
-        device, device_origins = _build_device(data, ranks)
+        device, device_origins = _device_spec_from_measurements(data, ranks)
         prefix, host = f"nodes[{index}]", _host_spec_for_rank(data, ranks[0])
         groups.append(
             NodeGroup(
@@ -206,7 +206,7 @@ def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], di
         origins[f"{prefix}.devices_per_node"] = _devices_per_node_provenance(data)
         origins.update({f"{prefix}.device.{key}": text for key, text in device_origins.items()})
         constants = host.model_dump(exclude_none=True, exclude={"source"}) if host else {}
-        origins.update({f"{prefix}.host.{key}": _nominal_value_provenance(data) for key in constants})
+        origins.update({f"{prefix}.host.{key}": _provenance_of_unmeasured_value(data) for key in constants})
     return tuple(groups), origins
 
 
@@ -241,7 +241,7 @@ def _ranks_have_same_device(data: CalibrationData, rank: int, other: int) -> boo
     )
 
 
-def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, dict[str, str]]:
+def _device_spec_from_measurements(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, dict[str, str]]:
     """Return a `Device` with the median measured throughput of `ranks`, and how each field was obtained."""
     first = data.devices[ranks[0]]
     nominal = (
@@ -251,7 +251,7 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
     )
 
     def rounded_median(values: Sequence[float]) -> float:
-        return round_to_stored_digits(statistics.median(values), data.benchmark_runner.has_virtual_clock)
+        return round_for_cluster_file(statistics.median(values), data.benchmark_runner.has_virtual_clock)
 
     rates = [data.devices[rank] for rank in ranks]
     threads = f"{first.threads} thread(s)" if first.threads else "accelerator"
@@ -267,7 +267,9 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
     for name in flops:
         was_measured = name in first.flops
         origins[f"flops.{name}"] = (
-            f"measured: {conditions}; matmul of square matrices" if was_measured else _nominal_value_provenance(data)
+            f"measured: {conditions}; matmul of square matrices"
+            if was_measured
+            else _provenance_of_unmeasured_value(data)
         )
     memory, origins["memory"] = _device_memory_and_provenance(data, first, ranks[0], nominal)
     device = Device(
@@ -281,7 +283,7 @@ def _build_device(data: CalibrationData, ranks: Sequence[int]) -> tuple[Device, 
     return device, origins
 
 
-def _nominal_value_provenance(data: CalibrationData) -> str:
+def _provenance_of_unmeasured_value(data: CalibrationData) -> str:
     return f"given: by cluster {data.nominal_cluster.name}" if data.nominal_cluster else "given"
 
 
@@ -290,7 +292,7 @@ def _device_memory_and_provenance(
 ) -> tuple[int, str]:
     host_info = data.host_infos[rank]
     if nominal is not None:
-        return nominal.memory, _nominal_value_provenance(data)
+        return nominal.memory, _provenance_of_unmeasured_value(data)
     if rates.memory_bytes:
         return rates.memory_bytes, "given: by the device's driver"
     if host_info.memory:
@@ -348,10 +350,10 @@ def _topology_provenance(data: CalibrationData, topology: Star | Matrix | object
         yield "topology.link_per", "default: a machine has one device"
 
 
-def _collective_algorithms(data: CalibrationData) -> tuple[CollectivesConfig, str]:
-    """Return the backend's collective algorithms and the origin of that information."""
+def _backend_collective_algorithms(data: CalibrationData) -> tuple[CollectivesConfig, str]:
+    """Return the backend's collective algorithms, and a note for the cluster file on how they were determined."""
     if data.benchmark_runner.has_virtual_clock and data.nominal_cluster:
-        return data.nominal_cluster.collectives, _nominal_value_provenance(data)
+        return data.nominal_cluster.collectives, _provenance_of_unmeasured_value(data)
     if data.host_infos[0].backend == "gloo":
         return local_cluster().collectives, "default: what gloo does, as in preset local; not measured"
     return CollectivesConfig(), ""
@@ -359,7 +361,7 @@ def _collective_algorithms(data: CalibrationData) -> tuple[CollectivesConfig, st
 
 def _rounded_measurements_for_file(data: CalibrationData) -> Measurements:
     def rounded(value: float) -> float:
-        return round_to_stored_digits(value, data.benchmark_runner.has_virtual_clock)
+        return round_for_cluster_file(value, data.benchmark_runner.has_virtual_clock)
 
     collectives = tuple(
         entry.model_copy(update={"time": rounded(entry.time), "min_time": rounded(entry.min_time)})

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from geartrain.analysis.calibration.benchmark_runners import BenchmarkRunner, BenchmarkSequence
-from geartrain.analysis.calibration.build_cluster import CalibrationData, build_cluster, round_to_stored_digits
+from geartrain.analysis.calibration.build_cluster import CalibrationData, build_cluster, round_for_cluster_file
 from geartrain.analysis.calibration.collective_benchmark import (
     CollectiveBenchmark,
     collectives_to_benchmark,
@@ -25,7 +25,7 @@ from geartrain.analysis.calibration.device_benchmark import MEASURED_DTYPES, Dev
 from geartrain.analysis.calibration.host_contention import ContentionBenchmark, fit_contention
 from geartrain.analysis.calibration.host_info import RankHostInfo, collect_host_info
 from geartrain.analysis.calibration.measurement_budget import VIRTUAL_CLOCK_BUDGET, MeasurementBudget
-from geartrain.analysis.calibration.point_to_point import (
+from geartrain.analysis.calibration.point_to_point_benchmark import (
     PingPongBenchmark,
     RankPair,
     RoundTripTimes,
@@ -86,7 +86,7 @@ def calibrate(
     site: BenchmarkRunner,
     *,
     sizes: Sequence[int],
-    effort: MeasurementBudget,
+    budget: MeasurementBudget,
     name: str,
     nominal_cluster: Cluster | None,
     stage: StageReporter,
@@ -98,32 +98,32 @@ def calibrate(
     Args:
         site: Runs the benchmarks on all ranks.
         sizes: Collective sizes in bytes.
-        effort: Measurement budget; use `VIRTUAL_CLOCK_BUDGET` with a virtual clock.
+        budget: Measurement budget; use `VIRTUAL_CLOCK_BUDGET` with a virtual clock.
         name: Name of the fitted cluster.
         nominal_cluster: Cluster that the engine emulates or simulates, if any.
         stage: Progress callback.
     """
     with stage("devices"):
         results = site.run(
-            BenchmarkSequence((collect_host_info, DeviceBenchmark(effort, _dtypes_to_measure(site, nominal_cluster))))
+            BenchmarkSequence((collect_host_info, DeviceBenchmark(budget, _dtypes_to_measure(site, nominal_cluster))))
         )
     host_infos: list[RankHostInfo] = [host_info for host_info, _ in results]
     devices: list[DeviceThroughput] = [rates for _, rates in results]
     data = CalibrationData(site, host_infos, devices, nominal_cluster)
     if site.num_ranks > 1:
         with stage("pairs of ranks, one at a time"):
-            _measure_links(data, effort)
+            _measure_links(data, budget)
         with stage(f"collectives of {len(sizes)} size(s)"):
             specs = collectives_to_benchmark(sizes, site.num_ranks)
-            data.collectives = merge_rank_timings(site.run(CollectiveBenchmark(specs, effort)))
+            data.collectives = merge_rank_timings(site.run(CollectiveBenchmark(specs, budget)))
             if data.is_loopback:
-                _measure_contention(data, effort)
+                _measure_contention(data, budget)
     cluster = build_cluster(data, name)
     predictions: tuple[CollectivePrediction, ...] = ()
     if data.collectives:
         with stage("the same collectives, simulated on the fitted cluster"):
             predictions = simulate_collectives(cluster)
-    return Calibration(cluster, predictions, data.notes())
+    return Calibration(cluster, predictions, data.measurement_notes())
 
 
 def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
@@ -146,9 +146,9 @@ def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
     )
 
 
-def _measure_contention(data: CalibrationData, effort: MeasurementBudget) -> None:
+def _measure_contention(data: CalibrationData, budget: MeasurementBudget) -> None:
     """Measure how much ranks on one host slow each other down, and fit their all-reduce time against size."""
-    sharing, data.collective_time_curves = fit_contention(data.benchmark_runner.run(ContentionBenchmark(effort)))
+    sharing, data.collective_time_curves = fit_contention(data.benchmark_runner.run(ContentionBenchmark(budget)))
     data.contention = (sharing,)
 
 
@@ -160,28 +160,28 @@ def _dtypes_to_measure(site: BenchmarkRunner, nominal_cluster: Cluster | None) -
     return tuple(name for name in MEASURED_DTYPES if name in known)
 
 
-def _measure_links(data: CalibrationData, effort: MeasurementBudget) -> None:
+def _measure_links(data: CalibrationData, budget: MeasurementBudget) -> None:
     """Measure latency and bandwidth between ranks, and store them in `data`.
 
     A sample of rank pairs is timed first. The others are timed only if a single-switch (star) network cannot explain
     the sample.
     """
     site = data.benchmark_runner
-    times = _time_rank_pairs(site, initial_rank_pairs_to_benchmark(site.num_ranks), effort)
-    _fit_topology(data, times, effort)
+    times = _time_rank_pairs(site, initial_rank_pairs_to_benchmark(site.num_ranks), budget)
+    _fit_topology(data, times, budget)
     if data.topology_fit is None:
         rest = tuple(pair for pair in all_rank_pairs(site.num_ranks) if pair not in times)
-        times.update(_time_rank_pairs(site, rest, effort))
-        _fit_topology(data, times, effort)
+        times.update(_time_rank_pairs(site, rest, budget))
+        _fit_topology(data, times, budget)
 
 
 def _time_rank_pairs(
-    site: BenchmarkRunner, pairs: Sequence[RankPair], effort: MeasurementBudget
+    site: BenchmarkRunner, pairs: Sequence[RankPair], budget: MeasurementBudget
 ) -> dict[RankPair, RoundTripTimes]:
-    return {pair: timing for times in site.run(PingPongBenchmark(pairs, effort)) for pair, timing in times.items()}
+    return {pair: timing for times in site.run(PingPongBenchmark(pairs, budget)) for pair, timing in times.items()}
 
 
-def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], effort: MeasurementBudget) -> None:
+def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], budget: MeasurementBudget) -> None:
     site, nodes = data.benchmark_runner, data.host_infos[0].nodes
     data.links = estimate_links(times)
     data.link_tolerance = (
@@ -189,7 +189,7 @@ def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], 
     )
 
     def rounded(value: float) -> float:
-        return round_to_stored_digits(value, site.has_virtual_clock)
+        return round_for_cluster_file(value, site.has_virtual_clock)
 
     def share_wire() -> bool:
         per_node = nodes.count(nodes[0])
@@ -199,7 +199,7 @@ def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], 
             if pair in times
             else max(timing.large_message_bytes for timing in times.values())
         )
-        results = site.run(SharedLinkBenchmark(pair, (1, per_node + 1), size, effort))
+        results = site.run(SharedLinkBenchmark(pair, (1, per_node + 1), size, budget))
         alone, together = next(timing for timing in results if timing is not None)
         return bool(together > 1.5 * alone)
 

@@ -69,12 +69,12 @@ def merge_rank_timings(results: Sequence[CollectiveTimings]) -> tuple[Collective
     return tuple(rows)
 
 
-def broadcast_repeat_count(ctx: Context, effort: MeasurementBudget, seconds: float) -> int:
+def broadcast_repeat_count(ctx: Context, budget: MeasurementBudget, seconds: float) -> int:
     """Agree on how often to repeat a benchmark that took `seconds` once, by broadcasting rank 0's choice.
 
     All ranks must call this.
     """
-    num_repeats = torch.tensor([effort.repeats_for_duration(seconds, 5 * effort.max_repeats)], device=ctx.device)
+    num_repeats = torch.tensor([budget.repeats_for_duration(seconds, 5 * budget.max_repeats)], device=ctx.device)
     dist.broadcast(num_repeats, group=ctx.workers, group_src=0)
     return int(num_repeats.item())
 

@@ -69,12 +69,12 @@ class DeviceBenchmark:
         rates = None
         for active_rank in range(ctx.num_workers):
             if active_rank == ctx.rank:
-                rates = self._measure(ctx)
+                rates = self._measure_throughput(ctx)
             if ctx.num_workers > 1:
                 dist.barrier(group=ctx.workers)
         return rates
 
-    def _measure(self, ctx: Context) -> DeviceThroughput:
+    def _measure_throughput(self, ctx: Context) -> DeviceThroughput:
         tiny_dst, tiny_src = (torch.zeros(1, device=ctx.device) for _ in range(2))
         large, source = (torch.zeros(_BANDWIDTH_TEST_BYTES // 4, device=ctx.device) for _ in range(2))
         tiny = min(self._time_repeats(ctx, lambda: tiny_dst.copy_(tiny_src), _KERNEL_LAUNCHES_PER_TIMING))

@@ -47,7 +47,7 @@ _MIN_BYTES, _MAX_BYTES = KiB, 64 * MiB
 
 
 @dataclass(frozen=True)
-class ContentionTrial:
+class ContentionTimings:
     """One rank's timings, in seconds, from a benchmark of how ranks on one host slow each other down.
 
     Attributes:
@@ -74,50 +74,53 @@ class ContentionBenchmark:
 
     measurement_budget: MeasurementBudget
 
-    def __call__(self, ctx: Context) -> list[ContentionTrial]:
-        compute_round, memory_round, quiet_host = (
-            _make_compute_bound_round(),
-            _make_memory_bound_round(),
+    def __call__(self, ctx: Context) -> list[ContentionTimings]:
+        compute_round, memory_round, idle_waiter = (
+            _make_compute_bound_load(),
+            _make_memory_bound_load(),
             IdleHostWaiter(ctx, _TIMEOUT_BUDGET_MULTIPLE * self.measurement_budget.target_seconds),
         )
         collectives = {
             spec: prepare_collective(ctx, *spec)
-            for spec in [*_all_reduces_to_time(self.measurement_budget, ctx.num_workers), _OVERLAPPED_ALL_REDUCE]
+            for spec in [
+                *_all_reduce_sizes_to_benchmark(self.measurement_budget, ctx.num_workers),
+                _OVERLAPPED_ALL_REDUCE,
+            ]
         }
         trials = []
         for _ in range(_NUM_TRIALS):
             rounds = (
-                self._time_solo_and_concurrent(ctx, compute_round, quiet_host),
-                self._time_solo_and_concurrent(ctx, memory_round, quiet_host),
+                self._time_solo_and_concurrent(ctx, compute_round, idle_waiter),
+                self._time_solo_and_concurrent(ctx, memory_round, idle_waiter),
             )
             after = {
-                spec: self._time_with_collective(ctx, compute_round, collective, quiet_host)
+                spec: self._time_compute_then_collective(ctx, compute_round, collective, idle_waiter)
                 for spec, collective in collectives.items()
             }
             trials.append(
-                ContentionTrial(
+                ContentionTimings(
                     *rounds,
                     after,
                     self._time_overlapped_all_reduce(
-                        ctx, compute_round, len(after[_OVERLAPPED_ALL_REDUCE]), quiet_host
+                        ctx, compute_round, len(after[_OVERLAPPED_ALL_REDUCE]), idle_waiter
                     ),
                 )
             )
         return trials
 
     def _time_solo_and_concurrent(
-        self, ctx: Context, run_round: Callable[[], object], quiet_host: IdleHostWaiter
+        self, ctx: Context, run_round: Callable[[], object], idle_waiter: IdleHostWaiter
     ) -> tuple[float, float]:
         """Return the mean seconds per call of `run_round`: with the other ranks idle, and with all running it."""
         alone = 0.0
         for active_rank in range(ctx.num_workers):
-            quiet_host.wait()
+            idle_waiter.wait()
             if active_rank == ctx.rank:
-                alone = self._mean_round_time(ctx, run_round)
-        quiet_host.wait()
-        return alone, self._mean_round_time(ctx, run_round)
+                alone = self._mean_time_per_call(ctx, run_round)
+        idle_waiter.wait()
+        return alone, self._mean_time_per_call(ctx, run_round)
 
-    def _mean_round_time(self, ctx: Context, run_round: Callable[[], object]) -> float:
+    def _mean_time_per_call(self, ctx: Context, run_round: Callable[[], object]) -> float:
         run_round()
         begin, count = ctx.clock.now(), 0
         while count < 3 or ctx.clock.now() - begin < self.measurement_budget.target_seconds:
@@ -125,12 +128,12 @@ class ContentionBenchmark:
             count += 1
         return (ctx.clock.now() - begin) / count
 
-    def _time_with_collective(
+    def _time_compute_then_collective(
         self,
         ctx: Context,
         run_round: Callable[[], object],
         collective: Callable[[], object],
-        quiet_host: IdleHostWaiter,
+        idle_waiter: IdleHostWaiter,
     ) -> list[float]:
         def time_round() -> float:
             begin = ctx.clock.now()
@@ -138,7 +141,7 @@ class ContentionBenchmark:
             collective()
             return ctx.clock.now() - begin
 
-        quiet_host.wait()
+        idle_waiter.wait()
         time_round()
         num_repeats = broadcast_repeat_count(
             ctx,
@@ -148,10 +151,10 @@ class ContentionBenchmark:
         return [time_round() for _ in range(num_repeats)]
 
     def _time_overlapped_all_reduce(
-        self, ctx: Context, run_round: Callable[[], object], num_repeats: int, quiet_host: IdleHostWaiter
+        self, ctx: Context, run_round: Callable[[], object], num_repeats: int, idle_waiter: IdleHostWaiter
     ) -> tuple[float, float]:
         tensor = torch.ones(_OVERLAPPED_ALL_REDUCE[1] // 4)
-        quiet_host.wait()
+        idle_waiter.wait()
         begin, count = ctx.clock.now(), 0
         for _ in range(num_repeats):
             work = dist.all_reduce(tensor, group=ctx.workers, async_op=True)
@@ -161,16 +164,16 @@ class ContentionBenchmark:
         return (ctx.clock.now() - begin) / num_repeats, count / num_repeats
 
 
-def _all_reduces_to_time(effort: MeasurementBudget, num_ranks: int) -> list[CollectiveKindAndBytes]:
+def _all_reduce_sizes_to_benchmark(budget: MeasurementBudget, num_ranks: int) -> list[CollectiveKindAndBytes]:
     """Return the all-reduces to benchmark: their sizes double and are divisible among the ranks."""
     size, specs = _MIN_BYTES * num_ranks, list[CollectiveKindAndBytes]()
-    while size <= min(_MAX_BYTES, effort.max_message_bytes):
+    while size <= min(_MAX_BYTES, budget.max_message_bytes):
         specs.append(("all_reduce", size))
         size *= 2
     return specs
 
 
-def _make_compute_bound_round() -> Callable[[], None]:
+def _make_compute_bound_load() -> Callable[[], None]:
     """Return a function that runs a few milliseconds of matmuls and in-cache additions."""
     left, right, row = (
         torch.ones(_MATMUL_ROWS, _MATMUL_ROWS),
@@ -187,14 +190,14 @@ def _make_compute_bound_round() -> Callable[[], None]:
     return run_round
 
 
-def _make_memory_bound_round() -> Callable[[], object]:
+def _make_memory_bound_load() -> Callable[[], object]:
     """Return a function that adds to a tensor too large for any cache."""
     large = torch.ones(2 * last_level_cache_bytes() // 4)
     return lambda: large.add_(1.0)
 
 
 def fit_contention(
-    trials_by_rank: Sequence[Sequence[ContentionTrial]],
+    trials_by_rank: Sequence[Sequence[ContentionTimings]],
 ) -> tuple[HostContention, tuple[CollectiveCurve, ...]]:
     """Return how much the ranks of one host slow each other down, and their all-reduce time as a curve over size.
 
@@ -242,8 +245,8 @@ def _concurrent_slowdown(rounds: Sequence[tuple[float, float]]) -> float:
     )
 
 
-def _slowest_rank_time(trial: Sequence[ContentionTrial], spec: CollectiveKindAndBytes) -> float:
-    """Return the median seconds that the slowest rank took for a burst of compute plus the collective `spec`."""
+def _slowest_rank_time(trial: Sequence[ContentionTimings], spec: CollectiveKindAndBytes) -> float:
+    """Return the slowest rank's median seconds for a fixed compute load followed by the collective `spec`."""
     slowest: list[float] = [
         max(repeat) for repeat in zip(*(rank_trial.times_with_all_reduce[spec] for rank_trial in trial), strict=True)
     ]

@@ -172,11 +172,11 @@ def measure_overheads(
     training_loop_overhead = max(
         0.0, min(_time_trainer_step(empty, device, clock) for _ in range(_NUM_TRIALS)) - phases
     )
-    return _build_overheads(by_phase, sgd_timings.recorded_step, by_op, training_loop_overhead)
+    return _assign_overheads_to_ops(by_phase, sgd_timings.recorded_step, by_op, training_loop_overhead)
 
 
 @dataclass(frozen=True)
-class _ModelTimings:
+class _OpAndPhaseTimings:
     """Seconds of a model's operators timed one by one, and of its whole forward, backward and optimizer step."""
 
     recorded_step: RecordedStep
@@ -192,7 +192,9 @@ class _ModelTimings:
         return max(0.0, (self.phase_times[phase] - op_time) / len(calls))
 
 
-def _time_ops_and_phases(task: SmallOpsTask, num_threads: int, device: torch.device, clock: ClockFn) -> _ModelTimings:
+def _time_ops_and_phases(
+    task: SmallOpsTask, num_threads: int, device: torch.device, clock: ClockFn
+) -> _OpAndPhaseTimings:
     recorded = record_step(Trainer(strategy=parse("single"), task=task, steps=2, batch=_BATCH_SIZE), 1)
     tables, phases = [], []
     for _ in range(_NUM_TRIALS):
@@ -203,12 +205,12 @@ def _time_ops_and_phases(task: SmallOpsTask, num_threads: int, device: torch.dev
         )
         with use_num_threads(num_threads):
             phases.append(_time_forward_backward_update(task, device, clock))
-    return _ModelTimings(
+    return _OpAndPhaseTimings(
         recorded, merge_min_timings(tables), {phase: min(trial[phase] for trial in phases) for phase in STEP_PHASES}
     )
 
 
-def _build_overheads(
+def _assign_overheads_to_ops(
     by_phase: Mapping[Phase, float], recorded: RecordedStep, by_op: Mapping[str, float], training_loop_overhead: float
 ) -> HostOverheads:
     """Assign each operator the host overhead of the phase (forward, backward or update) where it occurs most often."""

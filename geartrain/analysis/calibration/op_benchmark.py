@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geartrain.analysis.calibration.op_recorder import host_timing_table
+from geartrain.analysis.calibration.op_recorder import build_op_timing_table
 from geartrain.analysis.calibration.op_timing import use_num_threads
 from geartrain.analysis.calibration.training_step_recorder import (
     RecordedOp,
@@ -99,12 +99,12 @@ def measure_operations(
     op_costs: dict[OpSignature, OpCost] = {}
     failed: set[str] = set()
     with use_num_threads(num_threads), torch.no_grad():
-        quiet_host = IdleHostWaiter(timeout=_TIMEOUT_BUDGET_MULTIPLE * seconds)
+        idle_waiter = IdleHostWaiter(timeout=_TIMEOUT_BUDGET_MULTIPLE * seconds)
         fault = measure_page_fault_time(clock) if device == CPU else 0.0
         for count, (call, times, faults) in enumerate(_distinct_op_calls(recorded, device)):
             if count % 20 == 0:
                 progress(f"{count} operations measured")
-            quiet_host.wait()
+            idle_waiter.wait()
             try:
                 durations = time_call(call, repeats=repeats, seconds=seconds, device=device, clock=clock, fault=fault)
             except (RuntimeError, IndexError, NotImplementedError):
@@ -113,7 +113,7 @@ def measure_operations(
             op_costs[call.cost.key] = call.cost
             samples.setdefault(call.cost.key, []).extend([statistics.median(durations) + faults * fault] * times)
     skipped_note = f"; could not be run in isolation: {', '.join(sorted(failed))}" if failed else ""
-    return host_timing_table(
+    return build_op_timing_table(
         num_threads=num_threads,
         description=f"each operation in isolation, median of {repeats}{skipped_note}",
         entries={
@@ -158,14 +158,14 @@ def _distinct_op_calls(
     for recording in recorded:
         counts = count_page_faults(recording) if device == CPU else [0] * len(recording.ops)
         for call, faults in zip(recording.ops, counts, strict=True):
-            strides = [shape.stride for shape in input_specs(call)]
+            strides = [shape.stride for shape in input_tensor_metadata(call)]
             groups.setdefault((call.cost.key, tuple(strides)), []).append((call, faults))
     for group in groups.values():
         median_call = sorted((call for call, _ in group), key=lambda call: call.output_reuse_distance)[len(group) // 2]
         yield median_call, len(group), statistics.fmean(faults for _, faults in group)
 
 
-def input_specs(call: RecordedOp) -> list[RecordedTensor]:
+def input_tensor_metadata(call: RecordedOp) -> list[RecordedTensor]:
     """Return the recorded shape, strides and dtype of every tensor argument of an operator call."""
     specs: list[RecordedTensor] = []
     map_nested_instances((call.args, call.kwargs), RecordedTensor, specs.append)
@@ -201,7 +201,7 @@ def time_call(
     durations: list[float] = []
     begin = clock()
     while len(durations) < _WARMUP_CALLS + repeats:
-        args, kwargs = map_nested_instances(pools, _RotatingTensorCopies, _RotatingTensorCopies.take)
+        args, kwargs = map_nested_instances(pools, _RotatingTensorCopies, _RotatingTensorCopies.next_copy)
         synchronize_device(device)
         before = page_fault_count()
         start = clock()
@@ -275,7 +275,7 @@ class _RotatingTensorCopies:
     def __init__(self, copies: list[Tensor]) -> None:
         self._copies, self._next = copies, 0
 
-    def take(self) -> Tensor:
+    def next_copy(self) -> Tensor:
         self._next = (self._next + 1) % len(self._copies)
         return self._copies[self._next]
 

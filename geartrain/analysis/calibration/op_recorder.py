@@ -56,7 +56,9 @@ class OpRecorder(DispatchMode):
         return output
 
 
-def host_timing_table(*, num_threads: int, description: str, entries: Mapping[OpSignature, TimingEntry]) -> TimingTable:
+def build_op_timing_table(
+    *, num_threads: int, description: str, entries: Mapping[OpSignature, TimingEntry]
+) -> TimingTable:
     """Return a table of measured operator times, labeled with this host and today's date."""
     host = f"{platform.node()} ({platform.machine()}), torch {torch.__version__}"
     return TimingTable(host, datetime.date.today().isoformat(), num_threads, description, entries)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
-from geartrain.analysis.calibration.op_recorder import ExecutedOp, OpRecorder, host_timing_table
+from geartrain.analysis.calibration.op_recorder import ExecutedOp, OpRecorder, build_op_timing_table
 from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.capture.op_cost import ZERO_COST
@@ -68,7 +68,7 @@ def measure_op_timing_table(
             # Earlier entries win, so an operation that does not depend on the batch size keeps its time.
             entries = {**_time_ops_at_batch_size(task, batch, repeats), **entries}
     sizes = ", ".join(str(batch) for batch in batch_sizes)
-    return host_timing_table(
+    return build_op_timing_table(
         num_threads=1,
         description=f"steps of {task.name} at {sizes} samples, median of {repeats}",
         entries=entries,

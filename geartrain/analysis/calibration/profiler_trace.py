@@ -111,7 +111,7 @@ def read_profiler_trace(path: Path) -> ProfilerTrace:
     op_events = [event for event in events if event.cat in _OP_EVENT_CATEGORIES]
     kernels = [event for event in events if _is_compute_kernel(event)]
     operations = _extract_operations(op_events)
-    _attach_kernels(operations, [event for event in events if event.cat in _LAUNCH_EVENT_CATEGORIES], kernels)
+    _attach_kernels_to_ops(operations, [event for event in events if event.cat in _LAUNCH_EVENT_CATEGORIES], kernels)
     return ProfilerTrace(
         operations=operations,
         op_event_starts=sorted(event.ts for event in op_events),
@@ -192,7 +192,7 @@ def _is_shape(dims: Sequence[Any]) -> bool:
     return all(isinstance(size, int) and size >= 0 for size in dims) and math.prod(dims) < 2**63
 
 
-def _attach_kernels(
+def _attach_kernels_to_ops(
     operations: Sequence[ProfiledOp], launches: Iterable[_ProfilerEvent], kernels: Iterable[_ProfilerEvent]
 ) -> None:
     """Add to each operator call the kernel launches that it made and the durations of their kernels."""

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from geartrain.analysis.calibration.point_to_point import MeasuredLink, RankPair
+from geartrain.analysis.calibration.point_to_point_benchmark import MeasuredLink, RankPair
 from geartrain.perf.cluster.overrides import LinkOverride
 from geartrain.perf.cluster.spec import LinkSpec, Matrix, Star
 
@@ -194,7 +194,8 @@ def _fit_star_topology(
         bandwidth=round_fn(statistics.median_high([*ups, *downs])), latency=round_fn(statistics.median(latencies))
     )
     node_links = [
-        _fit_node_link(*values, default_link, tolerance, round_fn) for values in zip(ups, downs, latencies, strict=True)
+        _denoise_node_link(*values, default_link, tolerance, round_fn)
+        for values in zip(ups, downs, latencies, strict=True)
     ]
     residual = _max_relative_errors(links, node_links)
     if residual[0] > tolerance.bandwidth or residual[1] > tolerance.latency:
@@ -207,7 +208,7 @@ def _fit_star_topology(
     return _StarTopologyFit(default_link, overrides, residual)
 
 
-def _fit_node_link(
+def _denoise_node_link(
     up: float,
     down: float,
     latency: float,

@@ -74,7 +74,9 @@ def profile_from_trace(path: Path, *, device: Device, name: str) -> DeviceProfil
     queued = any(op.kernel_durations for op in trace.operations)
     if trace.kernel_time:
         _check_traced_gpu(trace.gpu_names, device, path)
-    timed = [op for op in trace.operations if _memory_traffic(op) and (op.kernel_durations or not trace.kernel_time)]
+    timed = [
+        op for op in trace.operations if _estimate_op_bytes_moved(op) and (op.kernel_durations or not trace.kernel_time)
+    ]
     if not timed:
         raise ConfigurationError(
             f"{str(path)!r} has no operations with shapes; record the trace with profile(..., record_shapes=True)"
@@ -113,7 +115,7 @@ def _check_traced_gpu(gpu_names: Sequence[str], device: Device, path: Path) -> N
 # --- kernel times ---
 
 
-def _memory_traffic(op: ProfiledOp) -> float:
+def _estimate_op_bytes_moved(op: ProfiledOp) -> float:
     """Estimate the bytes that an operator call moves. Traces omit outputs, so the largest input stands in for them."""
     arguments = zip(op.input_shapes, op.input_dtypes, strict=False)
     sizes = [math.prod(shape) * _ITEMSIZES[dtype] for shape, dtype in arguments if dtype in _ITEMSIZES and shape]
@@ -152,7 +154,7 @@ def _fit_kernel_time_models(
         seconds = 1e-6 * (sum(op.kernel_durations) if queued else max(0.1, op.end - op.begin - _CPU_EVENT_OVERHEAD_US))
         if seconds <= 0:  # below the trace's clock resolution
             continue
-        points[_op_kernel_class(op)].append((_memory_traffic(op), seconds))
+        points[_op_kernel_class(op)].append((_estimate_op_bytes_moved(op), seconds))
         if timing := _equivalent_matmul_timing(op, seconds):
             dtype = next((_COMPUTE_DTYPES[name] for name in op.input_dtypes if name in _COMPUTE_DTYPES), "fp32")
             matmuls[f"{_op_kernel_class(op)}/{dtype}"].append(timing)

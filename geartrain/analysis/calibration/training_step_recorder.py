@@ -124,7 +124,7 @@ class _CacheReuseTracker:
         return self.bytes_moved - self.last_access.get(_storage_id(tensor), -NEVER_ACCESSED)
 
     def reuse_freed_block(self, nbytes: int) -> float:
-        """Model the allocator reusing its last freed block of `nbytes`; return the bytes moved since the free.
+        """Return the memory traffic in bytes since a block of `nbytes` was last freed, as the allocator reuses it.
 
         Returns infinity if there is no such block.
         """
@@ -145,7 +145,7 @@ class _CacheReuseTracker:
         for tensor in tensors:
             self.last_access[_storage_id(tensor)] = self.bytes_moved
 
-    def take_memory_events(self) -> tuple[tuple[int, int], ...]:
+    def pop_allocation_events(self) -> tuple[tuple[int, int], ...]:
         events, self.memory_events = tuple(self.memory_events), []
         return events
 
@@ -169,7 +169,7 @@ class _OpCollector:
     def describe_inputs(self, inputs: Any) -> Any:
         return map_nested_instances(inputs, Tensor, self._describe_tensor)
 
-    def add(self, op: ExecutedOp) -> None:
+    def record_op(self, op: ExecutedOp) -> None:
         inputs = list(iter_tensors(op.inputs))
         outputs = [tensor for tensor in iter_tensors(op.output) if not any(tensor is other for other in inputs)]
         if any(tensor.layout is not torch.strided for tensor in (*inputs, *outputs)):
@@ -179,9 +179,9 @@ class _OpCollector:
             self._memory.register_storages(outputs)
         else:
             args, kwargs = op.input_snapshot
-            self._record(RecordedOp(op.func, args, kwargs, op.cost, 0.0), inputs, outputs)
+            self._record_op_and_memory_access(RecordedOp(op.func, args, kwargs, op.cost, 0.0), inputs, outputs)
 
-    def _record(self, call: RecordedOp, inputs: list[Tensor], outputs: list[Tensor]) -> None:
+    def _record_op_and_memory_access(self, call: RecordedOp, inputs: list[Tensor], outputs: list[Tensor]) -> None:
         memory = self._memory
         output_distance = max(
             (memory.reuse_freed_block(tensor.untyped_storage().nbytes()) for tensor in outputs), default=0.0
@@ -189,7 +189,9 @@ class _OpCollector:
         memory.register_storages(outputs)
         phase: Phase = "backward" if in_backward() else "forward"
         self.calls.append(
-            replace(call, output_reuse_distance=output_distance, phase=phase, memory_events=memory.take_memory_events())
+            replace(
+                call, output_reuse_distance=output_distance, phase=phase, memory_events=memory.pop_allocation_events()
+            )
         )
         memory.record_access([*inputs, *outputs])  # first, so that this operation's own bytes count too
         memory.bytes_moved += call.cost.nbytes
@@ -234,7 +236,7 @@ class _OpRecordingProgram:
             mark(step, phase, **values)
 
         ctx.mark_step = recording_mark_step  # type: ignore[method-assign]
-        with OpRecorder(log.add, log.describe_inputs):
+        with OpRecorder(log.record_op, log.describe_inputs):
             self.trainer(ctx)
         return RecordedStep(log.calls[:begin], _label_ops_after_backward_as_update(log.calls[begin:]))
 

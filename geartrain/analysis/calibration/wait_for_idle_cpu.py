@@ -43,14 +43,14 @@ class IdleHostWaiter:
         """Block until all cores run at full speed or the timeout is used up."""
         while True:
             begin = time.perf_counter()
-            slowest, fastest = self._time_cores()
+            slowest, fastest = self._time_slowest_and_fastest_core()
             self._best_time = min(self._best_time, fastest)
             if slowest < _MAX_SLOWDOWN_OF_IDLE_HOST * self._best_time or self._time_left <= 0:
                 return
             time.sleep(_POLL_INTERVAL)
             self._time_left -= time.perf_counter() - begin
 
-    def _time_cores(self) -> tuple[float, float]:
+    def _time_slowest_and_fastest_core(self) -> tuple[float, float]:
         """Time a small matmul to detect competing load; return its seconds on the slowest and the fastest core."""
         ctx = self._ctx
         if ctx is None or ctx.num_workers == 1:

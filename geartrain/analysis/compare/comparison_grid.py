@@ -151,7 +151,7 @@ class ComparisonGrid:
         """Whether runs are repeated with several seeds or learning rates."""
         return bool(self.seeds or self.lr_scales)
 
-    def with_seed_and_lr_of(self, cell: ComparisonCell) -> ComparisonGrid:
+    def with_run_seed_and_lr(self, cell: ComparisonCell) -> ComparisonGrid:
         """Return a copy of this comparison's configuration with the seed and learning rate of the run `cell`."""
         task = self.task if cell.lr_scale is None else self.task.with_lr_scale(cell.lr_scale)
         return replace(self, task=task, seed=self.seed if cell.seed is None else cell.seed)
@@ -166,7 +166,7 @@ class ComparisonGrid:
 
     def default_compute_model(self, cell: ComparisonCell) -> ComputeModel:
         """Return the estimator of operator times that `predict` would use for a run, unless the user chose another."""
-        return with_framework_timing(DEFAULT_COMPUTE, self._framework(cell), cell.cluster.nodes[0].device)
+        return with_framework_timing(DEFAULT_COMPUTE, self._framework_profile(cell), cell.cluster.nodes[0].device)
 
     def analytical_compute_model(self, cell: ComparisonCell) -> ComputeModel:
         """Return the operator time estimator for cost formulas: the default if the runs use it, else a roofline."""
@@ -178,12 +178,12 @@ class ComparisonGrid:
         if (
             isinstance(engine, SimulatedEngine)
             and self.uses_default_compute(cell.cluster)
-            and not self._framework(cell).is_eager
+            and not self._framework_profile(cell).is_eager
         ):
             return SimulatedEngine(self.default_compute_model(cell))
         return engine
 
-    def _framework(self, cell: ComparisonCell) -> FrameworkProfile:
+    def _framework_profile(self, cell: ComparisonCell) -> FrameworkProfile:
         """Return a run's training framework. Only a timing-only simulation can model one other than geartrain."""
         return load_framework(getattr(cell.strategy, "framework", "eager") if self.meta else "eager")
 

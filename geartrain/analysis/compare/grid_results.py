@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from geartrain.analysis.compare.comparison_grid import ComparisonCell, ComparisonGrid
-from geartrain.analysis.compare.seed_aggregation import Trial, group_trials, select_best_trials
+from geartrain.analysis.compare.seed_aggregation import SeedGroup, group_runs_over_seeds, select_best_lr_groups
 from geartrain.analysis.compare.single_run import (
     ComparisonRunResult,
-    read_result,
+    load_saved_result,
     run_comparison_cell,
     single_worker_compute_time,
 )
@@ -40,7 +40,12 @@ class GridResults:
     @property
     def failed(self) -> Sequence[ComparisonRunResult]:
         """The runs that failed, ignoring those at a learning rate that was not selected as the strategy's best."""
-        return [run for trial in self.trials for run in trial.runs if run.error and not run.interrupted]
+        return [
+            run
+            for seed_group in self.best_lr_seed_groups
+            for run in seed_group.runs
+            if run.error and not run.interrupted
+        ]
 
     @property
     def baseline_failed(self) -> bool:
@@ -51,9 +56,9 @@ class GridResults:
         return any("out of memory" not in error.lower() for error in self.baseline_errors.values())
 
     @property
-    def trials(self) -> list[Trial]:
+    def best_lr_seed_groups(self) -> list[SeedGroup]:
         """For each strategy, cluster and worker count, the runs of all seeds at the best learning rate."""
-        return select_best_trials(self.results, self.grid.task.lower_is_better)
+        return select_best_lr_groups(self.results, self.grid.task.lower_is_better)
 
     def seed_statistics(self, result: ComparisonRunResult) -> dict[str, Any]:
         """Return means and standard deviations over the runs that differ from `result` only in their seed.
@@ -62,8 +67,15 @@ class GridResults:
         """
         if not self.grid.varies_seed_or_lr:
             return {}
-        trial = next(trial for trial in group_trials(self.results) if any(run is result for run in trial.runs))
-        return {**trial.as_json(), "selected": any(best.runs[0] is trial.runs[0] for best in self.trials)}
+        seed_group = next(
+            seed_group
+            for seed_group in group_runs_over_seeds(self.results)
+            if any(run is result for run in seed_group.runs)
+        )
+        return {
+            **seed_group.as_json(),
+            "selected": any(best.runs[0] is seed_group.runs[0] for best in self.best_lr_seed_groups),
+        }
 
     def efficiency(self, result: ComparisonRunResult) -> float | None:
         """Return single-worker compute time / (workers * step time), or None if either is unknown."""
@@ -115,5 +127,5 @@ def execute_run(grid: ComparisonGrid, run: GridRun) -> GridRunOutcome:
     """Execute one run of a comparison or, when resuming, load its saved result if it already completed."""
     if run.is_baseline:
         return single_worker_compute_time(grid, run.cell)
-    saved = read_result(grid, run.cell) if grid.resume else None
+    saved = load_saved_result(grid, run.cell) if grid.resume else None
     return saved or run_comparison_cell(grid, run.cell)

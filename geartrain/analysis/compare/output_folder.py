@@ -17,7 +17,7 @@ from typing import Any
 
 from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
-from geartrain.analysis.report.file_schemas import GridSchema, NonNegative
+from geartrain.analysis.report.file_schemas import ComparisonGridSchema, NonNegative
 from geartrain.analysis.report.html_report import REPORT_FILE
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
@@ -108,7 +108,7 @@ def read_comparison_config(folder: Path) -> dict[str, Any]:
             f"there is no comparison to resume in {str(folder)!r}: it has no {COMPARISON_CONFIG_FILE}\n"
             "  give a folder that `geartrain compare --out` wrote"
         )
-    return read_checksummed_json(folder / COMPARISON_CONFIG_FILE, "description of a grid", GridSchema)
+    return read_checksummed_json(folder / COMPARISON_CONFIG_FILE, "description of a grid", ComparisonGridSchema)
 
 
 def _check_user_files_unchanged(folder: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:

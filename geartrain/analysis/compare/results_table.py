@@ -46,7 +46,7 @@ _Columns = dict[str, list[str]]
 def comparison_table(comparison: GridResults, details: bool) -> Table:
     """Build the results table with one row per run. Failed runs are marked "failed"."""
     results = comparison.results
-    labels = _label_columns([result.cell for result in results])
+    labels = _run_label_columns([result.cell for result in results])
     if any(result.lost_workers for result in results):
         labels["workers"] = [f"{r.cell.ranks}, {len(r.lost_workers)} lost".removesuffix(", 0 lost") for r in results]
     values = _step_time_columns(results, details)
@@ -61,10 +61,10 @@ def comparison_table(comparison: GridResults, details: bool) -> Table:
     values |= _fault_columns(results, has_target)
     if details:
         values |= _throughput_columns(comparison)
-    return build_table(labels, values, _title(comparison), [(r.cell.cluster.name, r.cell.ranks) for r in results])
+    return build_table(labels, values, _table_title(comparison), [(r.cell.cluster.name, r.cell.ranks) for r in results])
 
 
-def _label_columns(cells: Sequence[ComparisonCell]) -> _Columns:
+def _run_label_columns(cells: Sequence[ComparisonCell]) -> _Columns:
     """Return the strategy of each run, and those of its other settings that differ between runs."""
     settings = {
         "cluster": [cell.cluster.name for cell in cells],
@@ -128,10 +128,10 @@ def _fault_columns(results: Sequence[ComparisonRunResult], has_target: bool) -> 
 
 def _seed_statistics_table(comparison: GridResults) -> Table:
     """Build a table of means and standard deviations over seeds, at each strategy's best learning rate."""
-    trials = comparison.trials
+    seed_groups = comparison.best_lr_seed_groups
 
     def format_statistics(quantity: str, format_value: Callable[[float], str], missing: str = "-") -> list[str]:
-        values = [trial.statistics(quantity) for trial in trials]
+        values = [seed_group.statistics(quantity) for seed_group in seed_groups]
         return [value.format(format_value) if value else missing for value in values]
 
     has_target = bool(_describe_targets(comparison.grid.targets))
@@ -141,7 +141,9 @@ def _seed_statistics_table(comparison: GridResults) -> Table:
         "loss": [] if has_target else format_statistics("final_loss", format_metric),
         _metric_name(comparison.results): format_statistics("metric", format_metric),
     }
-    return build_table(_label_columns([trial.cell for trial in trials]), columns, _title(comparison))
+    return build_table(
+        _run_label_columns([seed_group.cell for seed_group in seed_groups]), columns, _table_title(comparison)
+    )
 
 
 def _format_cells(
@@ -162,16 +164,16 @@ def _seed_statistics_legend(grid: ComparisonGrid) -> list[str]:
     return [*([seeds] if grid.seeds else []), *([search] if grid.lr_scales else [])]
 
 
-def describe_verdict(comparison: GridResults) -> str:
-    """Return `describe_winner` for the runs of each strategy's best learning rate."""
-    runs = [run for trial in comparison.trials for run in trial.runs]
+def describe_winner_at_best_lr(comparison: GridResults) -> str:
+    """Return a sentence that names the best strategy, judging each strategy at its best learning rate."""
+    runs = [run for seed_group in comparison.best_lr_seed_groups for run in seed_group.runs]
     return describe_winner(runs, has_target=bool(_describe_targets(comparison.grid.targets)))
 
 
 def comparison_display_items(comparison: GridResults, details: bool = False) -> Iterator[DisplayItem]:
     """Yield the winner of a comparison, its table and its failed runs. `details` adds columns and their definitions."""
     grid = comparison.grid
-    answer, _, reasons = describe_verdict(comparison).partition("\n")
+    answer, _, reasons = describe_winner_at_best_lr(comparison).partition("\n")
     yield from (Paragraph(line, "yellow") for line in out_of_memory_messages(comparison))
     yield Paragraph(answer, "bold")
     yield Paragraph(reasons and reasons + "\n")
@@ -183,10 +185,10 @@ def comparison_display_items(comparison: GridResults, details: bool = False) -> 
     yield from (Paragraph(line, "yellow") for line in (*lost_worker_messages(comparison), *grid.task_warnings))
     yield from (Paragraph(note, "dim") for note in _seed_statistics_legend(grid))
     if details:
-        yield from (Paragraph(note, "dim") for note in _column_definitions(comparison))
+        yield from (Paragraph(note, "dim") for note in _column_legends(comparison))
 
 
-def _column_definitions(comparison: GridResults) -> Iterator[str]:
+def _column_legends(comparison: GridResults) -> Iterator[str]:
     yield LEGEND
     if comparison.grid.workload is None:
         yield "No prediction: the task cannot be traced. `geartrain predict` shows why."
@@ -213,7 +215,7 @@ def stopping_target_notes(grid: ComparisonGrid) -> list[str]:
 
 
 def _describe_targets(targets: StoppingTargets | None) -> list[str]:
-    """Describe each early-stopping target."""
+    """Describe each loss or metric value at which training runs stop early."""
     if targets is None:
         return []
     loss = [] if targets.loss is None else [f"the mean loss of {LOSS_SMOOTHING_STEPS} steps is {targets.loss:g}"]
@@ -245,15 +247,16 @@ def failure_messages(comparison: GridResults) -> list[str]:
 def out_of_memory_messages(comparison: GridResults) -> list[str]:
     """Return a warning with advice if runs would not fit in the devices' memory, which simulations do not enforce."""
     shortages = []
-    for trial in comparison.trials if comparison.grid.engine_name == "simulated" else ():
-        cost = trial.runs[0].analytical_cost
-        ranks = rank_memory(cost, trial.cell.placement()) if cost else ()
+    for seed_group in comparison.best_lr_seed_groups if comparison.grid.engine_name == "simulated" else ():
+        cost = seed_group.runs[0].analytical_cost
+        ranks = rank_memory(cost, seed_group.cell.placement()) if cost else ()
         if shortage := next((rank.shortage for rank in ranks if rank.shortage), None):
             needed, capacity, location = shortage
             shortages.append(
-                f"  {trial.cell}: a rank needs {format_size(needed)}, {location} has {format_size(capacity)}"
+                f"  {seed_group.cell}: a rank needs {format_size(needed)}, {location} has {format_size(capacity)}"
             )
-    headline = f"{len(shortages)} of {len(comparison.trials)} run(s) would not fit in memory; the times ignore this."
+    num_runs = len(comparison.best_lr_seed_groups)
+    headline = f"{len(shortages)} of {num_runs} run(s) would not fit in memory; the times ignore this."
     advice = "Try a smaller --batch or the strategy fsdp. `geartrain plan` finds what fits.\n"
     return [headline, *shortages, advice] if shortages else []
 
@@ -282,33 +285,33 @@ def collect_warnings(comparison: GridResults) -> list[str]:
 def _strategy_notes(comparison: GridResults) -> Iterator[str]:
     """Yield the caveats that a reader needs to compare the strategies fairly."""
     grid, scales = comparison.grid, comparison.grid.lr_scales
-    for trial in (trial for trial in comparison.trials if trial.succeeded):
-        strategy, scale = trial.cell.strategy, trial.cell.lr_scale
+    for seed_group in (seed_group for seed_group in comparison.best_lr_seed_groups if seed_group.succeeded):
+        strategy, scale = seed_group.cell.strategy, seed_group.cell.lr_scale
         yield from (f"{strategy}: {note}" for note in strategy.warnings_for_task(grid.task))
-        if not all(run.ran_full_sync_period for run in trial.runs):
+        if not all(run.ran_full_sync_period for run in seed_group.runs):
             yield (
                 f"{strategy}: the timed steps do not cover its period of {strategy.steps_per_period} steps, so its "
                 f"step "
                 f"time and traffic are not representative; train for "
                 f"{grid.warmup_steps(strategy) + strategy.steps_per_period} steps or more"
             )
-        if any(_ends_short_of_reached_target(run, grid) for run in trial.runs):
+        if any(_final_model_misses_target(run, grid) for run in seed_group.runs):
             yield (
-                f"{strategy}: a run reached the target {_metric_name(trial.runs)}, but its final model misses it. "
+                f"{strategy}: a run reached the target {_metric_name(seed_group.runs)}, but its final model misses it. "
                 "Training ends a step later, and with any averaging that is still due."
             )
         if len(scales) > 1 and scale in (min(scales), max(scales)):
             yield f"{strategy}: the best learning-rate scale, {scale:g}, is the lowest or highest; widen --lr-scales"
 
 
-def _ends_short_of_reached_target(run: ComparisonRunResult, grid: ComparisonGrid) -> bool:
+def _final_model_misses_target(run: ComparisonRunResult, grid: ComparisonGrid) -> bool:
     target = grid.targets.metric if grid.targets else None
     if target is None or run.time_to_target is None or run.metric is None:
         return False
     return not grid.task.meets_target(next(iter(run.metrics)), run.metric, target)
 
 
-def _title(comparison: GridResults) -> str:
+def _table_title(comparison: GridResults) -> str:
     grid = comparison.grid
     clusters = ", ".join(dict.fromkeys(cluster.name for cluster in grid.clusters))
     workers = f", {grid.ranks[0]} worker(s)" if len(grid.ranks) == 1 else ""

@@ -16,9 +16,13 @@ from geartrain.analysis.compare.grid_results import (
     num_runs,
     single_worker_baseline_key,
 )
+from geartrain.analysis.compare.learning_curve_plot import learning_curves
 from geartrain.analysis.compare.output_folder import ComparisonFolder, open_comparison_folder
-from geartrain.analysis.compare.plot import learning_curves
-from geartrain.analysis.compare.results_table import collect_warnings, comparison_display_items, describe_verdict
+from geartrain.analysis.compare.results_table import (
+    collect_warnings,
+    comparison_display_items,
+    describe_winner_at_best_lr,
+)
 from geartrain.analysis.compare.single_run import ComparisonRunResult
 from geartrain.analysis.report.html_report import report_html
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
@@ -38,7 +42,7 @@ class Comparison(GridResults, Result):
     @property
     def verdict(self) -> str:
         """Names the best strategy and the reason, or explains why no winner is declared."""
-        return describe_verdict(self)
+        return describe_winner_at_best_lr(self)
 
     def plot(self, x: Literal["time", "step"] = "time", y: Literal["loss", "metric"] = "loss") -> alt.LayerChart:
         """Return the learning curves as an Altair chart, which `.save(path)` writes as PDF, PNG or SVG.
@@ -53,7 +57,7 @@ class Comparison(GridResults, Result):
         Raises:
             ConfigurationError: If no run recorded the values.
         """
-        return learning_curves(self.trials, x, y, self.grid.subject, self.grid.engine_name)
+        return learning_curves(self.best_lr_seed_groups, x, y, self.grid.subject, self.grid.engine_name)
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the winner, the results table, failed runs and warnings."""
@@ -93,7 +97,9 @@ class Comparison(GridResults, Result):
 
     def to_html(self) -> str:
         """Return the HTML report of the runs at their best learning rates, or only the table if they wrote no files."""
-        folders = [Path(result.out) for trial in self.trials for result in trial.runs if result.out]
+        folders = [
+            Path(result.out) for seed_group in self.best_lr_seed_groups for result in seed_group.runs if result.out
+        ]
         if folders:
             return report_html(read_runs(folders))
         return render_result_page(f"Comparison: {self.grid.subject}", self.display_items(details=True))
@@ -130,7 +136,7 @@ def _run_all(grid: ComparisonGrid, folder: ComparisonFolder | None, progress: Pr
                 comparison.baselines[name] = outcome
                 if folder:
                     folder.save_baseline(name, outcome)
-            progress.done(describe_outcome(run, outcome, grid.targets))
+            progress.done(describe_run_outcome(run, outcome, grid.targets))
     except KeyboardInterrupt:
         comparison.interrupted = True
     comparison.results = [result for _, result in sorted(results.items())]
@@ -162,7 +168,7 @@ def _iter_run_outcomes(
             return
 
 
-def describe_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTargets | None = None) -> str:
+def describe_run_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTargets | None = None) -> str:
     """Summarize a run and its outcome in one line."""
     if isinstance(outcome, str):
         return f"{run}: failed: {outcome.splitlines()[0]}"

@@ -34,7 +34,7 @@ class SeedStatistics:
 
 
 @dataclass(frozen=True)
-class Trial:
+class SeedGroup:
     """The runs of a comparison that differ only in their seed."""
 
     runs: Sequence[ComparisonRunResult]
@@ -68,32 +68,35 @@ class Trial:
         return values
 
 
-def group_trials(results: Sequence[ComparisonRunResult]) -> list[Trial]:
+def group_runs_over_seeds(results: Sequence[ComparisonRunResult]) -> list[SeedGroup]:
     """Group the runs that differ only in their seed, in order of first appearance."""
     groups: dict[str, list[ComparisonRunResult]] = {}
     for result in results:
         groups.setdefault(replace(result.cell, seed=None).folder_name, []).append(result)
-    return [Trial(runs) for runs in groups.values()]
+    return [SeedGroup(runs) for runs in groups.values()]
 
 
-def select_best_trials(results: Sequence[ComparisonRunResult], lower_is_better: Collection[str]) -> list[Trial]:
+def select_best_lr_groups(results: Sequence[ComparisonRunResult], lower_is_better: Collection[str]) -> list[SeedGroup]:
     """Return the group of runs with the best learning rate for each strategy, cluster and worker count.
 
     Trials are ranked by their mean time to target, then by the main metric, then by the last training losses.
     """
-    groups: dict[str, list[Trial]] = {}
-    for trial in group_trials(results):
-        groups.setdefault(replace(trial.cell, lr_scale=None).folder_name, []).append(trial)
-    return [min(trials, key=lambda trial: _trial_sort_key(trial, lower_is_better)) for trials in groups.values()]
+    groups: dict[str, list[SeedGroup]] = {}
+    for seed_group in group_runs_over_seeds(results):
+        groups.setdefault(replace(seed_group.cell, lr_scale=None).folder_name, []).append(seed_group)
+    return [
+        min(seed_groups, key=lambda seed_group: _seed_group_sort_key(seed_group, lower_is_better))
+        for seed_groups in groups.values()
+    ]
 
 
-def _trial_sort_key(trial: Trial, lower_is_better: Collection[str]) -> tuple[float, ...]:
-    time, metric = trial.statistics("time_to_target"), trial.statistics("metric")
-    sign = 1 if next(iter(trial.runs[0].metrics), "") in lower_is_better else -1
-    losses = [point.loss for run in trial.runs for point in run.loss_curve[-LOSS_SMOOTHING_STEPS:]]
+def _seed_group_sort_key(seed_group: SeedGroup, lower_is_better: Collection[str]) -> tuple[float, ...]:
+    time, metric = seed_group.statistics("time_to_target"), seed_group.statistics("metric")
+    sign = 1 if next(iter(seed_group.runs[0].metrics), "") in lower_is_better else -1
+    losses = [point.loss for run in seed_group.runs for point in run.loss_curve[-LOSS_SMOOTHING_STEPS:]]
     return (
-        not trial.succeeded,
-        -len(trial.runs),  # an interrupted search leaves a trial with fewer seeds
+        not seed_group.succeeded,
+        -len(seed_group.runs),  # an interrupted search leaves a group with fewer seeds
         time.mean if time else math.inf,
         sign * metric.mean if metric else math.inf,
         fmean(losses) if losses else math.inf,

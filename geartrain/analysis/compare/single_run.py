@@ -158,8 +158,8 @@ class ComparisonRunResult:
             )
         return values
 
-    def summary(self) -> dict[str, Any]:
-        """Return all values that `read_result` needs to reconstruct this result."""
+    def to_saved_summary(self) -> dict[str, Any]:
+        """Return this training run's results as a JSON object, from which `load_saved_result` can restore them."""
         mean = self.mean
         return {
             **self.as_json(),
@@ -179,7 +179,7 @@ def run_comparison_cell(grid: ComparisonGrid, cell: ComparisonCell) -> Compariso
     Errors are reported in the result, along with any partial measurements. If `grid.resume` is set and the run has a
     checkpoint, it resumes from there.
     """
-    grid = grid.with_seed_and_lr_of(cell)
+    grid = grid.with_run_seed_and_lr(cell)
     folder, rerun_notes, write_error = _prepare_run_folder(grid, cell)
     try:
         with report_user_errors():
@@ -195,20 +195,20 @@ def run_comparison_cell(grid: ComparisonGrid, cell: ComparisonCell) -> Compariso
         with report_user_errors():
             attempt = _attempt_run(grid, cell, folder)
     except GeartrainError as problem:
-        attempt = _RunAttempt(None, str(problem))
+        attempt = _RawRunOutcome(None, str(problem))
     breakdown = break_down_run(attempt.record) if attempt.record else RunBreakdown(())
     result = _build_result(grid, cell, replace(attempt, notes=rerun_notes + attempt.notes), breakdown, cost)
     if cell.cluster.events and attempt.record is not None and not result.interrupted:
         result = _add_fault_free_baseline(grid, cell, attempt.record, result)
     elif attempt.record and attempt.record.restarts:
-        result = replace(result, faults=measure_fault_impact(attempt.record, None, _worker_result))
+        result = replace(result, faults=measure_fault_impact(attempt.record, None, _first_worker_result))
     if folder and attempt.record:
         try:
             folder.write(
                 attempt.record,
                 breakdown,
                 config=grid.config(cell),
-                summary=replace(result, out=str(folder.path)).summary(),
+                summary=replace(result, out=str(folder.path)).to_saved_summary(),
                 cost=asdict(cost) if cost else None,
             )
             return replace(result, out=str(folder.path))
@@ -226,7 +226,7 @@ def _prepare_run_folder(
         return None, (), None
     try:
         folder = RunFolder(grid.out / cell.folder_name)
-        rerun_notes = _rerun_warnings(folder) if grid.resume else ()
+        rerun_notes = _corrupt_result_warnings(folder) if grid.resume else ()
         folder.mark_incomplete()
     except (TaskError, OutputError) as problem:
         return None, (), str(problem)
@@ -245,10 +245,10 @@ def _add_fault_free_baseline(
             main, healthy_cluster, workers=cell.ranks, services=cell.service_placements, seed=grid.seed, meta=grid.meta
         )
     except GeartrainError:
-        return replace(result, faults=measure_fault_impact(record, None, _worker_result))
+        return replace(result, faults=measure_fault_impact(record, None, _first_worker_result))
     if baseline.interrupted:
         return replace(result, error=baseline.interrupted, interrupted=True)
-    return replace(result, faults=measure_fault_impact(record, baseline, _worker_result))
+    return replace(result, faults=measure_fault_impact(record, baseline, _first_worker_result))
 
 
 def single_worker_compute_time(grid: ComparisonGrid, cell: ComparisonCell) -> float | str:
@@ -274,7 +274,7 @@ def single_worker_compute_time(grid: ComparisonGrid, cell: ComparisonCell) -> fl
     return mean.compute if mean else "no step was finished"
 
 
-def _rerun_warnings(folder: RunFolder) -> tuple[str, ...]:
+def _corrupt_result_warnings(folder: RunFolder) -> tuple[str, ...]:
     """Return a warning that a run will be repeated if its saved result file is corrupt or was edited."""
     if (folder.path / RUN_FILE).exists():
         try:
@@ -285,8 +285,8 @@ def _rerun_warnings(folder: RunFolder) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True)
-class _RunAttempt:
-    """The raw outcome of one run of a comparison.
+class _RawRunOutcome:
+    """The logs or the error of one training run of a comparison, before statistics are computed from them.
 
     Attributes:
         record: The run record, possibly partial.
@@ -301,7 +301,7 @@ class _RunAttempt:
     notes: tuple[str, ...] = ()
 
 
-def _attempt_run(grid: ComparisonGrid, cell: ComparisonCell, folder: RunFolder | None) -> _RunAttempt:
+def _attempt_run(grid: ComparisonGrid, cell: ComparisonCell, folder: RunFolder | None) -> _RawRunOutcome:
     checkpoints, notes = _checkpoint_config(grid, cell, folder)
     saved = read_checkpoint_metadata(checkpoints.resume) if checkpoints and checkpoints.resume else None
     main = _build_trainer(grid, cell, checkpoints)
@@ -320,7 +320,7 @@ def _attempt_run(grid: ComparisonGrid, cell: ComparisonCell, folder: RunFolder |
         record, missing = merge_earlier_logs(record, saved)
         notes += missing
         notes += () if cell.cluster.events else tuple(map(str, record.restarts))  # the report lists injected ones
-    return _RunAttempt(record, error, interrupted, notes)
+    return _RawRunOutcome(record, error, interrupted, notes)
 
 
 def _run_on_engine(grid: ComparisonGrid, cell: ComparisonCell, main: Trainer) -> RunRecord:
@@ -396,7 +396,7 @@ def _find_resume_checkpoint(
 
 
 def _build_result(
-    grid: ComparisonGrid, cell: ComparisonCell, attempt: _RunAttempt, breakdown: RunBreakdown, cost: Cost | None
+    grid: ComparisonGrid, cell: ComparisonCell, attempt: _RawRunOutcome, breakdown: RunBreakdown, cost: Cost | None
 ) -> ComparisonRunResult:
     finished, record, warm_up = list(breakdown.finished_steps()), attempt.record, grid.warmup_steps(cell.strategy)
     mean = mean_step_statistics(breakdown, warm_up, cell.strategy.steps_per_period)
@@ -407,9 +407,9 @@ def _build_result(
         lost_workers=record.lost if record else {},
         mean=mean,
         final_loss=_global_loss(breakdown, finished[-1]) if finished else None,
-        metrics=_worker_result(record, "metric") or {},
-        time_to_target=_worker_result(record, "time_to_target"),
-        evaluations=_worker_result(record, "evaluations") or (),
+        metrics=_first_worker_result(record, "metric") or {},
+        time_to_target=_first_worker_result(record, "time_to_target"),
+        evaluations=_first_worker_result(record, "evaluations") or (),
         loss_curve=_global_loss_curve(breakdown),
         analytical_cost=cost,
         analytical_step_time=_analytical_step_time(grid, cell, cost, mean),
@@ -418,7 +418,7 @@ def _build_result(
         else 0.0,
         error=attempt.error,
         interrupted=attempt.interrupted,
-        notes=(*attempt.notes, *(_worker_result(record, "notes") or ())),
+        notes=(*attempt.notes, *(_first_worker_result(record, "notes") or ())),
     )
 
 
@@ -469,13 +469,13 @@ def _global_loss_curve(breakdown: RunBreakdown) -> list[LossPoint]:
     return loss_curve((), [{**s.values, "step": s.step, "begin": s.times.begin, "end": s.times.end} for s in steps])
 
 
-def _worker_result(record: RunRecord | None, key: str) -> Any:
+def _first_worker_result(record: RunRecord | None, key: str) -> Any:
     """Return `key` from the result of the first surviving worker, which runs the evaluation."""
     first = next((result for result in record.results if isinstance(result, dict)), None) if record else None
     return first.get(key) if first is not None else None
 
 
-def read_result(grid: ComparisonGrid, cell: ComparisonCell) -> ComparisonRunResult | None:
+def load_saved_result(grid: ComparisonGrid, cell: ComparisonCell) -> ComparisonRunResult | None:
     """Load a run's saved result, or return None unless a run with the same configuration completed."""
     if grid.out is None:
         return None

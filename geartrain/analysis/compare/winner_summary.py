@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from statistics import fmean
 
-from geartrain.analysis.compare.seed_aggregation import SeedStatistics, Trial, group_trials
+from geartrain.analysis.compare.seed_aggregation import SeedGroup, SeedStatistics, group_runs_over_seeds
 from geartrain.analysis.compare.single_run import ComparisonRunResult
 from geartrain.analysis.predict.number_format import format_number
 from geartrain.analysis.report.summary import is_too_close_to_call
@@ -31,55 +31,57 @@ def describe_winner(results: Sequence[ComparisonRunResult], has_target: bool = F
     to reach a target loss or metric counts. Runs that differ only in their seed are averaged.
     The first line is the answer, and the others give reasons. `has_target` says whether a target was requested.
     """
-    trials = [trial for trial in group_trials(results) if trial.statistics("step_time")]
-    if not trials:
+    seed_groups = [seed_group for seed_group in group_runs_over_seeds(results) if seed_group.statistics("step_time")]
+    if not seed_groups:
         return "No run finished, so there is nothing to compare."
-    clusters = dict.fromkeys(trial.cell.cluster.name for trial in trials)
+    clusters = dict.fromkeys(seed_group.cell.cluster.name for seed_group in seed_groups)
     lines = []
     for cluster in clusters:
-        world_sizes = {trial.cell.ranks for trial in trials if trial.cell.cluster.name == cluster}
+        world_sizes = {seed_group.cell.ranks for seed_group in seed_groups if seed_group.cell.cluster.name == cluster}
         rivals = [
-            trial for trial in trials if (trial.cell.cluster.name, trial.cell.ranks) == (cluster, max(world_sizes))
+            seed_group
+            for seed_group in seed_groups
+            if (seed_group.cell.cluster.name, seed_group.cell.ranks) == (cluster, max(world_sizes))
         ]
         setup = [cluster] * (len(clusters) > 1) + [f"{max(world_sizes)} workers"] * (len(world_sizes) > 1)
         answer, *reasons = _describe_best_strategy(rivals)
         lines += [f"{answer} ({', '.join(setup)})." if setup else f"{answer}.", *reasons]
-    if has_target and not _rank_by_time_to_target(trials):
+    if has_target and not _rank_by_time_to_target(seed_groups):
         return "\n".join([_TARGET_MISSED_MESSAGE, *lines])
-    return "\n".join(filter(None, [*lines, _describe_first_to_target(trials)]))
+    return "\n".join(filter(None, [*lines, _describe_first_to_target(seed_groups)]))
 
 
-def _describe_best_strategy(trials: Sequence[Trial]) -> list[str]:
-    """Return a short answer without a period, followed by sentences that support it."""
-    if _strategies_converge_differently(trials) and _rank_by_time_to_target(trials):
-        return _describe_time_to_target(trials)
-    ranked = sorted((run for run in map(_average_over_seeds, trials) if run.ran_full_sync_period), key=_step_time)
+def _describe_best_strategy(seed_groups: Sequence[SeedGroup]) -> list[str]:
+    """Return a headline that names the best strategy, followed by sentences that give the reasons."""
+    if _strategies_converge_differently(seed_groups) and _rank_by_time_to_target(seed_groups):
+        return _describe_time_to_target(seed_groups)
+    ranked = sorted((run for run in map(_average_over_seeds, seed_groups) if run.ran_full_sync_period), key=_step_time)
     if not ranked:
         return ["No strategy was timed over a whole period"]
-    return _describe_ranking(ranked, "is fastest" if _strategies_converge_differently(trials) else "wins")
+    return _describe_ranking(ranked, "is fastest" if _strategies_converge_differently(seed_groups) else "wins")
 
 
-def _strategies_converge_differently(trials: Sequence[Trial]) -> bool:
-    strategies = {str(trial.cell.strategy): trial.cell.strategy.effect for trial in trials}
+def _strategies_converge_differently(seed_groups: Sequence[SeedGroup]) -> bool:
+    strategies = {str(seed_group.cell.strategy): seed_group.cell.strategy.effect for seed_group in seed_groups}
     return len(strategies) > 1 and set(strategies.values()) != {"exact"}
 
 
-def _average_over_seeds(trial: Trial) -> ComparisonRunResult:
+def _average_over_seeds(seed_group: SeedGroup) -> ComparisonRunResult:
     """Merge runs that differ only in their seed: the first result, with step times and traffic averaged."""
-    means = [run.mean for run in trial.runs if run.mean]
+    means = [run.mean for run in seed_group.runs if run.mean]
     averages = {
         f.name: fmean(getattr(mean, f.name) for mean in means) for f in fields(MeanStepStatistics) if f.name != "steps"
     }
-    return replace(trial.runs[0], mean=MeanStepStatistics(steps=min(mean.steps for mean in means), **averages))
+    return replace(seed_group.runs[0], mean=MeanStepStatistics(steps=min(mean.steps for mean in means), **averages))
 
 
-def _rank_by_time_to_target(trials: Sequence[Trial]) -> list[tuple[Trial, SeedStatistics]]:
-    reached = [(trial, time) for trial in trials if (time := trial.statistics("time_to_target"))]
+def _rank_by_time_to_target(seed_groups: Sequence[SeedGroup]) -> list[tuple[SeedGroup, SeedStatistics]]:
+    reached = [(seed_group, time) for seed_group in seed_groups if (time := seed_group.statistics("time_to_target"))]
     return sorted(reached, key=lambda pair: pair[1].mean)
 
 
-def _describe_time_to_target(trials: Sequence[Trial]) -> list[str]:
-    (best, time), *others = _rank_by_time_to_target(trials)
+def _describe_time_to_target(seed_groups: Sequence[SeedGroup]) -> list[str]:
+    (best, time), *others = _rank_by_time_to_target(seed_groups)
     name, reached = best.cell.strategy, f"reaches the target in {time.format(format_time)}"
     if not others:
         return [f"{name} wins: it {reached}", "No other strategy reaches it in every run."]
@@ -90,17 +92,17 @@ def _describe_time_to_target(trials: Sequence[Trial]) -> list[str]:
     return [f"{name} wins: it {reached}", f"Next is {runner_up}."]
 
 
-def _describe_first_to_target(trials: Sequence[Trial]) -> str:
-    reached = _rank_by_time_to_target(trials)
+def _describe_first_to_target(seed_groups: Sequence[SeedGroup]) -> str:
+    reached = _rank_by_time_to_target(seed_groups)
     if not reached:
-        return _NO_WINNER_MESSAGE if _strategies_converge_differently(trials) else ""
+        return _NO_WINNER_MESSAGE if _strategies_converge_differently(seed_groups) else ""
     if (
-        _strategies_converge_differently(trials)
-        and len({(trial.cell.cluster.name, trial.cell.ranks) for trial in trials}) == 1
+        _strategies_converge_differently(seed_groups)
+        and len({(seed_group.cell.cluster.name, seed_group.cell.ranks) for seed_group in seed_groups}) == 1
     ):
         return ""  # the ranking has said it
-    trial, time = reached[0]
-    return f"First to reach the target: {trial.cell}, in {time.format(format_time)}."
+    seed_group, time = reached[0]
+    return f"First to reach the target: {seed_group.cell}, in {time.format(format_time)}."
 
 
 def _describe_ranking(ranked: Sequence[ComparisonRunResult], verb: str) -> list[str]:

@@ -70,7 +70,7 @@ class CheckReport(Result):
         answer = f"{problems} problem(s) found" if problems else f"{counts['passed']} check(s) passed"
         skipped = f", {counts['skipped']} skipped" if counts["skipped"] else ""
         yield Paragraph(f"{answer}{skipped}: {self.subject}", "bold")
-        yield from self._messages(_FAILURE_STATUSES, "red")
+        yield from self._outcome_paragraphs(_FAILURE_STATUSES, "red")
         for strategy in self.unverified:
             yield Paragraph(
                 f"{strategy}: its update rule is NOT verified, because no check could compare several workers with a "
@@ -79,7 +79,7 @@ class CheckReport(Result):
             )
         yield from (Paragraph(""), self._status_table(), Paragraph(""))
         yield from (Paragraph(note, "yellow") for note in self.notes)
-        yield from self._messages(("skipped",), "dim")
+        yield from self._outcome_paragraphs(("skipped",), "dim")
 
     def _status_table(self) -> Table:
         """Return a row for each strategy and a column for each check."""
@@ -92,7 +92,7 @@ class CheckReport(Result):
             table.add_row(strategy, *(_format_statuses(by_check.get(check, Counter())) for check in checks))
         return table
 
-    def _messages(self, statuses: tuple[CheckStatus, ...], style: str) -> Iterator[Paragraph]:
+    def _outcome_paragraphs(self, statuses: tuple[CheckStatus, ...], style: str) -> Iterator[Paragraph]:
         strategies: dict[tuple[str, str], list[str]] = {}
         for outcome in self.outcomes:
             if outcome.status in statuses:
@@ -120,8 +120,8 @@ class CheckReport(Result):
         return render_result_page(f"Checks of {self.subject}", self.display_items())
 
 
-def is_unverified(outcomes: Sequence[CheckOutcome], is_exact: bool) -> bool:
-    """Return whether a strategy passed its checks without a comparison of several workers with a reference."""
+def passed_without_reference(outcomes: Sequence[CheckOutcome], is_exact: bool) -> bool:
+    """Return whether a strategy failed no check, but its multi-worker weights were never compared with a reference."""
     references = ("equivalence", "single_process") if is_exact else ("equivalence",)
     return not any(
         outcome.status in _FAILURE_STATUSES or (outcome.status == "passed" and outcome.check in references)

@@ -87,7 +87,7 @@ class WeightCaptureTask(Task):
             model.load_state_dict(state)
             with fork_rng(seed):
                 losses.append([self.compute_loss(model, example.map(torch.clone)).mean.detach()])
-        return random_draws_differ(losses)
+        return tensor_lists_differ(losses)
 
     def _has_random_data(self, batch: int) -> bool:
         batches, draws = self.batches(0, 1, batch, 0), []
@@ -96,7 +96,7 @@ class WeightCaptureTask(Task):
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
             with fork_rng(seed):
                 draws.append(next(batches.source.unshuffled_batches(batch)).tensors())
-        return random_draws_differ(draws)
+        return tensor_lists_differ(draws)
 
     def unwrap(self, task_class: type[_T]) -> _T:
         return self._task.unwrap(task_class)
@@ -142,7 +142,7 @@ def _slice_samples(data: Any, start: int, stop: int) -> Any:
     return Batch(data, num_samples).slice(start, stop).data
 
 
-def random_draws_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
+def tensor_lists_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
     """Return whether any of the lists of tensors differs from the first."""
     return not all(
         torch.equal(first.to_dense().nan_to_num(), other.to_dense().nan_to_num())

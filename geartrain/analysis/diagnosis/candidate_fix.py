@@ -12,7 +12,7 @@ from geartrain.perf.trace.script_timing_events import SourceLine
 _MAX_LINES = 3
 
 
-class TimeByLocation:
+class TimeByRankAndLine:
     """Seconds spent on one cause, summed by rank and by source line from `(rank, line, seconds)` entries."""
 
     def __init__(self, entries: Iterable[tuple[int, SourceLine | None, float]]) -> None:
@@ -23,20 +23,20 @@ class TimeByLocation:
             if line is not None:
                 self.by_line[line] += seconds
 
-    def main_lines(self) -> list[SourceLine]:
-        """Return the most expensive line, and the next ones if they cost at least a third as much."""
+    def costliest_source_lines(self) -> list[SourceLine]:
+        """Return the source line that takes the most time, and the next ones if they take at least a third as much."""
         lines = sorted(self.by_line, key=lambda line: -self.by_line[line])[:_MAX_LINES]
         return [line for line in lines if self.by_line[line] >= self.by_line[lines[0]] / 3]
 
-    def main_ranks(self) -> tuple[int, ...]:
-        """Return the ranks that spend at least half as much as the most affected one."""
+    def most_affected_ranks(self) -> tuple[int, ...]:
+        """Return the ranks that lose at least half as much time to this problem as the most affected rank."""
         largest = max(self.by_rank.values(), default=0.0)
         return tuple(sorted(rank for rank, seconds in self.by_rank.items() if seconds >= largest / 2))
 
 
 @dataclass(frozen=True)
 class CandidateFix:
-    """A suspected problem and the change that models its fix. See `SlowStepCause` for the other attributes.
+    """A suspected cause of slow steps, and the change that simulates its fix. Other fields are as in `SlowStepCause`.
 
     Attributes:
         fallback: A more drastic fix for the same time, reported instead if this one gains much less.
@@ -46,7 +46,7 @@ class CandidateFix:
     title: str
     fix: str
     change: WhatIfChange
-    spent: TimeByLocation
+    spent: TimeByRankAndLine
     detail: str = ""
     upper_bound: bool = False
     fallback: CandidateFix | None = None

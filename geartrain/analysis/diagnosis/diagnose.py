@@ -6,9 +6,9 @@ import linecache
 from operator import itemgetter
 
 from geartrain.analysis.diagnosis.candidate_fix import CandidateFix
-from geartrain.analysis.diagnosis.communication_causes import propose_communication_fixes
-from geartrain.analysis.diagnosis.host_causes import propose_host_fixes
-from geartrain.analysis.diagnosis.recorded_run import RecordedRun, StepWindow
+from geartrain.analysis.diagnosis.communication_fixes import propose_communication_fixes
+from geartrain.analysis.diagnosis.host_overhead_fixes import propose_host_fixes
+from geartrain.analysis.diagnosis.recorded_run import RecordedRun, SteadyStateSteps
 from geartrain.analysis.diagnosis.results import ScriptLine, SlowStepCause, StepDiagnosis, StragglerRank
 from geartrain.analysis.diagnosis.stragglers import find_straggler, propose_balanced_compute
 from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange, replay_step_time
@@ -29,8 +29,8 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown) -> StepDiagn
     """Return the steady-state step time of a script's run on any engine, its causes and its straggler."""
     step_ends = [log.step_ends for log in record.logs if log.step_ends]
     num_steps = min(map(len, step_ends), default=0)
-    window = StepWindow.after_warmup(num_steps)
-    observed = window.mean_seconds(step_ends, max((rank.total.time for rank in breakdown.ranks), default=0.0))
+    window = SteadyStateSteps.after_warmup(num_steps)
+    observed = window.mean_step_time(step_ends, max((rank.total.time for rank in breakdown.ranks), default=0.0))
     run = RecordedRun(record, breakdown)
     replayed = replay_step_time(run, WhatIfChange())
     caveats = []
@@ -42,15 +42,15 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown) -> StepDiagn
         steps=num_steps,
         warmup_steps=window.first,
         step_time=observed if window.stop else None,
-        causes=_rank_causes(run, replayed, observed) if replayed > 0 and observed > 0 else (),
+        causes=_sort_causes_by_gain(run, replayed, observed) if replayed > 0 and observed > 0 else (),
         straggler=_describe_straggler(run, replayed),
-        measured_on_host=_measured_seconds(run),
+        measured_on_host=_measured_seconds_by_category(run),
         caveats=tuple(caveats),
     )
 
 
-def _rank_causes(run: RecordedRun, replayed: float, observed: float) -> tuple[SlowStepCause, ...]:
-    """Return the fixes that gain time now, then those that gain time only after the best one."""
+def _sort_causes_by_gain(run: RecordedRun, replayed: float, observed: float) -> tuple[SlowStepCause, ...]:
+    """Return the causes of slow steps by the time that fixing them saves, then those that the largest one hides."""
     proposed = [*propose_host_fixes(run), *propose_communication_fixes(run), propose_balanced_compute(run)]
     visible, without_gain = [], []
     for candidate in filter(None, proposed):
@@ -74,7 +74,7 @@ def _rank_causes(run: RecordedRun, replayed: float, observed: float) -> tuple[Sl
 def _choose_fix(
     run: RecordedRun, candidate: CandidateFix, applied: WhatIfChange, baseline: float
 ) -> tuple[CandidateFix, float]:
-    """Return a candidate and its gain in seconds, or its fallback if that gains much more.
+    """Return a proposed fix and the seconds per step that it saves, or its fallback if that saves much more.
 
     Args:
         applied, baseline: An earlier change, and the step time with it.
@@ -88,7 +88,7 @@ def _choose_fix(
 
 
 def _describe_cause(run: RecordedRun, fix: CandidateFix, gain: float, after_first_fix: bool) -> SlowStepCause:
-    ranks = fix.spent.main_ranks()
+    ranks = fix.spent.most_affected_ranks()
     return SlowStepCause(
         kind=fix.kind,
         title=fix.title,
@@ -98,7 +98,7 @@ def _describe_cause(run: RecordedRun, fix: CandidateFix, gain: float, after_firs
         after_first_fix=after_first_fix,
         fix=fix.fix,
         ranks=ranks if len(ranks) < len(run.ranks) else (),
-        lines=tuple(map(_read_source_line, fix.spent.main_lines())),
+        lines=tuple(map(_read_source_line, fix.spent.costliest_source_lines())),
     )
 
 
@@ -109,7 +109,7 @@ def _describe_straggler(run: RecordedRun, step_time: float) -> StragglerRank | N
     return StragglerRank(slow.rank, slow.extra_seconds, slow.category.value, slow.line and _read_source_line(slow.line))
 
 
-def _measured_seconds(run: RecordedRun) -> dict[str, float]:
+def _measured_seconds_by_category(run: RecordedRun) -> dict[str, float]:
     measured: dict[str, float] = {}
     for rank in run.ranks:
         for category, seconds in rank.activity.measured.items():

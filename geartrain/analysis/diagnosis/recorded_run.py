@@ -15,14 +15,14 @@ from geartrain.perf.trace.time_breakdown import RunBreakdown
 
 
 @dataclass(frozen=True)
-class StepWindow:
+class SteadyStateSteps:
     """The steady-state training steps `first` to `stop - 1`, counted from 0. If empty, it stands for the whole run."""
 
     first: int
     stop: int
 
     @classmethod
-    def after_warmup(cls, num_steps: int) -> StepWindow:
+    def after_warmup(cls, num_steps: int) -> SteadyStateSteps:
         """Skip the first step, which includes setup, and if possible the second, in which DDP rebuilds its buckets."""
         return cls(0, 0) if num_steps < 2 else cls(min(2, num_steps - 1), num_steps)
 
@@ -33,7 +33,7 @@ class StepWindow:
     def __contains__(self, step: int) -> bool:
         return not self.stop or self.first <= step < self.stop
 
-    def mean_seconds(self, step_ends: Sequence[Sequence[float]], run_end: float) -> float:
+    def mean_step_time(self, step_ends: Sequence[Sequence[float]], run_end: float) -> float:
         """Return the mean step time, given each rank's step end times. A step ends when its last rank ends it."""
         complete = [ends for ends in step_ends if len(ends) >= self.stop]
         if not self.stop or not complete:
@@ -71,7 +71,7 @@ class RecordedRank:
 
 
 class RecordedRun:
-    """A script run in the form that replays need.
+    """The events and communication of all ranks of a training script, prepared for replaying its timing.
 
     Attributes:
         ranks: The ranks to replay.
@@ -85,18 +85,18 @@ class RecordedRun:
             for op in log.ops:
                 last_posts[op.key] = max(last_posts[op.key], op.posted)
         self.ranks = [
-            _prepare_rank(log, times.op_ready_times, last_posts)
+            _parse_rank_log(log, times.op_ready_times, last_posts)
             for log, times in zip(record.logs, breakdown.ranks, strict=True)
         ]
         step_counts = [len(rank.steps) - 1 for rank in self.ranks if len(rank.steps) > 1]
-        self.window = StepWindow.after_warmup(min(step_counts, default=0))
+        self.window = SteadyStateSteps.after_warmup(min(step_counts, default=0))
 
-    def steady_events(self, rank: RecordedRank) -> Iterator[ActivityEvent]:
+    def steady_state_events(self, rank: RecordedRank) -> Iterator[ActivityEvent]:
         """Yield a rank's events in the steady-state steps."""
         return (event for step, events in enumerate(rank.steps) if step in self.window for event in events)
 
     @cached_property
-    def num_participants(self) -> dict[OpKey, int]:
+    def num_ranks_by_op(self) -> dict[OpKey, int]:
         """The number of replayed ranks that post each communication operation."""
         counts: dict[OpKey, int] = defaultdict(int)
         for rank in self.ranks:
@@ -105,7 +105,7 @@ class RecordedRun:
         return counts
 
 
-def _prepare_rank(log: RankLog, ready_times: dict[OpKey, float], last_posts: dict[OpKey, float]) -> RecordedRank:
+def _parse_rank_log(log: RankLog, ready_times: dict[OpKey, float], last_posts: dict[OpKey, float]) -> RecordedRank:
     activity = log.activity or ScriptActivity()
     rank = RecordedRank(log.rank, [[]], {}, activity)
     last_in_queue: dict[OpKey, tuple[int | None, float]] = {}

@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByLocation
+from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByRankAndLine
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun
-from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange, isolated_step_times
+from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange, step_times_without_communication
 from geartrain.perf.trace.script_timing_events import ActivityEvent, SourceLine, TimeCategory
 
 _MIN_STEP_FRACTION = 0.05
@@ -29,23 +29,23 @@ class SlowRank(NamedTuple):
 
 
 def find_straggler(run: RecordedRun, step_time: float) -> SlowRank | None:
-    """Return the rank with the slowest steps of its own or, if the hosts set an equal pace, the busiest device."""
+    """Return the rank whose steps are slowest without communication or, if all are equal, whose device is busiest."""
     if len(run.ranks) < 2:
         return None
-    device_times = [sum(e.device for e in run.steady_events(rank)) / run.window.num_steps for rank in run.ranks]
-    for times in (isolated_step_times(run), device_times):
+    device_times = [sum(e.device for e in run.steady_state_events(rank)) / run.window.num_steps for rank in run.ranks]
+    for times in (step_times_without_communication(run), device_times):
         slowest, typical = times.index(max(times)), _median_index(times)
         extra = times[slowest] - times[typical]
         if extra <= _MIN_STEP_FRACTION * step_time:
             continue
-        work, typical_work = (_work_by_category(run.steady_events(run.ranks[i])) for i in (slowest, typical))
+        work, typical_work = (_busy_time_by_category(run.steady_state_events(run.ranks[i])) for i in (slowest, typical))
         excess = {name: sum(work[name].values()) - sum(typical_work[name].values()) for name in work}
         if not excess:
             continue
         category = max(excess, key=excess.__getitem__)
         is_measured = not run.record.virtual or category in run.ranks[slowest].activity.measured
         if excess[category] > (_MEASUREMENT_NOISE * sum(typical_work[category].values()) if is_measured else 0.0):
-            by_line = _excess_by_line(work[category], typical_work[category])
+            by_line = _extra_time_by_source_line(work[category], typical_work[category])
             return SlowRank(run.ranks[slowest].rank, extra, category, max(by_line, key=by_line.__getitem__))
     return None
 
@@ -57,13 +57,13 @@ def propose_balanced_compute(run: RecordedRun) -> CandidateFix | None:
     tolerance = 0.01 if run.record.virtual else _MEASUREMENT_NOISE
     for step in range(min((len(rank.steps) for rank in run.ranks), default=0)):
         for clock in ("host", "device"):
-            work = [_compute_by_line(rank.steps[step], clock) for rank in run.ranks]
+            work = [_compute_time_by_source_line(rank.steps[step], clock) for rank in run.ranks]
             totals = [sum(by_line.values()) for by_line in work]
             typical = _median_index(totals)
             for rank, by_line, total in zip(run.ranks, work, totals, strict=True):
                 if total <= totals[typical] * (1 + tolerance):
                     continue
-                for line, seconds in _excess_by_line(by_line, work[typical]).items():
+                for line, seconds in _extra_time_by_source_line(by_line, work[typical]).items():
                     scales[rank.rank, step, line, clock] = 1 - seconds / by_line[line]
                     if step in run.window:
                         entries.append((rank.rank, line, seconds))
@@ -77,7 +77,7 @@ def propose_balanced_compute(run: RecordedRun) -> CandidateFix | None:
     if not entries:
         return None
     fix = "give all ranks equal work (batch sizes, sequence lengths, evaluation), or replace a slow device"
-    spent = TimeByLocation(entries)
+    spent = TimeByRankAndLine(entries)
     return CandidateFix("uneven_compute", "uneven compute", fix, WhatIfChange(balance), spent, upper_bound=True)
 
 
@@ -85,7 +85,7 @@ def _median_index(values: Sequence[float]) -> int:
     return sorted(range(len(values)), key=values.__getitem__)[(len(values) - 1) // 2]
 
 
-def _compute_by_line(events: Iterable[ActivityEvent], clock: str) -> _SecondsByLine:
+def _compute_time_by_source_line(events: Iterable[ActivityEvent], clock: str) -> _SecondsByLine:
     seconds: _SecondsByLine = defaultdict(float)
     for event in events:
         if event.category in _COMPUTE_CATEGORIES:
@@ -93,7 +93,7 @@ def _compute_by_line(events: Iterable[ActivityEvent], clock: str) -> _SecondsByL
     return seconds
 
 
-def _work_by_category(events: Iterable[ActivityEvent]) -> dict[TimeCategory, _SecondsByLine]:
+def _busy_time_by_category(events: Iterable[ActivityEvent]) -> dict[TimeCategory, _SecondsByLine]:
     seconds: dict[TimeCategory, _SecondsByLine] = defaultdict(lambda: defaultdict(float))
     for event in events:
         if event.category is not TimeCategory.OTHER:
@@ -102,8 +102,8 @@ def _work_by_category(events: Iterable[ActivityEvent]) -> dict[TimeCategory, _Se
     return seconds
 
 
-def _excess_by_line(work: _SecondsByLine, typical: _SecondsByLine) -> _SecondsByLine:
-    """Distribute the amount by which `work` exceeds `typical` over the lines on which it takes longer."""
+def _extra_time_by_source_line(work: _SecondsByLine, typical: _SecondsByLine) -> _SecondsByLine:
+    """Attribute a straggler's extra time, `work` minus `typical`, to the source lines on which it is slower."""
     longer = {line: extra for line, seconds in work.items() if (extra := seconds - typical.get(line, 0.0)) > 0}
     net_excess, gross_excess = sum(work.values()) - sum(typical.values()), sum(longer.values())
     return {line: extra * net_excess / gross_excess for line, extra in longer.items()}

@@ -18,7 +18,7 @@ from geartrain.perf.trace.script_timing_events import ActivityEvent, PrefetchQue
 
 @dataclass(frozen=True)
 class WhatIfChange:
-    """A hypothetical change to a script.
+    """A hypothetical change to a script's compute or communication times, applied when its run is replayed.
 
     Attributes:
         rewrite: Maps (rank, step, event) to the event that replaces it, or to None to remove it.
@@ -39,7 +39,7 @@ class WhatIfChange:
 
 
 class _RankReplay:
-    """The clocks of one replayed rank."""
+    """Replays the recorded events of one rank, tracking the time of its host and of its device streams."""
 
     def __init__(
         self, run: RecordedRun, rank: RecordedRank, change: WhatIfChange, post_times: dict[OpKey, list[float]]
@@ -47,7 +47,7 @@ class _RankReplay:
         self.now = self._launch_clock = self._last_update = 0.0
         self.step_ends: list[float] = []
         self._rank, self._change, self._post_times = rank, change, post_times
-        self._num_participants = run.num_participants
+        self._num_participants = run.num_ranks_by_op
         self._streams = GpuTimeline(self)
         self._streams.high_priority = rank.activity.high_priority_streams
         self._marks: dict[int, float] = {}
@@ -116,7 +116,7 @@ class _RankReplay:
             self._post_times[transfer.op.key].append(self._posted[event.ref])
 
     def _complete_transfer(self, last_id: int | None) -> Iterator[OpKey]:
-        """Compute the end time of an operation and of those that are queued before it."""
+        """Compute the end time of a communication operation and of those that are queued before it."""
         pending = []
         while last_id is not None and last_id not in self._done:
             pending.append(last_id)
@@ -141,7 +141,7 @@ def _replay_ranks(run: RecordedRun, change: WhatIfChange) -> list[_RankReplay]:
         for program in runnable:
             if (awaited := next(program, None)) is not None:
                 waiting[awaited].append(program)
-        ready = [key for key in waiting if len(post_times[key]) >= run.num_participants[key]]
+        ready = [key for key in waiting if len(post_times[key]) >= run.num_ranks_by_op[key]]
         # Real timestamps can contradict each other and form a cycle. Releasing one operation breaks it.
         runnable = [program for key in ready or list(waiting)[:1] for program in waiting.pop(key)]
     return replays
@@ -151,10 +151,10 @@ def replay_step_time(run: RecordedRun, change: WhatIfChange) -> float:
     """Return the mean seconds of a steady-state step after `change`, or those of the whole run if it has no steps."""
     replays = _replay_ranks(run, change)
     run_end = max((replay.now for replay in replays), default=0.0)
-    return run.window.mean_seconds([replay.step_ends for replay in replays], run_end)
+    return run.window.mean_step_time([replay.step_ends for replay in replays], run_end)
 
 
-def isolated_step_times(run: RecordedRun) -> list[float]:
+def step_times_without_communication(run: RecordedRun) -> list[float]:
     """Return each rank's seconds per step if it never communicated, and so never waited for another rank."""
-    replays = _replay_ranks(run, WhatIfChange(transfer_scales=dict.fromkeys(run.num_participants)))
-    return [run.window.mean_seconds([replay.step_ends], replay.now) for replay in replays]
+    replays = _replay_ranks(run, WhatIfChange(transfer_scales=dict.fromkeys(run.num_ranks_by_op)))
+    return [run.window.mean_step_time([replay.step_ends], replay.now) for replay in replays]

@@ -44,7 +44,7 @@ class BatchPlan:
     Attributes:
         local_batch_size: Largest local batch size.
         global_batch_size: Global batch size.
-        checkpointing: Activation checkpointing option, as in `PlanRequest.checkpointed_workload`.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with_activation_checkpointing`.
         prediction: Prediction for the simplest strategy that fits; see `feasible_batch_plans`.
     """
 
@@ -54,7 +54,7 @@ class BatchPlan:
     prediction: Prediction
 
 
-def default_token_batch(workload: Workload, ranks: int, total_tokens: float | None) -> int:
+def default_lm_batch_size(workload: Workload, ranks: int, total_tokens: float | None) -> int:
     """Return a customary global batch size for a language model, in sequences. It is a multiple of `ranks`.
 
     Pretraining uses 0.5M tokens per step below a billion parameters and 4M from six billion, roughly as GPT-3 and
@@ -69,7 +69,7 @@ def default_token_batch(workload: Workload, ranks: int, total_tokens: float | No
     return ranks << round(math.log2(local_batch))  # a power of two leaves many ways to form micro-batches
 
 
-def reference_strategy(ranks: int) -> Strategy:
+def strategy_for_batch_search(ranks: int) -> Strategy:
     """Return the strategy used to evaluate batch sizes: synchronous data parallelism, or `single` for one rank."""
     return parse("single" if ranks == 1 else "synchronous")
 
@@ -82,7 +82,10 @@ def feasible_batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...
     """
     if predict.request.layouts_only and predict.request.batch:
         return ()  # nothing to choose: layouts have their own micro-batches and checkpointing
-    strategies = [reference_strategy(ranks), *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ())]
+    strategies = [
+        strategy_for_batch_search(ranks),
+        *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ()),
+    ]
     return next(
         (plans for strategy in strategies if (plans := _batch_plans_for_strategy(predict, strategy, ranks))), ()
     )
@@ -124,7 +127,7 @@ def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batc
     return None
 
 
-def shortlist_batches(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
+def shortlist_batch_plans(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
     """Select up to two batch sizes to search further: one with activation checkpointing and one without.
 
     Each is the smallest whose throughput is close to the best of its kind. A kind that is far slower than the other is

@@ -53,7 +53,7 @@ class ConvShape:
     dtype: str = "fp32"
 
     @property
-    def unit_stride(self) -> bool:
+    def has_unit_stride(self) -> bool:
         """Whether the stride is 1, inferred from the input and output sizes."""
         return self.out_height > self.height // 2 and self.out_width > self.width // 2
 
@@ -102,9 +102,9 @@ def applicable_algorithms(conv: ConvShape, device: Device, compute_model: Comput
 def algorithm_costs(conv: ConvShape) -> list[tuple[OpCost, int]]:
     """Return the FLOPs and memory traffic of each algorithm that can compute `conv`, with its workspace in bytes."""
     algorithms = [_gemm_cost(conv)]
-    if conv.unit_stride and conv.filter_height == conv.filter_width == _FILTER_SIZE:
+    if conv.has_unit_stride and conv.filter_height == conv.filter_width == _FILTER_SIZE:
         algorithms.append(_winograd_cost(conv))
-    if conv.unit_stride and conv.filter_height * conv.filter_width > 1:
+    if conv.has_unit_stride and conv.filter_height * conv.filter_width > 1:
         algorithms.append(_fft_cost(conv))
     return [(_op_cost(name, conv, flop, workspace), workspace) for name, flop, workspace in algorithms]
 

@@ -26,13 +26,13 @@ _TIE_TOLERANCE = 1e-6
 
 def explain_slowdown(best: PlanCandidate, other: PlanCandidate) -> str:
     """Describe how much slower the configuration `other` is than `best` for the same number of samples, and why."""
-    ratio = other.score / best.score
+    ratio = other.effective_time_per_sample / best.effective_time_per_sample
     if ratio < 1 - _TIE_TOLERANCE:
         reason = "memory is tight" if other.analytical.verdict == "tight" else "it was not simulated"
         return f"{other.label}: {1 - ratio:.1%} faster, but {reason}"
     if ratio < 1 + _TIE_TOLERANCE:
         return f"{other.label}: takes the same time; the simpler one was chosen"
-    gap = (other.score - best.score) * best.batch / best.relative_step_count
+    gap = (other.effective_time_per_sample - best.effective_time_per_sample) * best.batch / best.relative_step_count
     parts = _extra_time_by_component(best, other)
     more = [
         _format_time_difference(name, value, "more")

@@ -20,7 +20,7 @@ EXPORTED_SCRIPT_STEPS = 50
 
 
 @dataclass(frozen=True, kw_only=True)
-class PlanInputNames:
+class ModelAndClusterNames:
     """The model and cluster of a plan as the user specified them, for use in exported scripts and commands.
 
     Attributes:
@@ -35,7 +35,7 @@ class PlanInputNames:
     cluster: str
     batch_split: str | None = None
 
-    def with_checkpointing(self, checkpointing: str) -> str:
+    def model_with_checkpointing(self, checkpointing: str) -> str:
         """Return the model's spec string with the activation checkpointing option appended."""
         return (
             append_workload_option(self.model_name, f"activation_checkpoint={checkpointing}")
@@ -44,11 +44,11 @@ class PlanInputNames:
         )
 
 
-def as_command(plan: Plan, names: PlanInputNames) -> str:
+def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return the command that simulates the plan or, for rented GPUs and other frameworks, repeats its prediction."""
     best, request = plan.best, plan.request
     command = "predict" if request.gpu or request.framework else "compare"
-    argv = ["geartrain", command, f"--{names.kind}", names.with_checkpointing(best.checkpointing)]
+    argv = ["geartrain", command, f"--{names.kind}", names.model_with_checkpointing(best.checkpointing)]
     argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]
     argv += ["--ranks", str(best.ranks), "--batch", str(best.batch), "--strategies", str(best.strategy)]
     if request.framework:
@@ -60,11 +60,11 @@ def as_command(plan: Plan, names: PlanInputNames) -> str:
     return shlex.join(argv)
 
 
-def as_toml(plan: Plan, names: PlanInputNames) -> str:
+def as_toml(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return the planned training configuration as TOML. `from_table` can parse its strategy table."""
     best = plan.best
     document = tomlkit.document()
-    document[names.kind] = names.with_checkpointing(best.checkpointing)
+    document[names.kind] = names.model_with_checkpointing(best.checkpointing)
     document["gpu" if plan.request.gpu else "cluster"] = names.cluster
     if plan.request.framework:
         document["framework"] = plan.request.framework
@@ -83,7 +83,7 @@ def as_toml(plan: Plan, names: PlanInputNames) -> str:
     return tomlkit.dumps(document)
 
 
-def as_python(plan: Plan, names: PlanInputNames) -> str:
+def as_python(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return a Python script that trains with the planned configuration.
 
     For a workload, which has only shapes, the script predicts the step time instead.
@@ -95,7 +95,7 @@ def as_python(plan: Plan, names: PlanInputNames) -> str:
     return (_TRAINING_SCRIPT_TEMPLATE if names.kind == "task" else _PREDICTION_SCRIPT_TEMPLATE).format(
         kind=type(strategy).__name__,
         settings=", ".join(f"{name}={getattr(strategy, name)!r}" for name in _non_default_options(strategy)),
-        subject=names.with_checkpointing(plan.best.checkpointing),
+        subject=names.model_with_checkpointing(plan.best.checkpointing),
         imports="\nfrom geartrain.perf.cluster import typical_cluster" if gpu else "",
         cluster=f"typical_cluster({gpu!r}, {spec.ranks})" if gpu else repr(names.cluster),
         framework=f"\n    framework={spec.framework!r}," if spec.framework else "",
@@ -107,12 +107,12 @@ def as_python(plan: Plan, names: PlanInputNames) -> str:
     )
 
 
-def as_json(plan: Plan, names: PlanInputNames) -> dict[str, Any]:
+def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
     """Return the best configuration, its runners-up and the notes on the search as plain values."""
     best = plan.best
     return {
         "format": 1,
-        names.kind: names.with_checkpointing(best.checkpointing),
+        names.kind: names.model_with_checkpointing(best.checkpointing),
         "cluster": names.cluster,
         "ranks": best.ranks,
         "services": best.num_service_ranks,

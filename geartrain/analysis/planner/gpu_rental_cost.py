@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from geartrain.analysis.planner.gpu_prices import GpuPrice, find_list_price
 from geartrain.analysis.planner.out_of_memory import any_layout_fits
 from geartrain.analysis.planner.plan_types import TIGHT_FIT_PENALTY, Plan, PlanRequest
 from geartrain.analysis.planner.predictor import ProgressFn
-from geartrain.analysis.planner.prices import GpuPrice, find_list_price
 from geartrain.analysis.planner.search import plan as find_plan
 from geartrain.analysis.predict.memory_remedy import larger_world_sizes
 from geartrain.analysis.predict.number_format import format_count, format_duration
@@ -60,7 +60,7 @@ class JobEstimate:
         return self.plan.request.workload.recipe.seq_len
 
     @property
-    def unit(self) -> str:
+    def work_unit(self) -> str:
         """The unit of the job's length and throughput: "tokens" or "samples"."""
         return "tokens" if self.seq_len else "samples"
 
@@ -70,18 +70,18 @@ class JobEstimate:
         return self.plan.best.batch * (self.seq_len or 1) / self.plan.best.step_time
 
     @property
-    def length(self) -> float:
+    def total_tokens_or_samples(self) -> float:
         """The job size, in tokens or samples, for which the training time and cost are estimated."""
         return self.tokens or (_DEFAULT_TOKENS if self.seq_len else _DEFAULT_SAMPLES)
 
     @property
-    def length_text(self) -> str:
+    def job_size_text(self) -> str:
         """A phrase to follow a duration or cost, such as "for 100B tokens"."""
-        return f"{'for' if self.tokens else 'per'} {format_count(self.length)} {self.unit}"
+        return f"{'for' if self.tokens else 'per'} {format_count(self.total_tokens_or_samples)} {self.work_unit}"
 
     @property
     def num_steps(self) -> int:
-        return math.ceil(self.length / (self.plan.best.batch * (self.seq_len or 1)))
+        return math.ceil(self.total_tokens_or_samples / (self.plan.best.batch * (self.seq_len or 1)))
 
     @property
     def seconds(self) -> float:
@@ -89,7 +89,7 @@ class JobEstimate:
         return self.num_steps * self.plan.best.step_time
 
     @property
-    def price(self) -> GpuPrice | None:
+    def hourly_gpu_price(self) -> GpuPrice | None:
         """The hourly price per worker's device, or None if it is unknown."""
         request, step = self.plan.request, self.plan.best.analytical
         if self.user_price:
@@ -102,17 +102,17 @@ class JobEstimate:
     @property
     def cost(self) -> float | None:
         """The job's cost in USD, or None if the price is unknown."""
-        price = self.price
+        price = self.hourly_gpu_price
         return price.usd_per_hour * self.plan.best.ranks * self.seconds / _SECONDS_PER_HOUR if price else None
 
     @property
-    def is_tight(self) -> bool:
+    def is_memory_tight(self) -> bool:
         """Whether the plan leaves so little memory free that it may not fit."""
         return self.plan.best.analytical.verdict == "tight"
 
     def as_json(self) -> dict[str, Any]:
         """Return the hardware, layout, duration and cost as plain values."""
-        best, price = self.plan.best, self.price
+        best, price = self.plan.best, self.hourly_gpu_price
         return {
             "gpu": self.plan.request.gpu,
             "ranks": best.ranks,
@@ -120,8 +120,8 @@ class JobEstimate:
             "strategy": str(best.strategy),
             "verdict": best.analytical.verdict,
             "memory_required": best.analytical.peak_memory.required,
-            self.unit: self.length,
-            f"{self.unit}_per_second": self.throughput,
+            self.work_unit: self.total_tokens_or_samples,
+            f"{self.work_unit}_per_second": self.throughput,
             "steps": self.num_steps,
             "total_time": self.seconds,
             "cost": self.cost,
@@ -185,17 +185,17 @@ def choose_cheapest_job(jobs: Sequence[JobEstimate], max_time: float | None) -> 
         )
 
     def penalized(job: JobEstimate, value: float | None) -> float:
-        return (value or math.inf) * (TIGHT_FIT_PENALTY if job.is_tight else 1)
+        return (value or math.inf) * (TIGHT_FIT_PENALTY if job.is_memory_tight else 1)
 
     limit = _SAME_COST_RATIO * min(penalized(job, job.cost) for job in in_time)
     cheapest = (job for job in in_time if penalized(job, job.cost) <= limit)
     return min(cheapest, key=lambda job: penalized(job, job.seconds))
 
 
-def explain_skipped_jobs(
+def explain_rejected_hardware(
     jobs: Sequence[JobEstimate], chosen: JobEstimate, max_time: float | None
 ) -> dict[str, list[str]]:
-    """Return the hardware that might seem better than `chosen`, grouped by the reason why it was not chosen."""
+    """Return the GPU types and counts that might seem better than `chosen`, grouped by why they were not chosen."""
     skipped: dict[str, list[str]] = {}
     for job in jobs:
         if chosen.cost is None:

@@ -43,20 +43,22 @@ class MeshSearch:
         self._space = predict.request.layout_space
         self._workload = predict.request.workload
         self._devices_per_node = predict.request.cluster.nodes[0].devices_per_node
-        self._degrees = self._valid_degrees()
+        self._degrees = self._valid_parallel_degrees()
         self._fitting = dict[LayoutChoice, PlanCandidate]()
 
     def run(self) -> list[PlanCandidate]:
         """Return the best layout found for each device mesh, best first. The list is empty if nothing fits."""
         offloaded = (replace(layout, cpu_offload=True) for layout in self._initial_layouts())
-        starts = self._scan(self._initial_layouts()) or self._scan(self._long_context_layouts())
+        starts = self._best_initial_candidates(self._initial_layouts()) or self._best_initial_candidates(
+            self._long_context_layouts()
+        )
         best: PlanCandidate | None = None
-        for start in starts or self._scan(offloaded):
+        for start in starts or self._best_initial_candidates(offloaded):
             if best is None or start.ranking_score < _MAX_SLOWDOWN_TO_REFINE * best.ranking_score:
-                refined = self._refine(start)
+                refined = self._hill_climb(start)
                 if best is None or refined.ranking_score * _MIN_SPEEDUP < best.ranking_score:
                     best = refined
-        return [] if best is None else self._best_per_mesh(best)
+        return [] if best is None else self._best_layout_per_mesh(best)
 
     def predict_lowest_memory_layouts(self) -> Iterator[Prediction]:
         """Predict each device mesh with the smallest micro-batches and the most activation checkpointing."""
@@ -69,7 +71,7 @@ class MeshSearch:
             if prediction := self._predict_layout(leanest):
                 yield prediction
 
-    def _best_per_mesh(self, best: PlanCandidate) -> list[PlanCandidate]:
+    def _best_layout_per_mesh(self, best: PlanCandidate) -> list[PlanCandidate]:
         """Return `best`, followed by the best layout of each other device mesh that does not outrank it."""
         by_mesh = dict[tuple[int, ...], PlanCandidate]()
         for candidate in sorted([best, *self._fitting.values()], key=lambda item: item.ranking_score):
@@ -77,7 +79,7 @@ class MeshSearch:
                 by_mesh.setdefault((layout.tp, layout.cp, layout.pp, layout.ep, layout.dp_shard > 1), candidate)
         return list(by_mesh.values())
 
-    def _valid_degrees(self) -> dict[str, list[int]]:
+    def _valid_parallel_degrees(self) -> dict[str, list[int]]:
         """Return the degrees to try for each kind of model parallelism. Tensor parallelism stays within a node."""
         layers = analyze_structure(self._workload).layer_by_parameter.values()
         heads = math.gcd(*(layer.num_slices for layer in layers if layer.role == "columns")) or 1
@@ -88,7 +90,9 @@ class MeshSearch:
             "pp": divisors(self._ranks, min(_MAX_PIPELINE_STAGES, max(1, len(self._workload.blocks) // 2))),
             "ep": divisors(math.gcd(experts, self._ranks), experts),
         }
-        axes = [axis for axis in self._space.axes if axis == "pp" or self._predict.request.may_split_tensors]
+        axes = [
+            axis for axis in self._space.axes if axis == "pp" or self._predict.request.optimizer_allows_tensor_sharding
+        ]
         return {axis: values if axis in axes else [1] for axis, values in degrees.items()}
 
     def _initial_layouts(self) -> Iterator[LayoutChoice]:
@@ -103,13 +107,13 @@ class MeshSearch:
         base = LayoutChoice(ranks=self._ranks, batch=self._batch, sharding=self._space.shardings[0])
         for pp, tp in product(self._degrees["pp"], self._degrees["tp"]):
             meshes = (
-                self._with_degrees(base, tp=tp, pp=pp, cp=cp, ep=ep)
+                self._with_parallel_degrees(base, tp=tp, pp=pp, cp=cp, ep=ep)
                 for cp, ep in product(cp_degrees, reversed(self._degrees["ep"]))
             )
             if layout := next(filter(None, meshes), None):
                 yield layout
 
-    def _with_degrees(self, layout: LayoutChoice, **degrees: Any) -> LayoutChoice | None:
+    def _with_parallel_degrees(self, layout: LayoutChoice, **degrees: Any) -> LayoutChoice | None:
         """Change parallel degrees, and reset the options that depend on them. Return None if the mesh is invalid."""
         mesh = replace(layout, **degrees)
         if self._ranks % (mesh.tp * mesh.cp * mesh.pp) or mesh.dp > self._batch or mesh.dp % mesh.ep:
@@ -122,14 +126,14 @@ class MeshSearch:
             max_microbatches = max(max_microbatches, keeping_size)
         return replace(
             mesh,
-            dp_shard=mesh.dp if self._predict.request.may_split_tensors else 1,
+            dp_shard=mesh.dp if self._predict.request.optimizer_allows_tensor_sharding else 1,
             sequence_parallel=mesh.tp > 1 and bool(self._workload.sequence_blocks),
             num_microbatches=divisors(self._batch // mesh.dp, max_microbatches)[-1],
             schedule=mesh.schedule if mesh.pp > 1 else "1f1b",
             virtual_stages=mesh.virtual_stages if mesh.pp > 1 else 1,
         )
 
-    def _scan(self, layouts: Iterable[LayoutChoice]) -> list[PlanCandidate]:
+    def _best_initial_candidates(self, layouts: Iterable[LayoutChoice]) -> list[PlanCandidate]:
         """Return the best data-parallel, the best other non-pipelined and the best pipelined layout that fit."""
         best = dict[tuple[bool, bool], PlanCandidate]()
         for layout in layouts:
@@ -138,51 +142,53 @@ class MeshSearch:
                 best[kind] = candidate
         return list(best.values())
 
-    def _refine(self, best: PlanCandidate) -> PlanCandidate:
+    def _hill_climb(self, best: PlanCandidate) -> PlanCandidate:
         """Improve a parallel layout by hill climbing: move to the fastest similar one until none is faster."""
         while True:
             layout = best.layout
             assert layout is not None
-            faster = self._find_faster((*self._option_changes(layout), *self._degree_changes(layout)), best)
-            faster = faster or self._find_faster(self._degree_swaps(layout), best)
+            faster = self._find_faster_layout(
+                (*self._neighbors_by_option(layout), *self._neighbors_by_parallel_degree(layout)), best
+            )
+            faster = faster or self._find_faster_layout(self._neighbors_by_swapping_degrees(layout), best)
             if faster is None:
                 return best
             best = faster
 
-    def _find_faster(self, layouts: Iterable[LayoutChoice], to_beat: PlanCandidate) -> PlanCandidate | None:
+    def _find_faster_layout(self, layouts: Iterable[LayoutChoice], to_beat: PlanCandidate) -> PlanCandidate | None:
         """Return the fastest of `layouts` that fits in memory, or None if none is faster than `to_beat`."""
         best = None
         for layout in layouts:
             best = self._fit_in_memory(layout, best or to_beat) or best
         return best
 
-    def _degree_swaps(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_swapping_degrees(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
         """Yield `layout` with one parallel degree lowered and another raised to make up for the memory."""
         for lowered, raised in permutations(("tp", "cp", "pp"), 2):
             smaller = [degree for degree in self._degrees[lowered] if degree < getattr(layout, lowered)]
             larger = [degree for degree in self._degrees[raised] if degree > getattr(layout, raised)]
             for low, high in product(smaller[-1:], larger[:2]):
-                if changed := self._with_degrees(layout, **{lowered: low, raised: high}):
+                if changed := self._with_parallel_degrees(layout, **{lowered: low, raised: high}):
                     yield changed
 
-    def _degree_changes(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_parallel_degree(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
         """Yield `layout` with the next smaller or larger degree of each kind of model parallelism."""
         for axis, degrees in self._degrees.items():
             # All-to-alls get much faster once they stay within a node, which small steps of ep may not reach.
             for degree in degrees if axis == "ep" else _adjacent_values(degrees, getattr(layout, axis)):
-                if changed := self._with_degrees(layout, **{axis: degree}):
+                if changed := self._with_parallel_degrees(layout, **{axis: degree}):
                     yield changed
 
-    def _option_changes(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_option(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
         """Yield `layout` with another sharding, micro-batch size or pipeline schedule."""
         if layout.pp > 1:
-            yield from self._schedule_changes(layout)
+            yield from self._neighbors_by_pipeline_schedule(layout)
         else:
-            yield from self._sharding_changes(replace(layout, num_microbatches=1))
+            yield from self._neighbors_by_sharding(replace(layout, num_microbatches=1))
         for count in _adjacent_values(self._microbatch_counts(layout), layout.num_microbatches):
             yield replace(layout, num_microbatches=count)
 
-    def _sharding_changes(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_sharding(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
         """Yield `layout` with other numbers of shards and other ZeRO stages."""
         in_node = divisors(layout.dp, max(2, self._devices_per_node // (layout.tp * layout.cp)))[-1]
         nearby = _adjacent_values(divisors(layout.dp, layout.dp), layout.dp_shard)
@@ -191,7 +197,7 @@ class MeshSearch:
         for sharding in self._space.shardings:
             yield replace(layout, sharding=sharding, dp_shard=layout.dp_shard if layout.dp_shard > 1 else layout.dp)
 
-    def _schedule_changes(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_pipeline_schedule(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
         for schedule in self._space.schedules:
             for chunks in range(2, _MAX_VIRTUAL_STAGES + 1) if schedule == "interleaved" else (1,):
                 yield replace(layout, schedule=schedule, virtual_stages=chunks)
@@ -209,7 +215,7 @@ class MeshSearch:
             for index, candidate in enumerate(trials):
                 if candidate.layout in self._fitting and candidate.ranking_score < bound:
                     best, bound = candidate, candidate.ranking_score / _MIN_SPEEDUP
-                if candidate.score >= bound:
+                if candidate.effective_time_per_sample >= bound:
                     if index == 0:  # too slow even with the largest micro-batches, and recomputation only adds time
                         return best
                     break
@@ -260,7 +266,7 @@ class MeshSearch:
 
 
 def _estimate_pipeline_rounds_to_fit(layout: LayoutChoice, prediction: Prediction) -> int | None:
-    """Return the fewest pipeline rounds whose receive buffers fit in memory, or None if more rounds cannot help."""
+    """Return into how many pipeline runs to split a step so that receive buffers fit in memory, or None if futile."""
     memory = prediction.peak_memory
     buffers = memory.kinds.get("buffers", 0)
     available = TIGHT_MEMORY_FRACTION * (memory.limit or 0) - (memory.required - buffers)

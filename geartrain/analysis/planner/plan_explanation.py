@@ -9,7 +9,7 @@ from geartrain.analysis.planner import scaling_bounds
 from geartrain.analysis.planner.batch_size import (
     BatchPlan,
     candidate_batch_sizes,
-    reference_strategy,
+    strategy_for_batch_search,
 )
 from geartrain.analysis.planner.conv_algorithms import applicable_algorithms, iter_convolutions
 from geartrain.analysis.planner.knapsack import solve_knapsack
@@ -40,11 +40,11 @@ def required_servers(
     predict: Predictor, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
 ) -> int | None:
     """Return the number of parameter servers needed to overlap all pushes and pulls with compute, or None."""
-    baseline = predict(reference_strategy(ranks), ranks, batch, checkpointing)
+    baseline = predict(strategy_for_batch_search(ranks), ranks, batch, checkpointing)
     if baseline is None:
         return None
     size = predict.request.workload.gradient_bytes
-    return scaling_bounds.min_servers(size, ranks, _server_bandwidth(predict, ranks), baseline.compute)
+    return scaling_bounds.min_parameter_servers(size, ranks, _server_bandwidth(predict, ranks), baseline.compute)
 
 
 def _server_bandwidth(predict: Predictor, ranks: int) -> float:
@@ -132,7 +132,9 @@ def _explain_worker_count(best: PlanCandidate, best_with_all: PlanCandidate) -> 
     ratio = overhead_to_compute_ratio(best.analytical)
     text = f"workers: {best.analytical.efficiency:.0%} efficiency with {best.ranks}"
     if ratio > 0 and not (best.layout or best.found_by):  # a layout's overhead depends on its mesh
-        twice = scaling_bounds.efficiency(2 * best.ranks, ratio) / scaling_bounds.efficiency(best.ranks, ratio)
+        twice = scaling_bounds.amdahl_efficiency(2 * best.ranks, ratio) / scaling_bounds.amdahl_efficiency(
+            best.ranks, ratio
+        )
         text += f"; twice as many on the same batch would have {twice:.0%} of that efficiency by Amdahl's law"
     yield text
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from geartrain.analysis.planner.steps_to_target import ConvergenceStats
+from geartrain.analysis.planner.convergence_stats import ConvergenceStats
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.perf.cluster.spec import Cluster
@@ -64,12 +64,12 @@ class PlanRequest:
     gpu: str | None = None
 
     @property
-    def may_split_tensors(self) -> bool:
+    def optimizer_allows_tensor_sharding(self) -> bool:
         """False if geartrain's trainer would refuse to shard the workload's optimizer within a tensor."""
         is_eager = load_framework(self.framework or "eager").is_eager
         return not (is_eager and updates_whole_tensors(self.workload.recipe.optimizer))
 
-    def checkpointed_workload(self, checkpointing: str) -> Workload:
+    def workload_with_activation_checkpointing(self, checkpointing: str) -> Workload:
         """Return the workload with the given activation checkpointing option.
 
         Raises `ConfigurationError` if the workload has no blocks to checkpoint.
@@ -81,7 +81,7 @@ class PlanRequest:
     ) -> RunSpec:
         """Build the `RunSpec` of one candidate configuration."""
         return RunSpec(
-            workload=self.checkpointed_workload(checkpointing),
+            workload=self.workload_with_activation_checkpointing(checkpointing),
             cluster=self.cluster,
             strategy=strategy,
             ranks=ranks,
@@ -110,7 +110,7 @@ class PlanCandidate:
 
     Attributes:
         analytical: Prediction of the analytical model.
-        checkpointing: Activation checkpointing option, as in `PlanRequest.checkpointed_workload`.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with_activation_checkpointing`.
         layout: Parallel degrees and memory options, if the mesh search found this configuration.
         found_by: Name of the layout search that found it, such as "galvatron", if any.
         best_uniform: The best uniform layout, with which that search is compared.
@@ -153,7 +153,7 @@ class PlanCandidate:
     @property
     def num_service_ranks(self) -> int:
         """Number of ranks that do not train, such as parameter servers, needed in addition to the workers."""
-        return len(self.analytical.spec.services)
+        return len(self.analytical.spec.service_placements)
 
     @property
     def step_time(self) -> float:
@@ -161,14 +161,14 @@ class PlanCandidate:
         return self.analytical.step_time * self.simulated_time_ratio
 
     @property
-    def score(self) -> float:
+    def effective_time_per_sample(self) -> float:
         """Seconds per sample, times the steps needed to converge relative to synchronous SGD. Lower is better."""
         return self.step_time / self.batch * self.relative_step_count
 
     @property
     def ranking_score(self) -> float:
         """The seconds per sample by which configurations are ranked: `score`, with a penalty if memory is tight."""
-        return self.score * (TIGHT_FIT_PENALTY if self.analytical.verdict == "tight" else 1)
+        return self.effective_time_per_sample * (TIGHT_FIT_PENALTY if self.analytical.verdict == "tight" else 1)
 
     @property
     def label(self) -> str:

@@ -40,25 +40,25 @@ class Predictor:
             self._cache[key] = self._predict(*key)
         return self._cache[key]
 
-    def reject(self, candidate: object, reason: str) -> None:
+    def record_rejection(self, candidate: object, reason: str) -> None:
         """Record why the planner excludes a training configuration, unless it already has a reason."""
         self.rejected.setdefault(str(candidate), reason)
 
     def _predict(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str) -> Prediction | None:
         self.progress(f"{self.request.cluster.name} with {ranks} worker(s) and {batch} samples: {strategy}")
         try:
-            if not self.request.may_split_tensors and _splits_tensors(strategy, ranks):
-                self.reject(
+            if not self.request.optimizer_allows_tensor_sharding and _shards_within_tensors(strategy, ranks):
+                self.record_rejection(
                     strategy, f"it splits tensors, which {self.request.workload.recipe.optimizer} updates whole"
                 )
                 return None
             return predict(self.request.run_spec(strategy, ranks, batch, checkpointing))
         except ConfigurationError as error:
-            self.reject(strategy, str(error).splitlines()[0])
+            self.record_rejection(strategy, str(error).splitlines()[0])
             return None
 
 
-def _splits_tensors(strategy: Strategy, ranks: int) -> bool:
+def _shards_within_tensors(strategy: Strategy, ranks: int) -> bool:
     if isinstance(strategy, ParallelPreset):
         strategy = strategy.parallel(ranks)
     if isinstance(strategy, Parallel):

@@ -21,21 +21,21 @@ _REL_TOL = 1e-9
 """Relative tolerance that keeps rounding errors from changing a device or server count."""
 
 
-def speedup(devices: int, overhead: float) -> float:
+def amdahl_speedup(devices: int, overhead: float) -> float:
     """Return the speedup of `devices` devices over one, by Amdahl's law.
 
     Args:
         overhead: R, the ratio of serial to parallelizable time.
     """
-    return devices * efficiency(devices, overhead)
+    return devices * amdahl_efficiency(devices, overhead)
 
 
-def efficiency(devices: int, overhead: float) -> float:
+def amdahl_efficiency(devices: int, overhead: float) -> float:
     """Return the scaling efficiency by Amdahl's law: the speedup over one device divided by `devices`."""
     return (1 + overhead) / (1 + devices * overhead)
 
 
-def max_overhead(target_efficiency: float, devices: int) -> float:
+def max_serial_time_ratio(target_efficiency: float, devices: int) -> float:
     """Return the largest ratio of serial to parallelizable time at which `devices` reach the target efficiency.
 
     The result is infinite if any ratio does.
@@ -62,7 +62,7 @@ def max_efficient_devices(target_efficiency: float, overhead: float, max_devices
     return max(1, min(max_devices, math.floor(min(bound, max_devices) * (1 + _REL_TOL))))
 
 
-def min_servers(
+def min_parameter_servers(
     size: float,
     workers: int,
     bandwidth: float,

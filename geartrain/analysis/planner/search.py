@@ -24,14 +24,14 @@ from geartrain.analysis.planner import (
     search_space,
     simulation_rerank,
 )
+from geartrain.analysis.planner.auto_parallel_searches import AutoParallelSearchRunner
 from geartrain.analysis.planner.batch_size import (
     NEAR_BEST_THROUGHPUT_FRACTION,
     BatchPlan,
     feasible_batch_plans,
-    reference_strategy,
-    shortlist_batches,
+    shortlist_batch_plans,
+    strategy_for_batch_search,
 )
-from geartrain.analysis.planner.layout_searches import LayoutSearchRunner
 from geartrain.analysis.planner.mesh_search import MeshSearch
 from geartrain.analysis.planner.plan_types import DEFAULT_CHECKPOINTING, Plan, PlanCandidate, PlanRequest
 from geartrain.analysis.planner.predictor import Predictor, ProgressFn
@@ -63,15 +63,15 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
     """
     predict = Predictor(request, progress)
     tried = feasible_batch_plans(predict, request.ranks)
-    candidates = search(predict, request.ranks, shortlist_batches(tried))
+    candidates = search(predict, request.ranks, shortlist_batch_plans(tried))
     if not candidates:
-        return _plan_without_uniform_layout(predict)
+        return _plan_with_per_layer_sharding(predict)
     best_with_all, ranks = candidates[0], _choose_num_workers(predict, candidates[0])
     if ranks != request.ranks:
         tried = feasible_batch_plans(predict, ranks)
-        candidates = search(predict, ranks, shortlist_batches(tried))
+        candidates = search(predict, ranks, shortlist_batch_plans(tried))
     candidates = _retry_search_with_smaller_batch(predict, candidates, tried)
-    searches = LayoutSearchRunner(predict, candidates, ranks, candidates[0].batch)
+    searches = AutoParallelSearchRunner(predict, candidates, ranks, candidates[0].batch)
     candidates += searches.run()
     inexact = [
         *_convergence_changing_candidates(predict, candidates[0]),
@@ -95,12 +95,14 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
     )
 
 
-def _plan_without_uniform_layout(predict: Predictor) -> Plan:
+def _plan_with_per_layer_sharding(predict: Predictor) -> Plan:
     """Return the best layout found by tuning per-layer sharding and rank placement, or raise if none fits in memory."""
     request = predict.request
-    searches = LayoutSearchRunner(predict, [], request.ranks, request.batch or request.ranks)
+    searches = AutoParallelSearchRunner(predict, [], request.ranks, request.batch or request.ranks)
     fitting = searches.run() if out_of_memory.sharded_state_fits(request) else []
-    if best := _best_if_any(item for item in fitting if item.analytical.efficiency >= request.min_efficiency):
+    if best := _best_candidate_as_list(
+        item for item in fitting if item.analytical.efficiency >= request.min_efficiency
+    ):
         return Plan(request=request, best=best[0], notes=tuple(searches.notes))
     raise out_of_memory.no_plan_error(predict)
 
@@ -122,11 +124,13 @@ def _search_at_batch_sizes(
     """Return each strategy's best configuration over the given (batch size, activation checkpointing) pairs."""
     candidates = [] if predict.request.layouts_only else list(_tune_strategies(predict, ranks, batch_configs))
     if load_framework(predict.request.framework or "eager").is_eager:
-        for start in search_space.table_sharding_strategies(ranks, predict.request.workload):
-            candidates += _best_if_any(_tune_strategy_options(predict, start, ranks, *item) for item in batch_configs)
+        for start in search_space.embedding_sharding_strategies(ranks, predict.request.workload):
+            candidates += _best_candidate_as_list(
+                _tune_strategy_options(predict, start, ranks, *item) for item in batch_configs
+            )
     for batch in dict.fromkeys(batch for batch, _ in batch_configs):
         meshes = MeshSearch(predict, ranks, batch).run()[:_MAX_LISTED_MESHES]
-        candidates += map(_with_familiar_strategy_name, meshes)
+        candidates += map(_as_named_preset, meshes)
     distinct = dict[str, PlanCandidate]()
     for candidate in sorted(candidates, key=lambda candidate: candidate.ranking_score):
         is_plain = candidate.strategy.name in ("single", "synchronous")  # both searches find these
@@ -134,7 +138,7 @@ def _search_at_batch_sizes(
     return list(distinct.values())
 
 
-def _with_familiar_strategy_name(candidate: PlanCandidate) -> PlanCandidate:
+def _as_named_preset(candidate: PlanCandidate) -> PlanCandidate:
     """Replace the general `parallel` strategy by an equivalent named one, such as `fsdp`, if there is one."""
     assert candidate.layout is not None
     spec = replace(candidate.analytical.spec, strategy=candidate.layout.to_named_strategy())
@@ -145,17 +149,19 @@ def _tune_strategies(
     predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
 ) -> Iterator[PlanCandidate]:
     """Yield the best configuration of each strategy that matches synchronous SGD but is not based on a device mesh."""
-    for name, reason in search_space.incomparable_strategies().items():
-        predict.reject(name, reason)
+    for name, reason in search_space.unrankable_strategies().items():
+        predict.record_rejection(name, reason)
     replica_fits = out_of_memory.weights_and_gradients_fit(predict.request)
-    for start in search_space.starting_strategies(ranks, predict.request.workload):
+    for start in search_space.initial_search_strategies(ranks, predict.request.workload):
         if replica_fits or start.requirements.sequential_model:
-            yield from _best_if_any(_tune_strategy_options(predict, start, ranks, *config) for config in batch_configs)
+            yield from _best_candidate_as_list(
+                _tune_strategy_options(predict, start, ranks, *config) for config in batch_configs
+            )
         else:
-            predict.reject(start, _REPLICA_TOO_LARGE_REASON)
+            predict.record_rejection(start, _REPLICA_TOO_LARGE_REASON)
 
 
-def _best_if_any(candidates: Iterable[PlanCandidate | None]) -> list[PlanCandidate]:
+def _best_candidate_as_list(candidates: Iterable[PlanCandidate | None]) -> list[PlanCandidate]:
     """Return a list with the best of the training configurations, which is empty if all are None."""
     return sorted(filter(None, candidates), key=lambda candidate: candidate.ranking_score)[:1]
 
@@ -219,7 +225,7 @@ def _valid_strategy_variants(
         try:
             yield from search_space.option_variants(strategy, option, [value])
         except ConfigurationError as error:
-            predict.reject(f"{strategy} with {option}={value}", str(error).splitlines()[0])
+            predict.record_rejection(f"{strategy} with {option}={value}", str(error).splitlines()[0])
 
 
 def _server_counts_to_try(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
@@ -240,14 +246,14 @@ def _evaluate_candidate(
     if prediction is None:
         return None
     if ranks > 1 and not prediction.max_bytes_sent:
-        predict.reject(strategy, "its workers exchange nothing here: all would do the same work")
+        predict.record_rejection(strategy, "its workers exchange nothing here: all would do the same work")
         return None
     if not prediction.fits:
         if smaller := search_space.with_more_microbatches(
             strategy, ranks, batch, required_accumulation_factor(prediction)
         ):
             return _evaluate_candidate(predict, smaller, ranks, batch, checkpointing, factor)
-        predict.reject(strategy, out_of_memory.describe_memory_shortage(prediction.peak_memory))
+        predict.record_rejection(strategy, out_of_memory.describe_memory_shortage(prediction.peak_memory))
         return None
     return PlanCandidate(analytical=prediction, checkpointing=checkpointing, relative_step_count=factor)
 
@@ -264,7 +270,7 @@ def _choose_num_workers(predict: Predictor, best: PlanCandidate) -> int:
         # The best strategy for many workers may be poor for few, such as a pipeline that leaves most of them idle.
         trials = (
             _evaluate_on_fewer_workers(predict, best, count, strategy)
-            for strategy in (best.strategy, reference_strategy(count))
+            for strategy in (best.strategy, strategy_for_batch_search(count))
         )
         throughput[count] = max(
             (candidate.analytical.throughput for candidate in trials if candidate is not None), default=0.0
@@ -301,7 +307,7 @@ def _evaluate_on_fewer_workers(
     """Evaluate `strategy` on fewer workers, keeping the local batch size unless the global one is fixed."""
     request = predict.request
     batch = request.batch or best.batch * ranks // best.ranks
-    strategy = strategy if ranks > 1 else reference_strategy(1)
+    strategy = strategy if ranks > 1 else strategy_for_batch_search(1)
     return _evaluate_candidate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
 
 
@@ -325,15 +331,17 @@ def _convergence_changing_candidates(predict: Predictor, best: PlanCandidate) ->
     names = {text: text.partition(":")[0] for text in factors}
     known = [text for text, name in names.items() if name in search_space.convergence_changing_strategies()]
     for text in (text for text, name in names.items() if name not in STRATEGY_REGISTRY):
-        predict.reject(text, "it is not one of geartrain's own, and a grid keeps no more of it than its name")
+        predict.record_rejection(text, "it is not one of geartrain's own, and a grid keeps no more of it than its name")
     texts = dict.fromkeys([*known, *search_space.convergence_changing_strategies()]) if best.ranks > 1 else {}
     if predict.request.statistics:
         for text, steps in predict.request.statistics.steps_without_reaching_target.items():
-            predict.reject(text, f"it did not reach the target within {steps} steps")
+            predict.record_rejection(text, f"it did not reach the target within {steps} steps")
             texts.pop(text, None)
     for text in [text for text in texts if text not in known and best.ranks > _MAX_SIMULATED_WORKERS]:
         if not parse(text).has_analytical_model:
-            predict.reject(text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that")
+            predict.record_rejection(
+                text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that"
+            )
             del texts[text]
     candidates = (
         _evaluate_convergence_changing_strategy(predict, parse(text), best, factors.get(text, 1.0)) for text in texts
@@ -354,11 +362,17 @@ def _evaluate_convergence_changing_strategy(
     If it runs out of memory, each model replica is sharded over the smallest group of ranks in which it fits.
     """
     if best.ranks > _MAX_SIMULATED_WORKERS and not out_of_memory.weights_and_gradients_fit(predict.request):
-        predict.reject(strategy, f"{_REPLICA_TOO_LARGE_REASON}; try `predict` with parallel:replicate={strategy.name}")
+        predict.record_rejection(
+            strategy, f"{_REPLICA_TOO_LARGE_REASON}; try `predict` with parallel:replicate={strategy.name}"
+        )
         return None
     size = best.ranks, best.batch, best.checkpointing
-    if not strategy.has_analytical_model and not _evaluate_candidate(predict, reference_strategy(best.ranks), *size):
-        predict.reject(strategy, "it keeps the whole model on each worker, where synchronous training does not fit")
+    if not strategy.has_analytical_model and not _evaluate_candidate(
+        predict, strategy_for_batch_search(best.ranks), *size
+    ):
+        predict.record_rejection(
+            strategy, "it keeps the whole model on each worker, where synchronous training does not fit"
+        )
         return None
     candidate = _evaluate_candidate(predict, strategy, *size, factor)
     if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
@@ -377,7 +391,7 @@ def _split_by_faster_than_best(
     faster = [
         candidate
         for candidate in _best_per_strategy(unknown)
-        if candidate.score * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.score
+        if candidate.effective_time_per_sample * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.effective_time_per_sample
     ]
     faster_names, max_ranks = (
         {str(candidate.strategy) for candidate in faster},

@@ -58,10 +58,10 @@ Beyond it, that search would take minutes.
 """
 
 
-def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
+def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
     """Yield the starting points of the planner's option search, for strategies equivalent to synchronous SGD.
 
-    Parallel layouts, such as `fsdp` and `pipeline`, are left to `MeshSearch` and `LayoutSearchRunner`.
+    Parallel layouts, such as `fsdp` and `pipeline`, are left to `MeshSearch` and `AutoParallelSearchRunner`.
     """
     if ranks == 1:
         yield parse("single")
@@ -72,7 +72,7 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
             continue
         if name == "one_weird_trick" and not has_parameter_heavy_head(workload):
             continue
-        if kind is TableWise:  # see `table_sharding_strategies`
+        if kind is TableWise:  # see `embedding_sharding_strategies`
             continue
         if name == "stanza" and not classifier_linear_names(workload):
             continue
@@ -83,7 +83,7 @@ def starting_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
             yield from (start for start in starts if supports_world_size(start, ranks))
 
 
-def table_sharding_strategies(ranks: int, workload: Workload) -> list[Strategy]:
+def embedding_sharding_strategies(ranks: int, workload: Workload) -> list[Strategy]:
     """Return the strategies that shard the workload's embedding tables by table and by row, if it has any."""
     by_row = [] if workload.sparse_gradient_modules else [Parallel(dp_shard=ranks, ep=ranks)]
     return [TableWise(), *by_row] if ranks > 1 and traced_tables(workload) else []
@@ -103,11 +103,11 @@ def sync_equivalent_strategies() -> list[str]:
     return [
         name
         for name, entry in general_strategies().items()
-        if entry.kind.effect == "exact" and name not in incomparable_strategies()
+        if entry.kind.effect == "exact" and name not in unrankable_strategies()
     ]
 
 
-def incomparable_strategies() -> dict[str, str]:
+def unrankable_strategies() -> dict[str, str]:
     """Return the strategies that the planner cannot rank by step time, as a map from name to reason."""
     return {
         name: reason
@@ -169,5 +169,5 @@ def convergence_changing_strategies() -> list[str]:
     return [
         name
         for name, entry in general_strategies().items()
-        if entry.kind.effect != "exact" and name not in incomparable_strategies()
+        if entry.kind.effect != "exact" and name not in unrankable_strategies()
     ]

@@ -51,7 +51,7 @@ def _simulate_candidate(candidate: PlanCandidate, predict: Predictor, progress: 
     try:
         simulated = simulate(spec, steps=NUM_SIMULATED_STEPS)
     except GeartrainError as error:
-        predict.reject(f"simulation of {candidate.strategy}", str(error).splitlines()[0])
+        predict.record_rejection(f"simulation of {candidate.strategy}", str(error).splitlines()[0])
         return candidate
     return replace(candidate, simulated=simulated, simulated_time_ratio=simulated.step_time / analytical.step_time)
 

@@ -32,7 +32,7 @@ def step_timeline_figure(candidate: PlanCandidate) -> FigureView:
         timeline = build_timeline(chrome_trace(record, break_down_run(record)), [], _MAX_INTERVALS)
         caption = f"Simulated with {spec.ranks} worker(s)."
     elif isinstance(strategy, Parallel) and strategy.replicate is None:
-        timeline = _scheduled_timeline(candidate.analytical.spec, strategy, candidate.step_time)
+        timeline = _analytical_timeline(candidate.analytical.spec, strategy, candidate.step_time)
         caption = (
             "One rank of each pipeline stage. Blocking collectives within a layer, as in tensor parallelism, are "
             "drawn as compute. The slowdown from overlapping is spread evenly."
@@ -42,12 +42,12 @@ def step_timeline_figure(candidate: PlanCandidate) -> FigureView:
     return FigureView(_TITLE, caption, timeline=timeline_view(timeline) if timeline else None, width="double")
 
 
-def _scheduled_timeline(spec: RunSpec, strategy: Parallel, step_time: float) -> RunTimeline:
+def _analytical_timeline(spec: RunSpec, strategy: Parallel, step_time: float) -> RunTimeline:
     """Compute when the operators of each pipeline stage's first rank run, scaled to a step of `step_time` seconds."""
     placement, compute_model = spec.placement(), spec.framework_compute_model
-    strategy = replace(strategy, framework=spec.framework_text)
+    strategy = replace(strategy, framework=spec.framework_spec_string)
     layout = strategy.resolve_options(spec.workload, placement, spec.batch, compute_model).layout(spec.ranks)
-    model = partition_workload(spec.workload, layout, spec.framework_text)
+    model = partition_workload(spec.workload, layout, spec.framework_spec_string)
     local_batch = spec.batch // layout.size(layout.data_axes())
     graphs = [build_step_graph(model, stage, local_batch).nodes for stage in range(layout.pp)]
     ranks = layout.group_array(("pp",))[0].tolist()

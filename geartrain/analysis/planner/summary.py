@@ -7,10 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from rich.table import Table
 
+from geartrain.analysis.planner.auto_parallel_summary import (
+    describe_auto_parallel_layout,
+    describe_gain_over_uniform_layout,
+    describe_link_use,
+)
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.analysis.planner.plan_types import Plan, PlanCandidate
-from geartrain.analysis.planner.searched_layout_text import describe_gain, describe_link_use, describe_searched_layout
-from geartrain.analysis.predict.assumptions import assumption_paragraphs, describe_likely_range
+from geartrain.analysis.predict.assumptions import assumption_paragraphs, format_prediction_interval
 from geartrain.analysis.predict.number_format import (
     format_count,
     format_dollars,
@@ -26,31 +30,34 @@ _MAX_REJECTIONS_SHOWN = 16
 _MAX_LABEL_WIDTH = 42
 
 
-def describe_job(job: JobEstimate) -> str:
+def format_plan_headline(job: JobEstimate) -> str:
     """Return a plan's headline, such as "8 x h100-sxm5: 4.5 hours and $160 for 1B tokens"."""
     cost = "" if job.cost is None else f" and {format_dollars(job.cost)}"
-    return f"{job.hardware}: {format_duration(job.seconds)}{cost} {job.length_text}"
+    return f"{job.hardware}: {format_duration(job.seconds)}{cost} {job.job_size_text}"
 
 
-def summary_fields(job: JobEstimate) -> Iterator[Paragraph]:
+def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
     """Yield the layout, batch, memory, speed, time, cost and assumptions of a plan as labeled paragraphs."""
     best = job.plan.best
     step = best.analytical
     mfu = f", {step.mfu / best.simulated_time_ratio:.0%} MFU" if step.mfu else ""
     yield Paragraph(_describe_layout(best), label="Layout")
     if best.found_by:
-        yield Paragraph(describe_gain(best), label="Gain")
+        yield Paragraph(describe_gain_over_uniform_layout(best), label="Gain")
     if links := describe_link_use(best):
         yield Paragraph(links, label="Links")
     yield Paragraph(_describe_batch(job), label="Batch")
     yield Paragraph(describe_memory(step), "yellow" if step.verdict == "tight" else "", label="Memory")
-    speed = f"{format_number(job.throughput)} {job.unit}/s, {format_duration(best.step_time)} per step{mfu}"
+    speed = f"{format_number(job.throughput)} {job.work_unit}/s, {format_duration(best.step_time)} per step{mfu}"
     yield Paragraph(speed, label="Speed")
-    duration = describe_likely_range(step.spec, job.seconds, format_duration)
+    duration = format_prediction_interval(step.spec, job.seconds, format_duration)
     yield Paragraph(f"{duration} for {job.num_steps:,} steps without pauses", label="Time")
-    if job.cost is not None and job.price:
-        cost = describe_likely_range(step.spec, job.cost, format_dollars)
-        yield Paragraph(f"{cost} at ${job.price.usd_per_hour:.2f} per GPU-hour ({job.price.source})", label="Cost")
+    if job.cost is not None and job.hourly_gpu_price:
+        cost = format_prediction_interval(step.spec, job.cost, format_dollars)
+        yield Paragraph(
+            f"{cost} at ${job.hourly_gpu_price.usd_per_hour:.2f} per GPU-hour ({job.hourly_gpu_price.source})",
+            label="Cost",
+        )
     elif job.tokens or job.plan.request.gpu:
         yield Paragraph("unknown; give --price in USD per GPU-hour", label="Cost")
     yield from assumption_paragraphs([step.spec])
@@ -60,7 +67,7 @@ def summary_fields(job: JobEstimate) -> Iterator[Paragraph]:
 
 def _describe_layout(best: PlanCandidate) -> str:
     if best.found_by:
-        return "; ".join([best.label, *describe_searched_layout(best)])
+        return "; ".join([best.label, *describe_auto_parallel_layout(best)])
     parts = [best.label, *(best.layout.describe_options() if best.layout else ())]
     if best.checkpointing:
         parts.append(f"activation_checkpoint={best.checkpointing}")
@@ -84,12 +91,12 @@ def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], ab
         (
             _abbreviate_label(candidate.label) if abbreviate else candidate.label,
             format_number(candidate.batch * (job.seq_len or 1) / candidate.step_time),
-            f"{candidate.score / job.plan.best.score - 1:+.0%}",
+            f"{candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1:+.0%}",
             _format_required_memory(candidate),
         )
         for candidate in candidates
     ]
-    return _compact_table(("Alternatives", f"{job.unit}/s", "time", "memory"), rows)
+    return _compact_table(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
 
 
 def _abbreviate_label(label: str) -> str:
@@ -105,13 +112,13 @@ def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Tab
             job.hardware + (" *" if job is chosen else ""),
             format_duration(job.seconds),
             "-" if job.cost is None else format_dollars(job.cost),
-            f"{job.price.usd_per_hour:.2f}" if job.price else "-",
+            f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-",
             format_number(job.throughput),
             _format_required_memory(job.plan.best),
         )
         for job in sorted(jobs, key=lambda job: (round_to_digits(job.cost or math.inf, 2), job.seconds))
     ]
-    return _compact_table(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.unit}/s", "memory"), rows)
+    return _compact_table(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
 
 
 def _format_required_memory(candidate: PlanCandidate) -> str:
@@ -156,7 +163,8 @@ def _describe_faster_strategies(plan: Plan) -> list[str]:
     return [
         f"{candidate.strategy}: {format_duration(candidate.step_time)} a step "
         f"of {candidate.batch} samples with {candidate.ranks} worker(s), "
-        f"so it wins if it needs less than {plan.best.score / candidate.score:.3g} times the steps"
+        "so it wins if it needs less than "
+        f"{plan.best.effective_time_per_sample / candidate.effective_time_per_sample:.3g} times the steps"
         for candidate in plan.faster_inexact_candidates
     ]
 
@@ -164,7 +172,7 @@ def _describe_faster_strategies(plan: Plan) -> list[str]:
 def _describe_slower_strategies(plan: Plan) -> list[str]:
     """Return a report line naming the strategies that would affect convergence without making steps faster."""
     descriptions = ", ".join(
-        f"{candidate.strategy} {format_duration(candidate.score * plan.best.batch)}"
+        f"{candidate.strategy} {format_duration(candidate.effective_time_per_sample * plan.best.batch)}"
         for candidate in plan.slower_inexact_candidates
     )
     return (

@@ -24,7 +24,7 @@ def predict(spec: RunSpec) -> Prediction:
     placement = spec.placement()
     cost = estimate_step_cost(spec, placement)
     memory = rank_memory(cost, placement)
-    overhead = derived_metrics.step_overhead(
+    overhead = derived_metrics.loop_and_overlap_overhead(
         spec, placement, cost.hidden_communication, simulated=not spec.strategy.has_analytical_model
     )
     memory_pressure = derived_metrics.memory_pressure_overhead(spec, memory, cost.step_time)
@@ -58,7 +58,7 @@ def predict(spec: RunSpec) -> Prediction:
         notes=(
             *cost.notes,
             *derived_metrics.batch_split_notes(spec, placement),
-            *derived_metrics.compute_model_notes(spec),
+            *derived_metrics.compute_estimate_caveats(spec),
             *notes,
         ),
     )
@@ -87,7 +87,7 @@ def scaling_efficiency(spec: RunSpec, step_time: float, compute: float) -> float
     """
     samples = even_split_size(spec.batch, spec.ranks, 0)
     single = parse("single").cost(
-        spec.executed_workload, Placement(spec.cluster, 1), samples, spec.framework_compute_model
+        spec.workload_in_compute_dtype, Placement(spec.cluster, 1), samples, spec.framework_compute_model
     )
     single_time = (single.step_time + spec.compute_model.training_loop_overhead) * spec.framework_profile.time_scale
     return min(single_time * spec.batch / (spec.ranks * samples), compute) / step_time

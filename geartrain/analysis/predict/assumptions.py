@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from geartrain.analysis.predict.derived_metrics import compute_model_notes
+from geartrain.analysis.predict.derived_metrics import compute_estimate_caveats
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.report.result_base import Paragraph
 from geartrain.perf.graph.framework_compute import FrameworkCompute
@@ -24,7 +24,7 @@ _DISPLAY_NAMES = {
 }
 
 
-def describe_recipe(workload: Workload) -> str:
+def describe_training_settings(workload: Workload) -> str:
     """Return the precision, attention kernel, sequence length, optimizer and adapters of a workload as text."""
     recipe = workload.recipe
     parts = [_effective_precision(workload).replace("_mixed", " mixed precision")]
@@ -45,19 +45,19 @@ def _effective_precision(workload: Workload) -> str:
 
 
 def step_time_accuracy(spec: RunSpec) -> StepTimeAccuracy | None:
-    """Return the prediction error seen on measured GPU runs, or None if another operator time model was validated."""
+    """Return the step time error seen on measured GPU runs, or None if they do not apply to this compute model."""
     return spec.framework_profile.validation if isinstance(spec.framework_compute_model, FrameworkCompute) else None
 
 
-def likely_range(spec: RunSpec, value: float | None) -> tuple[float, float] | None:
+def prediction_interval(spec: RunSpec, value: float | None) -> tuple[float, float] | None:
     """Return the 10th and 90th percentile of a predicted time or cost, or None if the error is unknown."""
     accuracy = step_time_accuracy(spec)
     return (value * accuracy.low, value * accuracy.high) if accuracy and value is not None else None
 
 
-def describe_likely_range(spec: RunSpec, value: float, format_value: Callable[[float], str]) -> str:
+def format_prediction_interval(spec: RunSpec, value: float, format_value: Callable[[float], str]) -> str:
     """Format a predicted time or cost with its error range, such as "5 hours (likely 4.5 to 6.2 hours)"."""
-    bounds = likely_range(spec, value)
+    bounds = prediction_interval(spec, value)
     if bounds is None:
         return format_value(value)
     low, high = map(format_value, bounds)
@@ -66,7 +66,7 @@ def describe_likely_range(spec: RunSpec, value: float, format_value: Callable[[f
 
 def list_caveats(spec: RunSpec) -> list[str]:
     """Return warnings about kernel efficiencies taken from another GPU and about model parts of uncertain cost."""
-    caveats = list(compute_model_notes(spec))
+    caveats = list(compute_estimate_caveats(spec))
     if operators := spec.workload.unmodeled_ops:
         caveats.append(f"no cost formula for {', '.join(operators)}; counted as one pass over their tensors")
     if part := spec.workload.recipe.omitted_part:
@@ -102,9 +102,9 @@ def assumption_paragraphs(specs: Sequence[RunSpec]) -> Iterator[Paragraph]:
 
 
 def _describe_assumptions(spec: RunSpec) -> str:
-    options = spec.framework_text.partition(":")[2].replace(":", ", ")
+    options = spec.framework_spec_string.partition(":")[2].replace(":", ", ")
     framework = spec.framework_profile.source + (f" ({options})" if options else "")
-    return f"{describe_recipe(spec.executed_workload)}, {framework}"
+    return f"{describe_training_settings(spec.workload_in_compute_dtype)}, {framework}"
 
 
 def _describe_accuracy(spec: RunSpec) -> str:
@@ -123,14 +123,14 @@ def assumptions_as_json(spec: RunSpec) -> dict[str, Any]:
     recipe, accuracy = spec.workload.recipe, step_time_accuracy(spec)
     return {
         "assumptions": {
-            "precision": _effective_precision(spec.executed_workload),
+            "precision": _effective_precision(spec.workload_in_compute_dtype),
             "attention": recipe.attention or None,
             "seq_len": recipe.seq_len or None,
             "batch": spec.batch,
             "optimizer": recipe.optimizer,
             "tuning": recipe.tuning,
             "lora_rank": recipe.lora_rank or None,
-            "framework": spec.framework_text,
+            "framework": spec.framework_spec_string,
         },
         "accuracy": asdict(accuracy) if accuracy else None,
         "unmodeled_ops": list(spec.workload.unmodeled_ops),

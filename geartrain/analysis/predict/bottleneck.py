@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from geartrain.analysis.predict.analytical import predict
-from geartrain.analysis.predict.bottleneck_types import Bottleneck, Explanation, Improvement
+from geartrain.analysis.predict.bottleneck_types import Bottleneck, BottleneckExplanation, SuggestedImprovement
 from geartrain.analysis.predict.number_format import round_to_digits
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
@@ -44,7 +44,7 @@ _BOTTLENECK_MESSAGE_TEMPLATES: Mapping[Bottleneck, str] = {
 }
 
 
-def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explanation:
+def explain_bottleneck(prediction: Prediction, others: Sequence[Prediction] = ()) -> BottleneckExplanation:
     """Find a prediction's bottleneck and the changes that would speed it up.
 
     Args:
@@ -66,14 +66,16 @@ def explain(prediction: Prediction, others: Sequence[Prediction] = ()) -> Explan
     ]
     improvements.sort(key=lambda item: -item.gain)
     if bound == "memory":
-        return Explanation(bound, fraction, _describe_memory_shortage(prediction), tuple(improvements))
+        return BottleneckExplanation(bound, fraction, _describe_memory_shortage(prediction), tuple(improvements))
     sentence = _BOTTLENECK_MESSAGE_TEMPLATES[bound].format(share=fraction)
     if bound in ("bandwidth", "latency"):
         sentence += _describe_best_alternative(base, analytical) + _describe_break_even_bandwidth(base)
-    return Explanation(bound, fraction, sentence + _describe_best_improvement(improvements), tuple(improvements))
+    return BottleneckExplanation(
+        bound, fraction, sentence + _describe_best_improvement(improvements), tuple(improvements)
+    )
 
 
-def _describe_best_improvement(improvements: Sequence[Improvement]) -> str:
+def _describe_best_improvement(improvements: Sequence[SuggestedImprovement]) -> str:
     """Describe the change that would speed up a run most.
 
     A larger batch also affects convergence, so it is mentioned separately.
@@ -109,7 +111,7 @@ def find_break_even_value(
     return math.sqrt(low * high)
 
 
-def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, Improvement]]:
+def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, SuggestedImprovement]]:
     """Predict the time saved by faster links, faster devices and a doubled batch; yield (parameter, saving)."""
     spec = base.spec
     for key, factor, description in _link_upgrades_to_try(spec):
@@ -125,7 +127,10 @@ def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, Improvement]]
     except ConfigurationError:  # some strategies accept only the batch size they were planned for
         return
     if doubled.fits:
-        yield "batch", Improvement(_DOUBLE_BATCH_LABEL, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time))
+        yield (
+            "batch",
+            SuggestedImprovement(_DOUBLE_BATCH_LABEL, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time)),
+        )
 
 
 def _link_upgrades_to_try(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
@@ -138,17 +143,17 @@ def _link_upgrades_to_try(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
         yield "intra_node.latency", 0.5, "half the latency inside nodes"
 
 
-def _gain_from_changed_cluster(base: Prediction, description: str, cluster: Cluster) -> Improvement:
+def _gain_from_changed_cluster(base: Prediction, description: str, cluster: Cluster) -> SuggestedImprovement:
     other = predict(replace(base.spec, cluster=cluster))
-    return Improvement(description, other.step_time, 1 - other.step_time / base.step_time)
+    return SuggestedImprovement(description, other.step_time, 1 - other.step_time / base.step_time)
 
 
-def _gain_from_other_strategy(base: Prediction, other: Prediction) -> Improvement:
-    return Improvement(str(other.spec.strategy), other.step_time, 1 - other.step_time / base.step_time)
+def _gain_from_other_strategy(base: Prediction, other: Prediction) -> SuggestedImprovement:
+    return SuggestedImprovement(str(other.spec.strategy), other.step_time, 1 - other.step_time / base.step_time)
 
 
 def _find_bottleneck(
-    prediction: Prediction, base: Prediction, gains: Mapping[str, Improvement]
+    prediction: Prediction, base: Prediction, gains: Mapping[str, SuggestedImprovement]
 ) -> tuple[Bottleneck, float]:
     if not prediction.fits:
         worst = prediction.peak_memory
@@ -171,10 +176,10 @@ def _find_bottleneck(
             for name in ("bandwidth", "latency")
         )
         bound = "latency" if latency > bandwidth else "bandwidth"
-    return (_compute_bottleneck(base) if bound == "compute" else bound), fraction
+    return (_classify_compute_bottleneck(base) if bound == "compute" else bound), fraction
 
 
-def _compute_bottleneck(base: Prediction) -> Bottleneck:
+def _classify_compute_bottleneck(base: Prediction) -> Bottleneck:
     """Return what limits a device's compute time: FLOP/s, memory bandwidth or kernel launch overhead.
 
     It is the one that saves the most time when improved by a factor of two.

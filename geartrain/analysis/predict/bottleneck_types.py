@@ -11,7 +11,7 @@ Bottleneck = Literal[
 
 
 @dataclass(frozen=True)
-class Improvement:
+class SuggestedImprovement:
     """A possible change to a run and its predicted benefit.
 
     Attributes:
@@ -26,7 +26,7 @@ class Improvement:
 
 
 @dataclass(frozen=True)
-class Explanation:
+class BottleneckExplanation:
     """The bottleneck of a training step and the changes that would speed it up.
 
     Attributes:
@@ -39,7 +39,7 @@ class Explanation:
     bound: Bottleneck
     share: float
     sentence: str
-    helps: tuple[Improvement, ...]
+    helps: tuple[SuggestedImprovement, ...]
 
 
 @dataclass(frozen=True, kw_only=True)

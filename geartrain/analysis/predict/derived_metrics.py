@@ -23,7 +23,7 @@ _NO_IDLE_POWER_NOTE = "a waiting device is counted at full power: the cluster fi
 ENERGY_NOTES = (_NO_NODE_POWER_NOTE, _NO_IDLE_POWER_NOTE)
 
 
-def step_overhead(spec: RunSpec, placement: Placement, hidden: float, *, simulated: bool) -> float:
+def loop_and_overlap_overhead(spec: RunSpec, placement: Placement, hidden: float, *, simulated: bool) -> float:
     """Return the seconds per step lost to the training loop and to communication that slows down compute.
 
     This is the loop's overhead plus a slowdown factor times `hidden`, the seconds of communication overlapped with
@@ -60,7 +60,7 @@ def mfu(spec: RunSpec, placement: Placement, step_time: float, *, count_masked: 
         count_masked: Include the half of causal attention that fused kernels skip, as the PaLM paper's formula does.
     """
     formats = {layer.matmul_format for layer in spec.workload.layers}
-    dtype = next(filter(None, formats), spec.executed_workload.dtype)
+    dtype = next(filter(None, formats), spec.workload_in_compute_dtype.dtype)
     if dtype == "fp32" and spec.workload.recipe.precision == "tf32":
         dtype = "tf32"
     try:
@@ -125,7 +125,7 @@ def batch_split_notes(spec: RunSpec, placement: Placement) -> tuple[str, ...]:
     )
 
 
-def compute_model_notes(spec: RunSpec) -> tuple[str, ...]:
+def compute_estimate_caveats(spec: RunSpec) -> tuple[str, ...]:
     """Return caveats about the devices' estimated compute times, such as efficiencies taken from another GPU."""
     dtypes = {layer.matmul_format or spec.workload.dtype for layer in spec.workload.layers}
     return spec.compute_model.cluster_notes(spec.cluster, dtypes)

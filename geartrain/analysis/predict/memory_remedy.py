@@ -49,7 +49,7 @@ def find_memory_remedy(prediction: Prediction) -> MemoryRemedy | None:
     if not spec.strategy.has_analytical_model:
         return None
     variants = (
-        accumulate_until_fit(replace(spec, strategy=strategy, framework=spec.framework_text))
+        accumulate_until_fit(replace(spec, strategy=strategy, framework=spec.framework_spec_string))
         for strategy in _memory_saving_strategies(spec)
     )
     best = min(filter(None, variants), key=lambda variant: variant.step_time, default=None)
@@ -61,7 +61,7 @@ def find_memory_remedy(prediction: Prediction) -> MemoryRemedy | None:
         strategy=str(best.spec.strategy),
         ranks=best.spec.ranks,
         batch=best.spec.batch,
-        framework=best.spec.framework_text,
+        framework=best.spec.framework_spec_string,
         step_time=best.step_time,
         memory_required=best.peak_memory.required,
     )
@@ -75,12 +75,12 @@ def _memory_saving_strategies(spec: RunSpec) -> Iterator[Strategy]:
     if strategy.effect == "exact":
         bases += _sharded_strategies(spec) if spec.ranks > 1 else []
         bases += [] if isinstance(strategy, Parallel | ParallelPreset) else [Parallel()]
-    for base, mode in product(dict.fromkeys(bases), _framework_layouts(spec).checkpoints):
+    for base, mode in product(dict.fromkeys(bases), _layouts_supported_by_framework(spec).checkpoints):
         with suppress(ConfigurationError):  # the strategy has no such option
             yield with_options(base, {"activation_checkpoint": mode})
 
 
-def _framework_layouts(spec: RunSpec) -> LayoutSpace:
+def _layouts_supported_by_framework(spec: RunSpec) -> LayoutSpace:
     return LAYOUTS_BY_FRAMEWORK.get(spec.framework_profile.name, LayoutSpace())
 
 
@@ -88,7 +88,9 @@ def _sharded_strategies(spec: RunSpec) -> list[Strategy]:
     """Return those of the strategies ZeRO-1 and FSDP that the run's training framework supports, in this order."""
     dtype = getattr(spec.strategy, "param_dtype", None)
     by_stage = {"zero1": ZeRO1(param_dtype=dtype), "zero3": FSDP(param_dtype=dtype)}
-    return [strategy for stage, strategy in by_stage.items() if stage in _framework_layouts(spec).shardings]
+    return [
+        strategy for stage, strategy in by_stage.items() if stage in _layouts_supported_by_framework(spec).shardings
+    ]
 
 
 def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
@@ -111,7 +113,7 @@ def _shard_over_more_devices(spec: RunSpec) -> Prediction | None:
     """Predict the run with FSDP and activation checkpointing, on the fewest devices whose memory is sufficient."""
     cluster = with_unlimited_nodes(spec.cluster)
     strategy = with_options(_sharded_strategies(spec)[-1], {"activation_checkpoint": "full"})
-    sharded = replace(spec, cluster=cluster, strategy=strategy, framework=spec.framework_text)
+    sharded = replace(spec, cluster=cluster, strategy=strategy, framework=spec.framework_spec_string)
     variants = (
         accumulate_until_fit(replace(sharded, ranks=ranks, batch=max(spec.batch, ranks)))
         for ranks in larger_world_sizes(spec.ranks)

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from rich.table import Table
 
 from geartrain.analysis.predict import assumptions
-from geartrain.analysis.predict.bottleneck_types import Explanation, MemoryRemedy
+from geartrain.analysis.predict.bottleneck_types import BottleneckExplanation, MemoryRemedy
 from geartrain.analysis.predict.derived_metrics import ENERGY_NOTES
 from geartrain.analysis.predict.memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.analysis.predict.number_format import format_dollars, format_duration, format_number
@@ -105,7 +105,7 @@ class Prediction(Result):
     energy: float | None
     price: float | None
     notes: tuple[str, ...] = ()
-    explanation: Explanation | None = None
+    explanation: BottleneckExplanation | None = None
     remedy: MemoryRemedy | None = None
 
     @cached_property
@@ -121,7 +121,7 @@ class Prediction(Result):
     @property
     def step_time_range(self) -> tuple[float, float] | None:
         """The 80 % prediction interval of the step time in seconds, or None if the prediction error is unknown."""
-        return assumptions.likely_range(self.spec, self.step_time)
+        return assumptions.prediction_interval(self.spec, self.step_time)
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the predicted step time, whether the run fits in memory, its bottleneck and the assumptions."""
@@ -237,32 +237,32 @@ def _note_paragraphs(predictions: Sequence[Prediction], details: bool) -> Iterat
 
 
 def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> Iterator[DisplayItem]:
-    """Yield the fastest run and the table, then its bottleneck and advice for the run that is closest to fitting."""
+    """Yield a report on several predicted runs: the fastest, its bottleneck, a table, and advice on memory."""
     fastest = max((run for run in predictions if run.fits), key=lambda run: run.throughput, default=None)
     short_of_memory = [run for run in predictions if run.verdict != "fits"]
     closest = min(short_of_memory, key=lambda run: (run.fits, run.peak_memory.required, -run.spec.ranks), default=None)
     if fastest:
         yield Paragraph(f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s\n", "bold")
     elif closest:
-        yield Paragraph(f"No run fits in memory: the smallest {_describe_shortage(closest)}\n", "bold")
+        yield Paragraph(f"No run fits in memory: the smallest {_describe_memory_shortage(closest)}\n", "bold")
     yield from (predictions_table(predictions, details), Paragraph(""))
     if fastest and len({str(run.spec.strategy) for run in predictions}) > 1:
-        yield from (Paragraph(text, label="Inexact") for text in describe_inexact_winners([fastest]))
+        yield from (Paragraph(text, label="Inexact") for text in convergence_warnings([fastest]))
     for run in predictions:
         if run.explanation and (details or run is fastest or run is closest):
             yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
-            yield from _describe_remedy(run)
+            yield from _describe_memory_remedy(run)
 
 
-def describe_inexact_winners(winners: Iterable[Prediction]) -> list[str]:
-    """Return a warning for each strategy among `winners` whose short steps may not mean faster training."""
+def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
+    """Warn about each of the fastest strategies that may need more steps to converge than synchronous training."""
     names = dict.fromkeys(run.spec.strategy.name for run in winners if run.spec.strategy.effect != "exact")
     return [
         f"Learning changes with {name}, so it may need more steps; `geartrain compare` measures that." for name in names
     ]
 
 
-def _describe_shortage(prediction: Prediction) -> str:
+def _describe_memory_shortage(prediction: Prediction) -> str:
     memory = prediction.peak_memory
     needed, capacity, location = memory.shortage or (memory.required, memory.limit or 0, "its device")
     return f"needs {format_size(needed)}, but {location} has {format_size(capacity)}"
@@ -270,12 +270,12 @@ def _describe_shortage(prediction: Prediction) -> str:
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
     spec, seq_len = prediction.spec, prediction.spec.workload.recipe.seq_len
-    step_time = assumptions.describe_likely_range(spec, prediction.step_time, format_duration)
+    step_time = assumptions.format_prediction_interval(spec, prediction.step_time, format_duration)
     if prediction.fits:
         yield Paragraph(f"A step takes {step_time}; memory: {prediction.verdict}\n", "bold")
     else:
-        yield Paragraph(f"Does not fit in memory: a rank {_describe_shortage(prediction)}\n", "bold")
-    yield from _describe_remedy(prediction)
+        yield Paragraph(f"Does not fit in memory: a rank {_describe_memory_shortage(prediction)}\n", "bold")
+    yield from _describe_memory_remedy(prediction)
     yield Paragraph(_table_title([prediction]), label="Model")
     yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
     yield Paragraph(describe_time_breakdown(prediction), label="Step")
@@ -299,7 +299,7 @@ def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
         yield f"{format_dollars(prediction.price * steps)} per {steps} steps"
 
 
-def _describe_remedy(prediction: Prediction) -> Iterator[Paragraph]:
+def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
     """Yield the cheapest change that would make a run fit in memory, if it needs one."""
     remedy, spec = prediction.remedy, prediction.spec
     if remedy is not None:

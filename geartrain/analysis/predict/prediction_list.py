@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from geartrain.analysis.predict.analytical import predict
-from geartrain.analysis.predict.bottleneck import explain
+from geartrain.analysis.predict.bottleneck import explain_bottleneck
 from geartrain.analysis.predict.memory_remedy import find_memory_remedy
 from geartrain.analysis.predict.prediction import Prediction, prediction_display_items
 from geartrain.analysis.predict.run_spec import RunSpec
@@ -140,7 +140,7 @@ def with_explanation(prediction: Prediction, others: Sequence[Prediction] = ()) 
     ]
     return replace(
         prediction,
-        explanation=explain(prediction, peers or _predict_alternative_strategies(spec)),
+        explanation=explain_bottleneck(prediction, peers or _predict_alternative_strategies(spec)),
         remedy=None if prediction.verdict == "fits" else find_memory_remedy(prediction),
     )
 
@@ -156,7 +156,7 @@ def _predict_alternative_strategies(spec: RunSpec) -> list[Prediction]:
     for strategy in parse_list(DEFAULT_ALTERNATIVE_STRATEGIES):
         if strategy.name != spec.strategy.name:
             try:
-                predictions.append(predict(replace(spec, strategy=strategy, framework=spec.framework_text)))
+                predictions.append(predict(replace(spec, strategy=strategy, framework=spec.framework_spec_string)))
             except GeartrainError:  # this strategy does not support the workload
                 continue
     return predictions

@@ -37,4 +37,4 @@ def rescale_to_measurement(specs: Sequence[RunSpec], measured_step_time: str | f
 
 
 def _with_time_scale(spec: RunSpec, factor: float) -> RunSpec:
-    return replace(spec, framework=with_framework_options(spec.framework_text, time_scale=f"{factor:.5g}"))
+    return replace(spec, framework=with_framework_options(spec.framework_spec_string, time_scale=f"{factor:.5g}"))

@@ -50,14 +50,14 @@ class RunSpec:
     framework: str | None = None
 
     @property
-    def framework_text(self) -> str:
+    def framework_spec_string(self) -> str:
         """The name and options of the training framework that the prediction assumes."""
         return with_framework_options(self.framework or str(getattr(self.strategy, "framework", "eager")))
 
     @property
     def framework_profile(self) -> FrameworkProfile:
         """The performance parameters of the training framework that the prediction assumes."""
-        return load_framework(self.framework_text)
+        return load_framework(self.framework_spec_string)
 
     @property
     def framework_compute_model(self) -> ComputeModel:
@@ -74,7 +74,7 @@ class RunSpec:
         if not hasattr(strategy, "framework") and not self.framework_profile.is_eager:
             strategy = self._as_parallel_layout(strategy.resolve_options(*args))
         if self.framework and hasattr(strategy, "framework"):
-            strategy = replace(cast(Parallel, strategy), framework=self.framework_text)
+            strategy = replace(cast(Parallel, strategy), framework=self.framework_spec_string)
         return strategy.resolve_options(*args)
 
     def _as_parallel_layout(self, resolved: Strategy) -> Parallel:
@@ -87,17 +87,17 @@ class RunSpec:
         if resolved in (Single(num_microbatches=count), Synchronous(num_microbatches=count)):
             return Parallel(num_microbatches=count)
         raise StrategyError(
-            f"{self.strategy} is predicted only for geartrain's own worker, not for {self.framework_text}.\n"
+            f"{self.strategy} is predicted only for geartrain's own worker, not for {self.framework_spec_string}.\n"
             "  leave out --framework, or give a parallel layout such as ddp, fsdp or parallel"
         )
 
     @property
-    def executed_workload(self) -> Workload:
+    def workload_in_compute_dtype(self) -> Workload:
         """The workload converted to the dtype that the strategy computes in. MFU and efficiency are based on it."""
         return with_param_dtype(self.workload, getattr(self.strategy, "param_dtype", None))
 
     @property
-    def services(self) -> tuple[ServicePlacement, ...]:
+    def service_placements(self) -> tuple[ServicePlacement, ...]:
         """The non-training ranks, such as parameter servers, that the strategy needs in addition to the workers."""
         return tuple(self.strategy.roles(self.ranks).services)
 
@@ -110,9 +110,9 @@ class RunSpec:
         """
         if self.ranks >= 1:
             check_batch_size(self.strategy, self.ranks, self.batch)
-        place = partial(Placement, self.cluster, self.ranks, self.services)
+        place = partial(Placement, self.cluster, self.ranks, self.service_placements)
         if self.cluster.batch_split != "speed":
-            return _placements.get_or_compute((IdentityKey(self.cluster), self.ranks, self.services), place)
+            return _placements.get_or_compute((IdentityKey(self.cluster), self.ranks, self.service_placements), place)
         return set_node_speeds(place(), self.workload, self.batch, self.framework_compute_model)
 
     @property

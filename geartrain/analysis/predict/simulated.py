@@ -50,7 +50,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     assert mean is not None, "a run that came to its end has steps"
     cost = estimate_step_cost(spec, placement)
     memory = rank_memory(cost, placement)
-    overhead = derived_metrics.step_overhead(spec, placement, mean.hidden_communication, simulated=True)
+    overhead = derived_metrics.loop_and_overlap_overhead(spec, placement, mean.hidden_communication, simulated=True)
     overhead += derived_metrics.memory_pressure_overhead(spec, memory, mean.step_time)
     compute, step_time = mean.compute + overhead, mean.step_time + overhead
     joules, notes = derived_metrics.energy_per_step(placement, step_time, compute, mean.exposed_communication)
@@ -78,7 +78,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         notes=(
             *cost.notes,
             *derived_metrics.batch_split_notes(spec, placement),
-            *derived_metrics.compute_model_notes(spec),
+            *derived_metrics.compute_estimate_caveats(spec),
             *notes,
             *bubble_notes,
         ),
@@ -98,7 +98,7 @@ def run_on_meta_tensors(spec: RunSpec, steps: int) -> RunRecord:
     )
     training.check(spec.ranks)
     engine = SimulatedEngine(spec.framework_compute_model)
-    return engine.run(training, spec.cluster, workers=spec.ranks, services=spec.services, meta=True)
+    return engine.run(training, spec.cluster, workers=spec.ranks, services=spec.service_placements, meta=True)
 
 
 @lru_cache(maxsize=8)

@@ -38,7 +38,7 @@ def with_cluster_value(cluster: Cluster, key: str, value: float | str) -> Cluste
         ClusterError: If the key does not exist or the value is invalid.
     """
     if key not in CLUSTER_SETTERS:
-        return _set_at_path(cluster, key, value)
+        return _set_cluster_field(cluster, key, value)
     if isinstance(value, str):
         raise ClusterError(f"{key} is a number, not {value!r}")
     if value < 0 or (value == 0 and key not in _KEYS_ALLOWING_ZERO):
@@ -150,10 +150,10 @@ def get_cluster_value(cluster: Cluster, key: str) -> float | None:
     return 1.0 if name == "flops" else float(getattr(device, name))
 
 
-def _set_at_path(cluster: Cluster, key: str, value: float | str) -> Cluster:
+def _set_cluster_field(cluster: Cluster, key: str, value: float | str) -> Cluster:
     data = cluster.model_dump(exclude_none=True, exclude={"origins", "measured"})
     known = [*CLUSTER_SETTERS, *key_paths(data)]
-    segments = list(_split_path(key))
+    segments = list(_split_key_path(key))
     parent: Any = data
     try:
         for segment in segments[:-1]:
@@ -179,7 +179,7 @@ def _set_at_path(cluster: Cluster, key: str, value: float | str) -> Cluster:
     return updated.model_copy(update={"measured": cluster.measured})
 
 
-def _split_path(key: str) -> Iterator[str | int]:
+def _split_key_path(key: str) -> Iterator[str | int]:
     """Split a path such as "nodes[0].device" into "nodes", 0, "device"."""
     for name, index in re.findall(r"([^.\[\]]+)|\[(\d+)\]", key):
         yield int(index) if index else name

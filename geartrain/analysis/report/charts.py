@@ -111,7 +111,7 @@ class LineSeries:
 
 
 @dataclass(frozen=True, kw_only=True)
-class TimeBar:
+class StackedTimeBar:
     """One bar of a stacked bar chart of durations.
 
     Attributes:
@@ -227,7 +227,7 @@ def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: 
     return _overlay_layers(layers, title, height=200)
 
 
-def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHASE_COLORS) -> alt.LayerChart:
+def stacked_time_chart(bars: Sequence[StackedTimeBar], colors: Mapping[str, str] = PHASE_COLORS) -> alt.LayerChart:
     """Return horizontal stacked bars of durations. `colors` maps segment names to colors in stacking order."""
     segments, labels, estimates = [], [], []
     for row, bar in enumerate(bars):
@@ -252,7 +252,7 @@ def stacked_time_chart(bars: Sequence[TimeBar], colors: Mapping[str, str] = PHAS
     totals = [max(sum(bar.segments), bar.analytical_seconds or 0.0) for bar in bars]
     x = _axis_encoding("x", ChartAxis(title="time", quantity="time"), totals)
     y = {"field": "row", "type": "ordinal", "axis": None}
-    color = _color_map("phase", colors) | {"legend": {"direction": "horizontal"} if len(colors) > 1 else None}
+    color = _color_encoding("phase", colors) | {"legend": {"direction": "horizontal"} if len(colors) > 1 else None}
     layers = [
         _single_mark_chart(segments, {"type": "bar", "size": 15}, x=x, x2={"field": "x2"}, y=y, color=color),
         _single_mark_chart(labels, {"type": "text", "align": "left", "x": 0, "dy": -16}, y=y, text={"field": "label"}),
@@ -292,7 +292,7 @@ def histogram_chart(
     x = {"field": "x", "type": "ordinal", "title": x_title, "scale": {"domain": domain}, "axis": {"labelAngle": 0}}
     y = {"field": "y", "type": "quantitative", "title": y_title, "axis": {"tickMinStep": 1}}
     return _overlay_layers(
-        [_single_mark_chart(rows, {"type": "bar"}, x=x, y=y, color=_color_map("category", colors))], height=170
+        [_single_mark_chart(rows, {"type": "bar"}, x=x, y=y, color=_color_encoding("category", colors))], height=170
     )
 
 
@@ -324,7 +324,7 @@ def heatmap_chart(
         return {"field": field, "type": "ordinal", "scale": {"domain": list(range(len(labels)))}, "axis": axis}
 
     x, y = position("column", columns, x_title), position("row", rows, y_title)
-    color = _color_map("category", colors) if colors else alt.value(PALETTE[0])
+    color = _color_encoding("category", colors) if colors else alt.value(PALETTE[0])
     rect = {"type": "rect", "stroke": COLORS["card"], "strokeWidth": 0.5}
     layers = [
         _single_mark_chart(
@@ -501,7 +501,7 @@ def _categorical_encoding(field: str, indices: Mapping[str, int], choices: Seque
     return {"field": field, "type": "nominal", "scale": scale, "title": None}
 
 
-def _color_map(field: str, colors: Mapping[str, str]) -> dict[str, Any]:
+def _color_encoding(field: str, colors: Mapping[str, str]) -> dict[str, Any]:
     return _categorical_encoding(field, {name: index for index, name in enumerate(colors)}, list(colors.values()))
 
 

@@ -7,7 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from geartrain.analysis.report.charts import ChartAxis, LineSeries, TimeBar, auto_axis, line_chart, stacked_time_chart
+from geartrain.analysis.report.charts import (
+    ChartAxis,
+    LineSeries,
+    StackedTimeBar,
+    auto_axis,
+    line_chart,
+    stacked_time_chart,
+)
 from geartrain.analysis.report.run_loader import LossPoint, SavedRun
 from geartrain.analysis.report.summary import RunGroup, format_workers
 from geartrain.analysis.report.template_views import FigureView
@@ -25,23 +32,23 @@ class LineStyles:
 
     @classmethod
     def from_runs(cls, runs: Sequence[SavedRun]) -> LineStyles:
-        return cls(list(dict.fromkeys(run.configuration for run in runs)), sorted({run.workers for run in runs}))
+        return cls(list(dict.fromkeys(run.label_without_seed for run in runs)), sorted({run.workers for run in runs}))
 
     def make_series(self, run: SavedRun, points: Sequence[tuple[float, float]]) -> LineSeries:
         """Return a chart line through `points`, colored by the run's strategy and dashed by its worker count."""
         return LineSeries(
-            name=run.configuration,
+            name=run.label_without_seed,
             points=points,
-            color=self.strategies.index(run.configuration),
+            color=self.strategies.index(run.label_without_seed),
             dash=self.worker_counts.index(run.workers),
             dash_legend_label=format_workers(run.workers) if len(self.worker_counts) > 1 else "",
         )
 
 
-def step_time_bar(run: SavedRun, suffix: str = "", is_best: bool = False) -> TimeBar:
+def step_time_bar(run: SavedRun, suffix: str = "", is_best: bool = False) -> StackedTimeBar:
     """Return the mean step of `run` as a bar of compute, exposed communication and wait."""
     phases = (run.compute, run.exposed, run.wait)
-    return TimeBar(
+    return StackedTimeBar(
         name=run.strategy,
         label_suffix=suffix,
         segments=phases,
@@ -52,7 +59,7 @@ def step_time_bar(run: SavedRun, suffix: str = "", is_best: bool = False) -> Tim
 
 def step_breakdown_figure(group: RunGroup) -> FigureView:
     """Return a figure with a stacked bar for the mean step of each run."""
-    title = _title("Step time breakdown", group)
+    title = _figure_title("Step time breakdown", group)
     runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
     if not runs:
         return FigureView(title, "No run has finished a step.")
@@ -65,7 +72,10 @@ def step_breakdown_figure(group: RunGroup) -> FigureView:
 
 def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
     """Return figures of step time and throughput against the number of workers."""
-    time_title, throughput_title = _title("Step time vs. workers", group), _title("Throughput vs. workers", group)
+    time_title, throughput_title = (
+        _figure_title("Step time vs. workers", group),
+        _figure_title("Throughput vs. workers", group),
+    )
     runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
     if all(len({run.workers for run in runs if run.strategy == name}) < 2 for name in styles.strategies):
         return [FigureView(time_title, "Shown if a strategy ran with at least two worker counts.")]
@@ -117,23 +127,23 @@ def loss_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
     """Return charts of the loss against time and steps and, if logged, of how far the replicas drift apart."""
     runs = [run for run in group.runs if len(run.curve) > 1]
     if not runs:
-        return [FigureView(_title("Loss", group), "No loss: workloads do not train.")]
+        return [FigureView(_figure_title("Loss", group), "No loss: workloads do not train.")]
     curves = [(run, downsample_curve(run.curve)) for run in runs]
     by_time = [styles.make_series(run, [(point.time, point.loss) for point in curve]) for run, curve in curves]
     by_step = [styles.make_series(run, [(point.step, point.loss) for point in curve]) for run, curve in curves]
     stride = max(_downsampling_stride(run.curve) for run in runs)
     smoothing = f" Each point is a mean over up to {stride} steps." if stride > 1 else ""
-    smoothing += " Each seed has its own line." if group.has_seeds else ""
+    smoothing += " Each seed has its own line." if group.has_multiple_seeds else ""
     clock = "virtual time" if any(run.raw_json.get("virtual") for run in runs) else "time"
     y = ChartAxis(title="loss", include_zero=False)
     return [
         FigureView(
-            _title("Loss vs. time", group),
+            _figure_title("Loss vs. time", group),
             f"The curve that falls first converges fastest in {clock}.{smoothing}",
             line_chart(by_time, ChartAxis(title=clock, quantity="time"), y),
         ),
         FigureView(
-            _title("Loss vs. steps", group),
+            _figure_title("Loss vs. steps", group),
             f"Strategies with the same curve make the same progress per step and differ only in speed.{smoothing}",
             line_chart(by_step, ChartAxis(title="step"), y),
         ),
@@ -152,7 +162,7 @@ def _replica_divergence_figures(group: RunGroup, styles: LineStyles) -> list[Fig
     y = auto_axis([distance for run in runs for _, distance in run.consensus_distances], "distance from the mean")
     caption = "Mean distance of a worker's model from the average model. If it keeps rising, the models diverge."
     chart = line_chart(series, ChartAxis(title="step"), y)
-    return [FigureView(_title("Consensus distance vs. steps", group), caption, chart)]
+    return [FigureView(_figure_title("Consensus distance vs. steps", group), caption, chart)]
 
 
 def downsample_curve(curve: Sequence[LossPoint]) -> list[LossPoint]:
@@ -166,5 +176,5 @@ def _downsampling_stride(curve: Sequence[object]) -> int:
     return max(1, math.ceil(len(curve) / MAX_CURVE_POINTS))
 
 
-def _title(name: str, group: RunGroup) -> str:
+def _figure_title(name: str, group: RunGroup) -> str:
     return f"{name}: {group.title}" if group.title else name

@@ -12,7 +12,7 @@ from geartrain.analysis.report.timeline import (
     TimelineInterval,
     TimelineRow,
     rank_names,
-    select_ranks,
+    select_ranks_to_display,
     timeline_view,
 )
 from geartrain.common.units import format_time
@@ -38,7 +38,7 @@ def fault_figure(run: SavedRun) -> FigureView | None:
             main=[*_training_intervals(steps_by_rank[rank]), *_downtime_intervals(restarts)],
             background=[_fault_interval(fault, run_end) for fault in faults if rank in fault.get("ranks", ())],
         )
-        for rank in select_ranks(run.ranks)
+        for rank in select_ranks_to_display(run.ranks)
     ]
     timeline = RunTimeline(0, max(1, round(run_end * 1e9)), rows, "the whole run")
     return FigureView(

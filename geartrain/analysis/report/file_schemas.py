@@ -16,25 +16,25 @@ _NonNegativeInt = Annotated[int, Field(ge=0, le=MAX_INT_OPTION)]
 _Metrics = dict[str, _FiniteFloat | None]
 
 
-def _non_negative(value: float, validate: ValidatorFunctionWrapHandler) -> float:
+def _validate_non_negative(value: float, validate: ValidatorFunctionWrapHandler) -> float:
     if validate(value) < -1e-6:  # differences of timestamps can be slightly negative from rounding
         raise ValueError("expected a number that is not negative")
     return 0.0 if value and value < 1e-30 else value  # ratios stay finite, and integers stay integers
 
 
-NonNegative = Annotated[float, Field(le=1e30), WrapValidator(_non_negative)]
+NonNegative = Annotated[float, Field(le=1e30), WrapValidator(_validate_non_negative)]
 """A float that pydantic validates as non-negative, for durations, byte sizes and counts."""
 
 
 @with_config(ConfigDict(extra="allow"))
-class _ExtraKeysSchema(TypedDict):
+class _AllowExtraKeysSchema(TypedDict):
     """Base of the schemas that keep unknown keys."""
 
 
 # --- run.json and compare.json ---
 
 
-class RunSummarySchema(_ExtraKeysSchema, total=False):
+class RunSummarySchema(_AllowExtraKeysSchema, total=False):
     """The results of a run: an entry of compare.json, or `summary` in run.json."""
 
     strategy: Required[str]
@@ -73,14 +73,14 @@ class RunSummarySchema(_ExtraKeysSchema, total=False):
     notes: list[str]
 
 
-class _ConfigSchema(_ExtraKeysSchema, total=False):
+class _RunConfigSchema(_AllowExtraKeysSchema, total=False):
     subject: str
     batch: Required[_NonNegativeInt]
     seed: int
     targets: dict[str, Any] | None
 
 
-class _RankSchema(_ExtraKeysSchema):
+class _RankSchema(_AllowExtraKeysSchema):
     rank: _NonNegativeInt
     role: str
     time: NonNegative
@@ -90,7 +90,7 @@ class _RankSchema(_ExtraKeysSchema):
     bytes_sent: NonNegative
 
 
-class _FaultSchema(_ExtraKeysSchema):
+class _FaultSchema(_AllowExtraKeysSchema):
     begin: _Timestamp
     end: _Timestamp | None
     what: str
@@ -98,7 +98,7 @@ class _FaultSchema(_ExtraKeysSchema):
     ranks: list[_NonNegativeInt]
 
 
-class _RestartSchema(_ExtraKeysSchema):
+class _RestartSchema(_AllowExtraKeysSchema):
     time: _Timestamp
     resumed: _Timestamp
     step: int
@@ -107,12 +107,12 @@ class _RestartSchema(_ExtraKeysSchema):
     why: str
 
 
-class RunSchema(_ExtraKeysSchema, total=False):
+class RunSchema(_AllowExtraKeysSchema, total=False):
     """Schema of run.json, which holds a saved run's configuration, results and per-rank totals."""
 
     format: Literal[1]
     summary: RunSummarySchema
-    config: _ConfigSchema
+    config: _RunConfigSchema
     versions: dict[str, str]
     analytical: dict[str, Any] | None
     files: dict[Literal["steps.jsonl", "trace.json.gz"], str]
@@ -126,7 +126,7 @@ class RunSchema(_ExtraKeysSchema, total=False):
     sentence: str
 
 
-class StepSchema(_ExtraKeysSchema, total=False):
+class StepSchema(_AllowExtraKeysSchema, total=False):
     """Schema of one line of steps.jsonl: the times and loss of one training step on one rank."""
 
     rank: Required[_NonNegativeInt]
@@ -148,13 +148,13 @@ class StepSchema(_ExtraKeysSchema, total=False):
 # --- trace.json.gz ---
 
 
-class _TraceEventArgsSchema(_ExtraKeysSchema, total=False):
+class _TraceEventArgsSchema(_AllowExtraKeysSchema, total=False):
     loss: _FiniteFloat | None
     bytes: NonNegative
     size: NonNegative
 
 
-class _TraceEventSchema(_ExtraKeysSchema):
+class _TraceEventSchema(_AllowExtraKeysSchema):
     ph: str
     pid: _NonNegativeInt
     tid: Annotated[_NonNegativeInt, Field(default=0)]
@@ -164,7 +164,7 @@ class _TraceEventSchema(_ExtraKeysSchema):
     args: Annotated[_TraceEventArgsSchema, Field(default_factory=dict)]
 
 
-class TraceSchema(_ExtraKeysSchema):
+class TraceSchema(_AllowExtraKeysSchema):
     """Schema of trace.json.gz, a run's timeline in Chrome trace format. Times are in microseconds."""
 
     traceEvents: list[_TraceEventSchema]
@@ -173,13 +173,13 @@ class TraceSchema(_ExtraKeysSchema):
 # --- grid.json ---
 
 
-class _GridOptionsSchema(_ExtraKeysSchema, total=False):
+class _GridOptionsSchema(_AllowExtraKeysSchema, total=False):
     task: str | None
     target_loss: _FiniteFloat | None
     target_metric: _FiniteFloat | None
 
 
-class GridSchema(_ExtraKeysSchema):
+class ComparisonGridSchema(_AllowExtraKeysSchema):
     """Schema of grid.json, which holds the options and run configurations of a strategy comparison.
 
     The `asked` field has the user's options. This schema validates only some of them; `compare --resume` checks the
@@ -189,14 +189,14 @@ class GridSchema(_ExtraKeysSchema):
     format: Literal[2]
     asked: _GridOptionsSchema
     files: dict[str, str]
-    cells: Annotated[dict[str, _ConfigSchema], Field(min_length=1)]
+    cells: Annotated[dict[str, _RunConfigSchema], Field(min_length=1)]
 
 
 # --- validation.json and cells/*.json ---
 
 
 @with_config(ConfigDict(extra="ignore"))
-class _PhasesSchema(TypedDict):
+class _StepBreakdownSchema(TypedDict):
     step_time: NonNegative
     compute: NonNegative
     exposed_communication: NonNegative
@@ -206,19 +206,19 @@ class _PhasesSchema(TypedDict):
     messages: NonNegative
 
 
-class _ValidationCaseSchema(_ExtraKeysSchema):
+class _ValidationCaseSchema(_AllowExtraKeysSchema):
     grid: str
     task: str
     strategy: str
     cluster: str
     workers: _NonNegativeInt
-    simulated: _PhasesSchema | None
-    measured: _PhasesSchema | None
+    simulated: _StepBreakdownSchema | None
+    measured: _StepBreakdownSchema | None
     folders: dict[str, Annotated[str, Field(pattern=r"^[^\x00]*$")]] | None
     failed: str | None
 
 
-class SavedCaseSchema(_ValidationCaseSchema):
+class SavedValidationCaseSchema(_ValidationCaseSchema):
     """Schema of a saved validation case: the simulated and measured times of one configuration."""
 
     config: dict[str, Any]
@@ -232,11 +232,11 @@ class _CaseReliabilitySchema(_ValidationCaseSchema):
     why_not: str | None
 
 
-class _ValidationDetailsSchema(_ExtraKeysSchema, total=False):
+class _ValidationDetailsSchema(_AllowExtraKeysSchema, total=False):
     cells: list[_CaseReliabilitySchema]
 
 
-class _ValidationSectionSchema(_ExtraKeysSchema):
+class _ValidationSectionSchema(_AllowExtraKeysSchema):
     title: str
     columns: list[str]
     rows: list[Annotated[list[str | bool | _FiniteFloat | None], Field(min_length=1)]]
@@ -252,7 +252,7 @@ def _check_row_lengths(section: _ValidationSectionSchema) -> _ValidationSectionS
     return section
 
 
-class ValidationSchema(_ExtraKeysSchema):
+class ValidationSchema(_AllowExtraKeysSchema):
     """Schema of validation.json, which holds the result tables of `geartrain validate`."""
 
     format: Literal[1]

@@ -22,15 +22,15 @@ from geartrain.analysis.report.comparison_figures import (
     step_breakdown_figure,
 )
 from geartrain.analysis.report.fault_timeline import fault_figure
-from geartrain.analysis.report.prediction_error import SavedValidation, checks_from_runs, read_validations
+from geartrain.analysis.report.prediction_error import SavedValidation, compare_paired_runs, read_validations
 from geartrain.analysis.report.ranking import ranking_figure
 from geartrain.analysis.report.rendering import render_template
 from geartrain.analysis.report.run_figures import (
     link_traffic_figure,
     rank_breakdown_figure,
+    rank_wait_heatmap,
     staleness_figure,
     timeline_figure,
-    wait_matrix_figure,
 )
 from geartrain.analysis.report.run_loader import SavedRun, corruption_warnings, read_runs
 from geartrain.analysis.report.runs_table import build_runs_table
@@ -100,7 +100,7 @@ def report_html(runs: Sequence[SavedRun], validations: Sequence[SavedValidation]
     """
     validated = {folder for validation in validations for folder in validation.run_folders}
     runs = [run for run in runs if run.folder is None or run.folder.resolve() not in validated]
-    groups, styles, checks = group_runs(runs), LineStyles.from_runs(runs), checks_from_runs(runs)
+    groups, styles, checks = group_runs(runs), LineStyles.from_runs(runs), compare_paired_runs(runs)
     rankings = [ranking_figure(group) for group in groups if group.averaged_over_seeds().completed_runs]
     # The first run is expanded, so start with the fastest of the largest.
     on_disk = sorted((run for run in runs if run.folder), key=lambda run: (-run.workers, run.step_time or float("inf")))
@@ -129,7 +129,7 @@ def _run_details(run: SavedRun, max_intervals: int, include_versions: bool) -> R
         fault_figure(run),
         timeline_figure(run, max_intervals),
         rank_breakdown_figure(run),
-        wait_matrix_figure(run),
+        rank_wait_heatmap(run),
         link_traffic_figure(run),
         staleness_figure(run),
     ]

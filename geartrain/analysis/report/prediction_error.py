@@ -23,7 +23,7 @@ _PHASE_JSON_KEYS = dict(zip(STEP_PHASE_LABELS, ("step_time", "compute", "exposed
 
 
 @dataclass(frozen=True, kw_only=True)
-class PredictionCheck:
+class PredictedVsMeasured:
     """The predicted and measured times of one configuration.
 
     Attributes:
@@ -57,10 +57,10 @@ class SavedValidationSection:
     notes: Sequence[str]
     missed: int
     known_misses: int = 0
-    checks: Sequence[PredictionCheck] = ()
+    checks: Sequence[PredictedVsMeasured] = ()
 
     @property
-    def total_misses(self) -> int:
+    def num_failed_checks(self) -> int:
         """The number of failed accuracy checks, including those documented as expected failures."""
         return self.missed + self.known_misses
 
@@ -103,16 +103,16 @@ def _read_validation(folder: Path, runs: Mapping[Path, SavedRun]) -> SavedValida
             notes=section["notes"],
             missed=section["missed"],
             known_misses=section.get("known", 0),
-            checks=list(_parse_prediction_checks(section["details"].get("cells", ()), folder, runs)),
+            checks=list(_parse_predicted_vs_measured(section["details"].get("cells", ()), folder, runs)),
         )
         for name, section in content["sections"].items()
     ]
     return SavedValidation(folder, content["missed"], sections)
 
 
-def _parse_prediction_checks(
+def _parse_predicted_vs_measured(
     entries: Sequence[JsonObject], folder: Path, runs: Mapping[Path, SavedRun]
-) -> Iterator[PredictionCheck]:
+) -> Iterator[PredictedVsMeasured]:
     """Parse the saved validation cases, skipping those that lack a predicted or a measured time."""
     for entry in entries:
         predicted, measured = entry["simulated"], entry["measured"]
@@ -125,7 +125,7 @@ def _parse_prediction_checks(
             format_workers(entry["workers"]),
             entry["grid"],
         ]
-        yield PredictionCheck(
+        yield PredictedVsMeasured(
             name=", ".join(name_parts),
             strategy=entry["strategy"],
             predicted={phase: predicted[key] for phase, key in _PHASE_JSON_KEYS.items()},
@@ -142,14 +142,14 @@ def _find_simulated_and_measured_runs(folders: JsonObject, root: Path, runs: Map
     return RunPair(matches[0], matches[1]) if matches[0] and matches[1] else None
 
 
-def checks_from_runs(runs: Sequence[SavedRun]) -> list[PredictionCheck]:
+def compare_paired_runs(runs: Sequence[SavedRun]) -> list[PredictedVsMeasured]:
     """Pair simulated and measured runs of the same configuration and return their step time breakdowns.
 
     Saved runs do not record host load, so no measurement is flagged as unreliable.
     """
     engines = {pair.measured.engine for pair in pair_runs(runs)}
     return [
-        PredictionCheck(
+        PredictedVsMeasured(
             name=pair.name + (f", {pair.measured.engine}" if len(engines) > 1 else ""),
             strategy=pair.measured.strategy,
             predicted={phase: times[0] for phase, times in pair.phase_times().items()},
@@ -160,16 +160,16 @@ def checks_from_runs(runs: Sequence[SavedRun]) -> list[PredictionCheck]:
     ]
 
 
-def reliably_measured_checks(checks: Sequence[PredictionCheck]) -> list[PredictionCheck]:
+def drop_unreliable_measurements(checks: Sequence[PredictedVsMeasured]) -> list[PredictedVsMeasured]:
     """Return the predicted-versus-measured comparisons whose measurement was not distorted by host load."""
     return [check for check in checks if check.untrusted_reason is None]
 
 
-def median_error(checks: Sequence[PredictionCheck], phase: str) -> float:
+def median_error(checks: Sequence[PredictedVsMeasured], phase: str) -> float:
     """Return the median absolute error of the predicted time of `phase`, such as compute, relative to step time."""
     return statistics.median(abs(check.error(phase)) for check in checks)
 
 
-def least_accurate_prediction(checks: Sequence[PredictionCheck], phase: str) -> PredictionCheck:
+def least_accurate_prediction(checks: Sequence[PredictedVsMeasured], phase: str) -> PredictedVsMeasured:
     """Return the configuration whose predicted time for the step phase `phase` has the largest absolute error."""
     return max(checks, key=lambda check: abs(check.error(phase)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.analysis.report.charts import PALETTE, TimeBar, stacked_time_chart
+from geartrain.analysis.report.charts import PALETTE, StackedTimeBar, stacked_time_chart
 from geartrain.analysis.report.comparison_figures import step_time_bar
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.analysis.report.summary import (
@@ -40,11 +40,13 @@ def ranking_figure(group: RunGroup) -> FigureView:
 
     If none reached it, the chart ranks the runs at the largest world size by step time. Seeds are averaged.
     """
-    has_seeds, group = group.has_seeds, group.averaged_over_seeds()
+    has_seeds, group = group.has_multiple_seeds, group.averaged_over_seeds()
     runs = [run for run in _sort_comparable_runs(group) if run in group.completed_runs]
     if group.runs_reaching_target:
         title, caption = "Time to target", "Training time until each run reached the target, shortest first."
-        bars = [_time_to_target_bar(run, is_best=run is runs[0] and not group.tied_at_target) for run in runs]
+        bars = [
+            _time_to_target_bar(run, is_best=run is runs[0] and not group.runs_tied_on_time_to_target) for run in runs
+        ]
         if len({run.workers for run in runs}) == 1:
             bars = [replace(bar, label_suffix="") for bar in bars]
         chart = stacked_time_chart(bars[:MAX_RANKING_BARS], {"time to target": PALETTE[0]})
@@ -69,8 +71,8 @@ def _sort_comparable_runs(group: RunGroup) -> list[SavedRun]:
     return sorted(group.runs, key=lambda run: (bool(run.error), -run.workers, time_per_sample(run)))
 
 
-def _time_to_target_bar(run: SavedRun, is_best: bool) -> TimeBar:
-    return TimeBar(
+def _time_to_target_bar(run: SavedRun, is_best: bool) -> StackedTimeBar:
+    return StackedTimeBar(
         name=run.strategy,
         label_suffix=f", {format_workers(run.workers)}",
         segments=(run.time_to_target or 0.0,),

@@ -11,7 +11,7 @@ from geartrain.analysis.report.charts import (
     PALETTE,
     ChartAxis,
     HeatmapCell,
-    TimeBar,
+    StackedTimeBar,
     bar_chart,
     display_unit,
     heatmap_chart,
@@ -20,7 +20,7 @@ from geartrain.analysis.report.charts import (
 )
 from geartrain.analysis.report.run_loader import JsonObject, SavedRun, read_step_records, read_trace
 from geartrain.analysis.report.template_views import FigureView
-from geartrain.analysis.report.timeline import build_timeline, rank_names, select_ranks, timeline_view
+from geartrain.analysis.report.timeline import build_timeline, rank_names, select_ranks_to_display, timeline_view
 from geartrain.common.units import format_size
 from geartrain.perf.trace.table_format import format_table_time
 
@@ -56,14 +56,14 @@ def rank_breakdown_figure(run: SavedRun) -> FigureView:
     totals = {int(row.get("rank", index)): row for index, row in enumerate(run.ranks)}
     if not totals:
         return FigureView(title, "The folder has no per-rank times.")
-    ranks, names = select_ranks(run.ranks), rank_names(run.ranks)
+    ranks, names = select_ranks_to_display(run.ranks), rank_names(run.ranks)
     if len(ranks) > _MAX_RANK_BARS:
         ranks.sort(key=lambda rank: (totals[rank].get("wait") or 0.0, rank))
         middle = len(ranks) // 2
         ranks = sorted({*ranks[:4], *ranks[middle - 2 : middle + 2], *ranks[-4:]})
     phases = ("compute", "exposed_communication", "wait")
     bars = [
-        TimeBar(name=names[rank], segments=[max(float(totals[rank].get(phase) or 0.0), 0.0) for phase in phases])
+        StackedTimeBar(name=names[rank], segments=[max(float(totals[rank].get(phase) or 0.0), 0.0) for phase in phases])
         for rank in ranks
     ]
     caption = "Totals over the run. The other ranks wait for a rank whose bar is mostly compute."
@@ -93,10 +93,13 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
     return FigureView(title, caption, bar_chart(bars, ChartAxis(title="payload per step", quantity="size")))
 
 
-def wait_matrix_figure(run: SavedRun) -> FigureView:
+def rank_wait_heatmap(run: SavedRun) -> FigureView:
     """Return a heatmap of how long each rank waited for each other rank."""
     title = "Wait time between ranks"
-    ranks, names = select_ranks(run.ranks) or sorted({rank for rank, _, _ in run.waits}), rank_names(run.ranks)
+    ranks, names = (
+        select_ranks_to_display(run.ranks) or sorted({rank for rank, _, _ in run.waits}),
+        rank_names(run.ranks),
+    )
     positions: dict[int | None, int] = {rank: index for index, rank in enumerate(ranks)}
     other_column = len(ranks)
     waits: dict[tuple[int, int], float] = defaultdict(float)

@@ -117,12 +117,12 @@ class SavedRun:
     folder: Path | None = None
 
     @property
-    def configuration(self) -> str:
+    def label_without_seed(self) -> str:
         """The run's label without its seed."""
         return self.strategy.removesuffix(f", seed {self.seed}")
 
     @property
-    def has_target(self) -> bool:
+    def has_stopping_target(self) -> bool:
         """Whether the run was configured to stop at a target loss or metric."""
         return bool(self.raw_json.get("config", {}).get("targets"))
 
@@ -142,7 +142,7 @@ class SavedRun:
         return self.step_time / self.analytical_step_time - 1 if self.step_time and self.analytical_step_time else None
 
     @property
-    def key(self) -> tuple[str, str, str, int]:
+    def config_key(self) -> tuple[str, str, str, int]:
         return self.strategy, self.engine, self.cluster, self.workers
 
 
@@ -156,7 +156,7 @@ def read_runs(folders: Sequence[Path]) -> list[SavedRun]:
     failed: list[SavedRun] = []
     for folder in folders:
         runs, errors = _read_runs_recursively(folder)
-        listed = list(_read_comparison_index(folder))
+        listed = list(_read_compare_json(folder))
         if errors and not runs:
             raise errors[0]
         if not runs and not listed and not (folder / VALIDATION_FILE).is_file():
@@ -164,15 +164,15 @@ def read_runs(folders: Sequence[Path]) -> list[SavedRun]:
                 f"there is no run in {str(folder)!r}: neither it nor a folder below holds {RUN_FILE}\n"
                 "  give a folder that `geartrain compare --out` or `geartrain validate --out` wrote"
             )
-        order = {run.key: i for i, run in enumerate(listed)}
+        order = {run.config_key: i for i, run in enumerate(listed)}
         # Efficiency depends on other runs, so only compare.json has it.
-        efficiency = {run.key: run.efficiency for run in listed}
-        runs = [replace(run, efficiency=run.efficiency or efficiency.get(run.key)) for run in runs]
-        for run in sorted(runs, key=lambda run: order.get(run.key, len(order))):
+        efficiency = {run.config_key: run.efficiency for run in listed}
+        runs = [replace(run, efficiency=run.efficiency or efficiency.get(run.config_key)) for run in runs]
+        for run in sorted(runs, key=lambda run: order.get(run.config_key, len(order))):
             assert run.folder is not None
             runs_by_folder.setdefault(run.folder.resolve(), run)
-        loaded_keys = {run.key for run in runs}
-        failed.extend(run for run in listed if run.key not in loaded_keys)
+        loaded_keys = {run.config_key for run in runs}
+        failed.extend(run for run in listed if run.config_key not in loaded_keys)
         failed.extend(
             SavedRun(strategy=CORRUPT_RUN_LABEL, engine="", cluster="", workers=0, error=str(error)) for error in errors
         )
@@ -292,7 +292,7 @@ def _parse_run_summary(summary: JsonObject) -> dict[str, Any]:
     }
 
 
-def _read_comparison_index(folder: Path) -> Iterator[SavedRun]:
+def _read_compare_json(folder: Path) -> Iterator[SavedRun]:
     """Yield a `SavedRun` for each entry of a comparison's compare.json, in order.
 
     Each is marked as failed, because the report shows it only if the run's own files are missing.

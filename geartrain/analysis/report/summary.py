@@ -34,7 +34,7 @@ _FIELDS_AVERAGED_OVER_SEEDS = (
 
 
 def is_too_close_to_call(best: float, second: float, *deviations: float | None) -> bool:
-    """Return whether the lead of the time `best` is within 5%, or within the combined standard deviation."""
+    """Return whether the best and second-best times differ by at most 5%, or by their combined standard deviation."""
     return second - best <= max(_TIE_TOLERANCE * best, math.hypot(*(value or 0.0 for value in deviations)))
 
 
@@ -61,22 +61,22 @@ class RunGroup:
         return [run for run in self.timed_runs if run.time_to_target is not None]
 
     @property
-    def has_seeds(self) -> bool:
+    def has_multiple_seeds(self) -> bool:
         """Whether the runs repeat configurations with several seeds, so that the best single run may be chance."""
         return any(run.seed is not None for run in self.runs)
 
     def averaged_over_seeds(self) -> RunGroup:
         """Return the group with one mean run in place of the runs that differ only in their seed."""
-        if not self.has_seeds:
+        if not self.has_multiple_seeds:
             return self
         trials: dict[tuple[str, int], list[SavedRun]] = {}
         for run in self.runs:
-            trials.setdefault((run.configuration, run.workers), []).append(run)
-        return RunGroup(self.title, [_mean_run(runs) for runs in trials.values()])
+            trials.setdefault((run.label_without_seed, run.workers), []).append(run)
+        return RunGroup(self.title, [_average_runs_over_seeds(runs) for runs in trials.values()])
 
     @property
-    def tied_at_target(self) -> list[SavedRun]:
-        """The first run to reach the target and the next with another strategy, if they are too close to call."""
+    def runs_tied_on_time_to_target(self) -> list[SavedRun]:
+        """The first runs of two strategies to reach the target loss or metric if they are tied, else an empty list."""
         ranked = sorted(self.runs_reaching_target, key=lambda run: run.time_to_target or 0.0)
         rivals = [run for run in ranked if run.strategy.split(", ")[0] != ranked[0].strategy.split(", ")[0]]
         pair = [*ranked[:1], *rivals[:1]]
@@ -93,18 +93,18 @@ class RunGroup:
         """
         runs = self.completed_runs
         is_decided = bool(self.runs_reaching_target) or not any(run.changes_convergence for run in runs)
-        return len(runs) > 1 and is_decided and not (self.has_seeds or self.tied_at_target)
+        return len(runs) > 1 and is_decided and not (self.has_multiple_seeds or self.runs_tied_on_time_to_target)
 
 
-def _mean_run(runs: Sequence[SavedRun]) -> SavedRun:
-    """Average the times and traffic of several seeds. A value that one lacks is None, so as not to flatter the rest."""
+def _average_runs_over_seeds(runs: Sequence[SavedRun]) -> SavedRun:
+    """Return one run with the mean times and traffic over several seeds. A value that any seed lacks is None."""
     values = {name: [getattr(run, name) for run in runs] for name in _FIELDS_AVERAGED_OVER_SEEDS}
     means: dict[str, Any] = {name: None if None in seeds else fmean(seeds) for name, seeds in values.items()}
     has_spread = len(runs) > 1 and means["time_to_target"] is not None
     return replace(
         runs[0],
         **means,
-        strategy=runs[0].configuration,
+        strategy=runs[0].label_without_seed,
         seed=None,
         time_to_target_std=stdev(values["time_to_target"]) if has_spread else None,
         error=next((run.error for run in runs if run.error), None),
@@ -148,9 +148,9 @@ def summarize_runs(runs: Sequence[SavedRun]) -> list[list[str]]:
     Sentences about all runs are appended to the last group.
     """
     groups = [group for group in group_runs(runs) if group.averaged_over_seeds().completed_runs]
-    paragraphs = [_summarize_comparable_runs(group.averaged_over_seeds(), group.has_seeds) for group in groups] or [
-        ["No run finished, so there is nothing to compare."]
-    ]
+    paragraphs = [
+        _summarize_comparable_runs(group.averaged_over_seeds(), group.has_multiple_seeds) for group in groups
+    ] or [["No run finished, so there is nothing to compare."]]
     paragraphs[-1] += [
         sentence for sentence in (_describe_failures(runs), _describe_analytical_model_error(runs)) if sentence
     ]
@@ -177,7 +177,7 @@ def _summarize_comparable_runs(group: RunGroup, is_averaged: bool) -> list[str]:
         names = ", ".join(run.strategy for run in tied[:_MAX_NAMED_STRATEGIES])
         names += f" and {len(tied) - _MAX_NAMED_STRATEGIES} more" if len(tied) > _MAX_NAMED_STRATEGIES else ""
         sentences.append(f"About as fast: {names}.")
-    if not group.runs_reaching_target and any(run.has_target for run in group.completed_runs):
+    if not group.runs_reaching_target and any(run.has_stopping_target for run in group.completed_runs):
         sentences.append("None reached the target with every seed." if is_averaged else "No run reached the target.")
     if is_averaged:
         sentences.append("These are means over the seeds. The table lists the single runs.")
@@ -194,7 +194,7 @@ def _describe_time_to_target(group: RunGroup, cluster_label: str, is_averaged: b
         return []
     count = f"{len(group.runs_reaching_target)} of {len(group.runs)}"
     count += " reach it with every seed." if is_averaged else " runs reach it."
-    if tied := group.tied_at_target:
+    if tied := group.runs_tied_on_time_to_target:
         names, times = (
             " and ".join(texts) for texts in ([run.strategy for run in tied], map(format_time_to_target, tied))
         )

@@ -93,7 +93,7 @@ class _ChromeTraceEvent:
     args: JsonObject
 
 
-def select_ranks(ranks: Sequence[JsonObject]) -> list[int]:
+def select_ranks_to_display(ranks: Sequence[JsonObject]) -> list[int]:
     """Return the ranks to display: all, or in a large run those with the shortest, median and longest waits."""
     numbers = [int(rank.get("rank", i)) for i, rank in enumerate(ranks)]
     if len(numbers) <= MAX_TIMELINE_RANKS:
@@ -131,7 +131,7 @@ def build_timeline(
         max_intervals: The window is shortened until it has at most this many intervals.
         max_steps: Maximum number of steps. Default: `MAX_TIMELINE_STEPS`.
     """
-    selected = select_ranks(ranks)
+    selected = select_ranks_to_display(ranks)
     wanted = set(selected) if ranks else None
     events = [event for event in _parse_events(trace) if wanted is None or event.pid in wanted]
     if not any(event.kind not in ("step", "span") for event in events):

@@ -8,12 +8,12 @@ from typing import Any
 
 from geartrain.analysis.report.charts import PredictedVsMeasuredPoint, predicted_vs_measured_chart
 from geartrain.analysis.report.prediction_error import (
-    PredictionCheck,
+    PredictedVsMeasured,
     SavedValidation,
     SavedValidationSection,
+    drop_unreliable_measurements,
     least_accurate_prediction,
     median_error,
-    reliably_measured_checks,
 )
 from geartrain.analysis.report.simulated_vs_measured import STEP_PHASE_LABELS, STEP_TIME_LABEL, paired_timeline
 from geartrain.analysis.report.template_views import CellView, FigureView, RowView, TableView
@@ -85,7 +85,7 @@ def section_view(section: SavedValidationSection) -> ValidationSectionView:
 
     If checks failed unexpectedly, the table is initially expanded; if the table is long, its notes are instead.
     """
-    is_long, missed = len(section.rows) > MAX_EXPANDED_ROWS, f"{section.total_misses} missed"
+    is_long, missed = len(section.rows) > MAX_EXPANDED_ROWS, f"{section.num_failed_checks} missed"
     return ValidationSectionView(
         title=section.title,
         accuracy=accuracy_view(section.checks) if section.checks else None,
@@ -98,7 +98,7 @@ def section_view(section: SavedValidationSection) -> ValidationSectionView:
     )
 
 
-def accuracy_view(checks: Sequence[PredictionCheck], host_load_known: bool = True) -> AccuracyView:
+def accuracy_view(checks: Sequence[PredictedVsMeasured], host_load_known: bool = True) -> AccuracyView:
     """Return the report content that compares predictions with measurements.
 
     Args:
@@ -154,8 +154,8 @@ def _format_cell(value: Any, column: str) -> str:
     return f"{value:+.1%}" if column.endswith("[%]") else f"{value:.4g}"
 
 
-def _summarize_errors(checks: Sequence[PredictionCheck], host_load_known: bool) -> list[str]:
-    trusted = reliably_measured_checks(checks)
+def _summarize_errors(checks: Sequence[PredictedVsMeasured], host_load_known: bool) -> list[str]:
+    trusted = drop_unreliable_measurements(checks)
     if not trusted:
         return [f"None of {len(checks)} measurements is trustworthy: the host was the bottleneck, not the network."]
     if host_load_known:
@@ -174,7 +174,7 @@ def _summarize_errors(checks: Sequence[PredictionCheck], host_load_known: bool) 
     ]
 
 
-def _predicted_vs_measured_figure(checks: Sequence[PredictionCheck]) -> FigureView:
+def _predicted_vs_measured_figure(checks: Sequence[PredictedVsMeasured]) -> FigureView:
     title = "Predicted vs. measured step time"
     points = [
         PredictedVsMeasuredPoint(
@@ -198,14 +198,14 @@ def _predicted_vs_measured_figure(checks: Sequence[PredictionCheck]) -> FigureVi
     return FigureView(title, caption, predicted_vs_measured_chart(points, ERROR_TOLERANCE))
 
 
-def _phase_error_figure(checks: Sequence[PredictionCheck]) -> FigureView:
+def _phase_error_figure(checks: Sequence[PredictedVsMeasured]) -> FigureView:
     """Return a table of the prediction errors in step, compute, communication and wait time.
 
     Measurements that were distorted by the host's CPU load are listed separately.
     """
     host_bound = [check for check in checks if check.untrusted_reason is not None]
     rows = []
-    for suffix, members in (("", reliably_measured_checks(checks)), (" (host-bound)", host_bound)):
+    for suffix, members in (("", drop_unreliable_measurements(checks)), (" (host-bound)", host_bound)):
         for phase in STEP_PHASE_LABELS if members else ():
             worst = least_accurate_prediction(members, phase)
             median = CellView(f"{median_error(members, phase):.1%}", "numeric")
@@ -219,7 +219,7 @@ def _phase_error_figure(checks: Sequence[PredictionCheck]) -> FigureView:
     return FigureView("Errors by phase", caption, table=TableView(headers, rows), width="double")
 
 
-def _paired_timeline_figure(check: PredictionCheck, max_intervals: int) -> tuple[str, FigureView]:
+def _paired_timeline_figure(check: PredictedVsMeasured, max_intervals: int) -> tuple[str, FigureView]:
     """Return a heading, and a figure with the predicted timeline above the measured one."""
     assert check.run_pair is not None, "the caller selects the checks that have both runs"
     title = "Predicted and measured, on one time axis"

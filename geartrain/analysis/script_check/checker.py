@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from geartrain.analysis.script_check import data_rules, output_rules, parameter_rules
-from geartrain.analysis.script_check.one_rank_comparison import OneRankComparison, ReferenceVerdict, check_loss_scaling
+from geartrain.analysis.script_check import data_loading_rules, file_and_metric_rules, parameter_rules
+from geartrain.analysis.script_check.one_rank_comparison import (
+    OneRankComparison,
+    OneRankComparisonResult,
+    check_loss_scaling,
+)
 from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
-from geartrain.analysis.script_check.replica_groups import ParameterLayout
+from geartrain.analysis.script_check.replica_groups import ReplicaGroups
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.training_recorder.data_loaders import SHORT_EPOCH_BATCHES
 from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions
@@ -25,7 +29,7 @@ _RULES_WITHOUT_STEPS = ("buffer-in-flight", "out-of-step", "file-race", "wrong-m
 
 
 class ScriptChecker:
-    """Runs a script on several ranks and on one, and checks the records.
+    """Finds distributed-training bugs in a script by recording and checking runs on several ranks and on one.
 
     Args:
         record_run: Runs the script on a number of ranks.
@@ -43,7 +47,9 @@ class ScriptChecker:
         self.notes: list[str] = []
         self._reference_error = "the script failed"
         self.run = record_run(num_ranks, DEFAULT_BOUNDS if steps is None else RecordingOptions(max_steps=steps))
-        if self.run.shortened and (self.run.error or not self.run.num_steps):  # the script may rely on whole epochs
+        if self.run.has_truncated_epoch and (
+            self.run.error or not self.run.num_steps
+        ):  # the script may rely on whole epochs
             self.run = record_run(num_ranks, replace(DEFAULT_BOUNDS, shorten_epochs=False))
 
     def apply_rules(self) -> Iterator[RuleOutcome]:
@@ -51,36 +57,36 @@ class ScriptChecker:
         reference, equal_steps = None, -1
         if self.run.num_steps:
             if not self.run.error:
-                steps = self.run.num_steps * self._num_ranks + 1 if self.run.complete else _COMPARISON_STEPS
-                reference = self._record_reference(replace(self.run.options, max_steps=steps))
+                steps = self.run.num_steps * self._num_ranks + 1 if self.run.ran_to_completion else _COMPARISON_STEPS
+                reference = self._record_one_rank_run(replace(self.run.options, max_steps=steps))
             yield from self._check_replicas(reference)
-            yield from data_rules.check_disjoint_data(self.run)
-            yield from data_rules.check_reshuffling(self.run)
+            yield from data_loading_rules.check_disjoint_data(self.run)
+            yield from data_loading_rules.check_reshuffling(self.run)
             if reference is None:
                 yield UncheckedRules(("missing-data", "inputs-differ", *_COMPARISON_RULES), self._reference_error)
             else:
-                yield from data_rules.check_data_against_reference(self.run, reference)
+                yield from data_loading_rules.check_data_against_one_rank(self.run, reference)
                 verdict = OneRankComparison(self.run, reference).compare_steps()
                 equal_steps = verdict.equal_steps
-                yield from self._report_comparison(*self._rerun_until_comparable(verdict, reference))
+                yield from self._report_one_rank_comparison(*self._rerun_until_comparable(verdict, reference))
                 yield from self._check_loss_scaling(reference)
         else:
             rules = tuple(rule for rule in FINDING_RULES if rule not in _RULES_WITHOUT_STEPS)
             yield UncheckedRules(rules, "the script took no optimizer step")
         yield from self.run.findings
-        yield from (finding for rank in self.run.ranks for finding in rank.records_of(Finding))
-        yield from parameter_rules.check_updates(self.run)
+        yield from (finding for rank in self.run.ranks for finding in rank.records_of_type(Finding))
+        yield from parameter_rules.check_parameter_updates(self.run)
         yield from parameter_rules.check_training_loop(self.run)
-        yield from output_rules.check_file_races(self.run)
-        yield from output_rules.check_printed_metrics(self.run, reference, equal_steps)
-        if self.run.shortened:
+        yield from file_and_metric_rules.check_file_races(self.run)
+        yield from file_and_metric_rules.check_printed_metrics(self.run, reference, equal_steps)
+        if self.run.has_truncated_epoch:
             self.notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; --steps N keeps them whole.")
-        if self.run.limit == "CUDA graph":
+        if self.run.stop_reason == "CUDA graph":
             self.notes.append("The script was stopped at its first CUDA graph; turn graphs off to check more of it.")
-        elif self.run.limit:
-            self.notes.append(f"The script was stopped at the {self.run.limit}; --steps N checks more of it.")
+        elif self.run.stop_reason:
+            self.notes.append(f"The script was stopped at the {self.run.stop_reason}; --steps N checks more of it.")
 
-    def _record_reference(self, options: RecordingOptions) -> ScriptRecording | None:
+    def _record_one_rank_run(self, options: RecordingOptions) -> ScriptRecording | None:
         try:
             reference = self._record_run(1, options)
         except ConfigurationError as rejection:
@@ -96,40 +102,44 @@ class ScriptChecker:
     def _check_loss_scaling(self, reference: ScriptRecording) -> Iterator[RuleOutcome]:
         if reference.ranks[0].steps[0].loss_scaled:
             options = replace(reference.options, max_steps=1)
-            low, high = (self._record_reference(replace(options, loss_scale=scale)) for scale in _LOSS_SCALES)
+            low, high = (self._record_one_rank_run(replace(options, loss_scale=scale)) for scale in _LOSS_SCALES)
             if low and high:
                 yield from check_loss_scaling(low, high)
 
     def _check_replicas(self, reference: ScriptRecording | None) -> list[RuleOutcome]:
         """Check the replicas, in a longer run if that is needed to tell local SGD from a missing all-reduce."""
-        layout = ParameterLayout(self.run, reference)
-        outcomes = list(parameter_rules.check_replicas(self.run, layout))
-        if parameter_rules.NOT_SYNCHRONIZED_YET in outcomes and self._may_extend and self.run.limit != "time limit":
+        layout = ReplicaGroups(self.run, reference)
+        outcomes = list(parameter_rules.check_replicas_in_sync(self.run, layout))
+        if (
+            parameter_rules.NOT_SYNCHRONIZED_YET in outcomes
+            and self._may_extend
+            and self.run.stop_reason != "time limit"
+        ):
             options = replace(DEFAULT_BOUNDS, max_steps=parameter_rules.LONG_RUN_STEPS, shorten_epochs=False)
             long_run = self._record_run(self._num_ranks, options)
-            outcomes = list(parameter_rules.check_replicas(long_run, ParameterLayout(long_run, reference)))
+            outcomes = list(parameter_rules.check_replicas_in_sync(long_run, ReplicaGroups(long_run, reference)))
         return [*outcomes, *parameter_rules.check_optimizer_settings(self.run, layout)]
 
     def _rerun_until_comparable(
-        self, verdict: ReferenceVerdict, reference: ScriptRecording
-    ) -> tuple[ReferenceVerdict, str]:
-        """Compare again with the same global batch and without dropout, if needed. Also describe these changes."""
+        self, verdict: OneRankComparisonResult, reference: ScriptRecording
+    ) -> tuple[OneRankComparisonResult, str]:
+        """Rerun with equal global batches and no dropout if needed to compare with one rank; list those changes."""
         options, changes = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS)), ""
-        factor = round(len(self.run.global_batch(0)) / max(len(reference.global_batch(0)), 1))
-        can_scale = not verdict.equal_steps and factor > 1 and reference.ranks[0].records_of(LoaderPass)
-        if can_scale and (scaled := self._record_reference(replace(options, batch_factor=factor))):
+        factor = round(len(self.run.global_batch_hashes(0)) / max(len(reference.global_batch_hashes(0)), 1))
+        can_scale = not verdict.equal_steps and factor > 1 and reference.ranks[0].records_of_type(LoaderPass)
+        if can_scale and (scaled := self._record_one_rank_run(replace(options, batch_factor=factor))):
             reference, verdict = scaled, OneRankComparison(self.run, scaled).compare_steps()
             changes += f", with {factor} times the loader's batch size"
         if verdict.depends_on_split:
             options = replace(options, split_invariant=True)
             run = self._record_run(self._num_ranks, options)
-            invariant = self._record_reference(replace(options, batch_factor=reference.options.batch_factor))
+            invariant = self._record_one_rank_run(replace(options, batch_factor=reference.options.batch_factor))
             if invariant and run.num_steps:
                 verdict = OneRankComparison(run, invariant).compare_steps()
                 changes += ", with dropout and batch norm statistics off"
         return verdict, changes
 
-    def _report_comparison(self, verdict: ReferenceVerdict, changes: str) -> Iterator[RuleOutcome]:
+    def _report_one_rank_comparison(self, verdict: OneRankComparisonResult, changes: str) -> Iterator[RuleOutcome]:
         steps = verdict.equal_steps
         if steps > 0:
             self.notes.append(f"Training matches one rank for {steps} step{'s' * (steps > 1)}{changes}.")

@@ -12,7 +12,7 @@ from functools import reduce
 from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import (
     LocalParameter,
-    ParameterLayout,
+    ReplicaGroups,
     ReplicaSet,
     have_equal_gradients,
 )
@@ -36,8 +36,8 @@ SummaryPairs = list[tuple[str, TensorSummary, TensorSummary]]
 
 
 @dataclass(frozen=True)
-class ReferenceVerdict:
-    """The number of steps that matched, and the finding or the obstacle that ended the comparison.
+class OneRankComparisonResult:
+    """How many steps of a distributed run matched a one-rank run, and the bug or obstacle that ended the comparison.
 
     `depends_on_split` says that the obstacle was randomness or batch statistics.
     """
@@ -49,7 +49,7 @@ class ReferenceVerdict:
 
 
 @dataclass(frozen=True)
-class _ParameterMatch:
+class _ParameterWithShards:
     """A parameter of the one-rank run, and the shards that make up one copy of it in the distributed run."""
 
     full: LocalParameter
@@ -61,78 +61,85 @@ class OneRankComparison:
 
     def __init__(self, run: ScriptRecording, reference: ScriptRecording) -> None:
         self._run, self._reference = run, reference
-        self._matches = _match_parameters(ParameterLayout(run, reference), reference)
+        self._matches = _match_parameters(ReplicaGroups(run, reference), reference)
         steps = [step for rank in (*run.ranks, *reference.ranks) for step in rank.steps]
         self._epsilon = max(step.epsilon for step in steps)
         self._tolerance = max(_FLOAT32_TOLERANCE, _EPSILON_MULTIPLE * self._epsilon)
         self._largest_gradient = 0.0
 
-    def compare_steps(self) -> ReferenceVerdict:
+    def compare_steps(self) -> OneRankComparisonResult:
         """Return the first difference that rounding does not explain, or the reason why the comparison ended."""
         if not self._matches:
-            return ReferenceVerdict(-1, obstacle="one rank starts from other weights")
-        num_steps = min(self._run.num_aligned_steps, self._reference.num_steps)
+            return OneRankComparisonResult(-1, obstacle="one rank starts from other weights")
+        num_steps = min(self._run.num_steps_on_all_ranks, self._reference.num_steps)
         for step in range(num_steps):
             if obstacle := self._reason_runs_are_incomparable(step):
-                return ReferenceVerdict(step, obstacle=obstacle)
-            same_settings = self._have_same_settings(step)
+                return OneRankComparisonResult(step, obstacle=obstacle)
+            same_settings = self._have_same_hyperparameters(step)
             if finding := self._compare_step(step, same_settings):
-                return self._benign_cause_of_difference(step) or ReferenceVerdict(step, finding)
-            if not same_settings and self._update_error(step) > self._tolerance:
-                if finding := self._find_faster_schedule(step):
-                    return ReferenceVerdict(step, finding)
+                return self._benign_cause_of_difference(step) or OneRankComparisonResult(step, finding)
+            if not same_settings and self._weight_update_error(step) > self._tolerance:
+                if finding := self._check_lr_decays_too_fast(step):
+                    return OneRankComparisonResult(step, finding)
                 obstacle = "the gradients match, but one rank uses other optimizer settings"
-                return ReferenceVerdict(step, obstacle=obstacle)
-        return ReferenceVerdict(num_steps)
+                return OneRankComparisonResult(step, obstacle=obstacle)
+        return OneRankComparisonResult(num_steps)
 
     def _reason_runs_are_incomparable(self, step: int) -> str:
-        batch = self._run.global_batch(step)
+        batch = self._run.global_batch_hashes(step)
         if not batch and not step:  # later steps may reuse a forward pass, as a GAN's generator step does
             return "no batch was seen entering a model"
-        if batch != self._reference.global_batch(step) or self._has_padding(step):
+        if batch != self._reference.global_batch_hashes(step) or self._sampler_pads_batch(step):
             return "one rank gets another global batch"
-        next_step = min(step + 1, self._run.num_aligned_steps - 1)
+        next_step = min(step + 1, self._run.num_steps_on_all_ranks - 1)
         if any(_replicas_differ(replicas, next_step) for match in self._matches for replicas in match.shards):
             return "the replicas take different steps"
         drift = _relative_error(self._weight_changes(0, step))
-        if drift > _MAX_DRIFT * self._tolerance and _relative_error(self._summaries(step, _weights)) > 1e-6:
+        if (
+            drift > _MAX_DRIFT * self._tolerance
+            and _relative_error(self._paired_tensor_summaries(step, _weight_summary)) > 1e-6
+        ):
             return "rounding has moved the weights apart"
         return ""
 
-    def _has_padding(self, step: int) -> bool:
+    def _sampler_pads_batch(self, step: int) -> bool:
         """Return whether a sampler repeated some samples to give all ranks equally many."""
         counts = [
-            sum(map(len, {batch.samples for s in run.steps_at(step) for batch in s.train_inputs}))
+            sum(map(len, {batch.samples for s in run.step_on_each_rank(step) for batch in s.train_inputs}))
             for run in (self._run, self._reference)
         ]
         return 0 < counts[0] - counts[1] < len(self._run.ranks)
 
     def _compare_step(self, step: int, same_settings: bool) -> Finding | None:
-        gradients = self._summaries(step, lambda state: state.gradient)
-        norm, expected_norm = (math.hypot(*(pair[side].norm for pair in _values(gradients))) for side in (0, 1))
+        gradients = self._paired_tensor_summaries(step, lambda state: state.gradient)
+        norm, expected_norm = (
+            math.hypot(*(pair[side].norm for pair in _drop_parameter_names(gradients))) for side in (0, 1)
+        )
         self._largest_gradient = max(self._largest_gradient, expected_norm)
         # After its last step, a script may load other weights.
-        is_last = step + 1 >= min(self._run.num_aligned_steps, self._reference.num_steps)
-        update_error = 0.0 if is_last else self._update_error(step)
-        if wrong := self._find_outliers(gradients, 1.0):
+        is_last = step + 1 >= min(self._run.num_steps_on_all_ranks, self._reference.num_steps)
+        update_error = 0.0 if is_last else self._weight_update_error(step)
+        if wrong := self._find_mismatched_gradients(gradients, 1.0):
             factor = norm / expected_norm if expected_norm else 0.0
-            if not factor or self._find_outliers(gradients, factor):
-                return self._gradient_finding(step, wrong, None)
-            if not self._is_scale_intended(step, factor, same_settings, update_error):
-                return self._gradient_finding(step, wrong, factor)
+            if not factor or self._find_mismatched_gradients(gradients, factor):
+                return self._gradient_mismatch_finding(step, wrong, None)
+            if not self._is_gradient_scale_compensated(step, factor, same_settings, update_error):
+                return self._gradient_mismatch_finding(step, wrong, factor)
         elif same_settings and update_error > max(_UPDATE_TOLERANCE, 4 * self._tolerance):
-            return self._update_finding(step, update_error)
+            return self._update_mismatch_finding(step, update_error)
         return None
 
-    def _is_scale_intended(self, step: int, factor: float, same_settings: bool, update_error: float) -> bool:
+    def _is_gradient_scale_compensated(
+        self, step: int, factor: float, same_settings: bool, update_error: float
+    ) -> bool:
         """Return whether the optimizer makes up for gradients that are `factor` times those of one rank."""
         if math.isclose(factor * self._reference.options.batch_factor, 1, rel_tol=self._tolerance):
             return True  # a loss that is summed over the batch grows with our larger batch
-        settings = [state.settings for state in self._reference.steps_at(step)[0].parameters.values()]
+        settings = [state.settings for state in self._reference.step_on_each_rank(step)[0].parameters.values()]
         is_builtin = all(str(group["optimizer"]).startswith("torch.optim") for group in settings if group)
         return update_error <= _UPDATE_TOLERANCE and not (same_settings and is_builtin)
 
-    def _find_outliers(self, gradients: SummaryPairs, factor: float) -> SummaryPairs:
+    def _find_mismatched_gradients(self, gradients: SummaryPairs, factor: float) -> SummaryPairs:
         floor = _NOISE_FLOOR * self._largest_gradient
         return [
             (name, actual, expected)
@@ -140,12 +147,12 @@ class OneRankComparison:
             if actual.scaled(1 / factor).distance(expected) > self._tolerance * (expected.magnitude + floor)
         ]
 
-    def _benign_cause_of_difference(self, step: int) -> ReferenceVerdict | None:
-        steps, expected = self._run.steps_at(step), self._reference.steps_at(step)[0]
+    def _benign_cause_of_difference(self, step: int) -> OneRankComparisonResult | None:
+        steps, expected = self._run.step_on_each_rank(step), self._reference.step_on_each_rank(step)[0]
         if any(s.compressed for s in steps):
-            return ReferenceVerdict(step, obstacle="the gradients are compressed")
-        if any(_averages_local_steps(replicas, step) for match in self._matches for replicas in match.shards):
-            return ReferenceVerdict(step, obstacle="the replicas take different steps")
+            return OneRankComparisonResult(step, obstacle="the gradients are compressed")
+        if any(_uses_local_sgd(replicas, step) for match in self._matches for replicas in match.shards):
+            return OneRankComparisonResult(step, obstacle="the replicas take different steps")
         if (
             any(s.batch_statistics for s in steps)
             or set().union(*(s.data_statistics for s in steps)) != expected.data_statistics
@@ -155,9 +162,9 @@ class OneRankComparison:
             obstacle = "one rank draws other random numbers"
         else:
             return None
-        return ReferenceVerdict(step, obstacle=obstacle, depends_on_split=True)
+        return OneRankComparisonResult(step, obstacle=obstacle, depends_on_split=True)
 
-    def _gradient_finding(self, step: int, wrong: SummaryPairs, factor: float | None) -> Finding:
+    def _gradient_mismatch_finding(self, step: int, wrong: SummaryPairs, factor: float | None) -> Finding:
         if factor is None:
             difference = f"differ by about {_relative_error(wrong):.0%} from"
             fix = (
@@ -167,7 +174,7 @@ class OneRankComparison:
         else:
             difference = f"are {factor:.3g} times"
             fix = "Average the gradients exactly once over ranks and micro-batches, and clip by the global norm."
-        recorded = self._run.steps_at(step)[0]
+        recorded = self._run.step_on_each_rank(step)[0]
         return Finding(
             rule="gradient-mismatch",
             message=f"The gradients {difference} those of one rank with the same weights and global batch.",
@@ -178,7 +185,7 @@ class OneRankComparison:
             location=recorded.location,
         )
 
-    def _update_finding(self, step: int, error: float) -> Finding:
+    def _update_mismatch_finding(self, step: int, error: float) -> Finding:
         return Finding(
             rule="update-mismatch",
             message=f"The update differs by about {error:.0%} from that of one rank with the same weights, global "
@@ -189,15 +196,15 @@ class OneRankComparison:
             tensors=tuple(
                 pair[0] for pair in self._weight_changes(step, step + 1) if _relative_error([pair]) > error / 2
             ),
-            location=self._run.steps_at(step)[0].location,
+            location=self._run.step_on_each_rank(step)[0].location,
         )
 
-    def _find_faster_schedule(self, step: int) -> Finding | None:
-        """Report a learning rate that falls behind one rank's. Scaling rules multiply it by a constant instead."""
+    def _check_lr_decays_too_fast(self, step: int) -> Finding | None:
+        """Report a learning rate that decays faster than in the one-rank run, instead of differing by a constant."""
         if self._reference.options.batch_factor > 1:
             return None
         initial, expected_initial = (_largest_learning_rate(run, 0) for run in (self._run, self._reference))
-        if not step and self._run.global_batch(1) == self._reference.global_batch(1):
+        if not step and self._run.global_batch_hashes(1) == self._reference.global_batch_hashes(1):
             step = 1  # a scheduler may step before the optimizer does
         actual, expected = (_largest_learning_rate(run, step) for run in (self._run, self._reference))
         if actual >= expected or actual * expected_initial >= expected * initial * (1 - 1e-6):
@@ -209,15 +216,15 @@ class OneRankComparison:
             ranks=tuple(range(len(self._run.ranks))),
             step=step,
             tensors=("lr",),
-            location=self._run.steps_at(step)[0].location,
+            location=self._run.step_on_each_rank(step)[0].location,
         )
 
-    def _have_same_settings(self, step: int) -> bool:
+    def _have_same_hyperparameters(self, step: int) -> bool:
         """Return whether some rank uses the hyperparameters of the one-rank run."""
         actual, expected = (
             [
                 {key: value for key, value in state.settings.items() if key != "optimizer"}
-                for recorded in run.steps_at(step)
+                for recorded in run.step_on_each_rank(step)
                 for state in recorded.parameters.values()
                 if state.settings
             ]
@@ -225,18 +232,27 @@ class OneRankComparison:
         )
         return all(settings in actual for settings in expected)
 
-    def _update_error(self, step: int) -> float:
+    def _weight_update_error(self, step: int) -> float:
         """Return the relative error of the update, apart from the rounding of the weights and of tiny gradients."""
         threshold = 1e-4 * self._largest_gradient
-        noisy = {name for name, _, g in self._summaries(step, lambda state: state.gradient) if g.norm < threshold}
+        noisy = {
+            name
+            for name, _, g in self._paired_tensor_summaries(step, lambda state: state.gradient)
+            if g.norm < threshold
+        }
         changes = [pair for pair in self._weight_changes(step, step + 1) if pair[0] not in noisy]
-        weight_norm = math.hypot(*(expected.norm for _, _, expected in self._summaries(step, _weights)))
+        weight_norm = math.hypot(
+            *(expected.norm for _, _, expected in self._paired_tensor_summaries(step, _weight_summary))
+        )
         return _relative_error(changes, floor=1e-6 * weight_norm)
 
     def _weight_changes(self, start: int, end: int) -> SummaryPairs:
         changes = []
         for match in self._matches:
-            before, after = _summarize_match(match, start, _weights), _summarize_match(match, end, _weights)
+            before, after = (
+                _summarize_sharded_and_full(match, start, _weight_summary),
+                _summarize_sharded_and_full(match, end, _weight_summary),
+            )
             if before and after:
                 # The sketch of a constant tensor is one sum, which would outweigh the other parameters.
                 scale = match.full.numel**-0.5 if match.full.record.constant else 1.0
@@ -244,8 +260,10 @@ class OneRankComparison:
                 changes.append((match.full.record.name, a, b))
         return changes
 
-    def _summaries(self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]) -> SummaryPairs:
-        pairs = ((match.full.record.name, _summarize_match(match, step, select)) for match in self._matches)
+    def _paired_tensor_summaries(
+        self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
+    ) -> SummaryPairs:
+        pairs = ((match.full.record.name, _summarize_sharded_and_full(match, step, select)) for match in self._matches)
         return [(name, *pair) for name, pair in pairs if pair]
 
 
@@ -270,17 +288,17 @@ def check_loss_scaling(low: ScriptRecording, high: ScriptRecording) -> Iterator[
         )
 
 
-def _weights(state: ParameterSnapshot) -> TensorSummary:
+def _weight_summary(state: ParameterSnapshot) -> TensorSummary:
     return state.weights
 
 
-def _values(pairs: SummaryPairs) -> list[tuple[TensorSummary, TensorSummary]]:
+def _drop_parameter_names(pairs: SummaryPairs) -> list[tuple[TensorSummary, TensorSummary]]:
     return [(actual, expected) for _, actual, expected in pairs]
 
 
 def _relative_error(pairs: SummaryPairs, floor: float = 0.0) -> float:
-    error = math.hypot(*(actual.distance(expected) for actual, expected in _values(pairs)))
-    scale = math.hypot(*(expected.magnitude for _, expected in _values(pairs))) + floor
+    error = math.hypot(*(actual.distance(expected) for actual, expected in _drop_parameter_names(pairs)))
+    scale = math.hypot(*(expected.magnitude for _, expected in _drop_parameter_names(pairs))) + floor
     return error / scale if scale else float(error > 0)
 
 
@@ -289,7 +307,7 @@ def _replicas_differ(replicas: ReplicaSet, step: int) -> bool:
     return any(other.distance(weights[0]) > 1e-6 * other.magnitude for other in weights[1:])
 
 
-def _averages_local_steps(replicas: ReplicaSet, step: int) -> bool:
+def _uses_local_sgd(replicas: ReplicaSet, step: int) -> bool:
     """Return whether all replicas step with their own gradients and then receive each other's weights."""
     if len(replicas) < 2 or have_equal_gradients(replicas[0], replicas[-1], step):
         return False
@@ -297,14 +315,14 @@ def _averages_local_steps(replicas: ReplicaSet, step: int) -> bool:
 
 
 def _largest_learning_rate(run: ScriptRecording, step: int) -> float:
-    rates = [(state.settings or {}).get("lr") for s in run.steps_at(step) for state in s.parameters.values()]
+    rates = [(state.settings or {}).get("lr") for s in run.step_on_each_rank(step) for state in s.parameters.values()]
     return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
 
-def _summarize_match(
-    match: _ParameterMatch, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
+def _summarize_sharded_and_full(
+    match: _ParameterWithShards, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
 ) -> tuple[TensorSummary, TensorSummary] | None:
-    """Return the summary of the joined shards and of the full tensor, or None if one is missing or ambiguous."""
+    """Return a tensor's statistics in the distributed run (shards joined) and the one-rank run, or None if unknown."""
     summaries = []
     for replicas in ([match.full], *match.shards):
         copies = [summary for p in replicas if step in p.snapshots and (summary := select(p.snapshots[step]))]
@@ -315,7 +333,7 @@ def _summarize_match(
     return reduce(operator.add, summaries[1:]), summaries[0]
 
 
-def _match_parameters(layout: ParameterLayout, reference: ScriptRecording) -> list[_ParameterMatch]:
+def _match_parameters(layout: ReplicaGroups, reference: ScriptRecording) -> list[_ParameterWithShards]:
     """Pair up the trained parameters by their initial values. Return [] unless both runs train the same model."""
     candidates: dict[int, list[list[ReplicaSet]]] = defaultdict(list)
     for partition in layout.replica_sets.values():
@@ -329,19 +347,19 @@ def _match_parameters(layout: ParameterLayout, reference: ScriptRecording) -> li
         options = candidates[full.record.checksum]
         if full.record.constant or sum(p.record.checksum == full.record.checksum for p in trained) > 1:
             options = [shards for shards in options if _has_same_name(full, shards, layout)]
-        matches += [_ParameterMatch(full, shards) for shards in options]
+        matches += [_ParameterWithShards(full, shards) for shards in options]
     local = [p for group in layout.namesakes.values() for p in group if p.is_trained]
     matched = {p for match in matches for replicas in ([match.full], *match.shards) for p in replicas}
     # Master weights and optimizer shards need no match, since they mirror the parameters of modules.
     has_modules = any(p.record.layer_type for p in trained)
     required = [p for p in (*trained, *local) if not p.record.constant and (p.record.layer_type or not has_modules)]
-    if not matched.issuperset(required) or _grows_with_ranks(matches):
+    if not matched.issuperset(required) or _model_grows_with_world_size(matches):
         return []
     return matches
 
 
-def _has_same_name(full: LocalParameter, shards: list[ReplicaSet], layout: ParameterLayout) -> bool:
-    """Return whether `shards` are `full` by name and size. Pipeline stages and experts may renumber their layers."""
+def _has_same_name(full: LocalParameter, shards: list[ReplicaSet], layout: ReplicaGroups) -> bool:
+    """Return whether the distributed run's `shards` match the one-rank parameter `full` in name and total size."""
     name, first = full.record.name, shards[0][0]
     in_one_stage = sum(other == name for _, other in layout.namesakes) == 1
     is_whole = sum(replicas[0].numel for replicas in shards) == full.numel
@@ -349,8 +367,8 @@ def _has_same_name(full: LocalParameter, shards: list[ReplicaSet], layout: Param
     return first.record.name == name and in_one_stage and is_whole and is_only_copy
 
 
-def _grows_with_ranks(matches: list[_ParameterMatch]) -> bool:
-    """Return whether equally seeded ranks each built their own expert or stage. Tied weights involve one tensor."""
+def _model_grows_with_world_size(matches: list[_ParameterWithShards]) -> bool:
+    """Return whether each rank built its own expert or pipeline stage, so that the one-rank model is smaller."""
     copies: dict[LocalParameter, list[LocalParameter]] = defaultdict(list)
     for match in matches:
         copies[match.full].append(match.shards[0][0])

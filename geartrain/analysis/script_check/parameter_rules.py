@@ -8,7 +8,7 @@ from functools import partial
 from itertools import pairwise
 
 from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
-from geartrain.analysis.script_check.replica_groups import LocalParameter, ParameterLayout, have_equal_gradients
+from geartrain.analysis.script_check.replica_groups import LocalParameter, ReplicaGroups, have_equal_gradients
 from geartrain.engines.simulated.training_recorder.records import ScriptStep
 from geartrain.perf.trace.findings import Finding
 
@@ -28,14 +28,14 @@ NOT_SYNCHRONIZED_YET = UncheckedRules(
 )
 
 
-def check_replicas(run: ScriptRecording, layout: ParameterLayout) -> Iterator[RuleOutcome]:
+def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[RuleOutcome]:
     """Yield a finding for each pair of replicas that diverges, unless it does so on purpose, as in local SGD."""
     pairs = list(layout.replica_pairs())
     if not pairs:
         yield UncheckedRules(("replicas-differ",), "no parameter is recognizably replicated on several ranks")
     for first, second in pairs:
-        steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_aligned_steps)))
-        step = next((step for step in steps if not _are_equal(first, second, step)), None)
+        steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks)))
+        step = next((step for step in steps if not _have_equal_weights(first, second, step)), None)
         if step is None and steps and _diverge_in_last_step(first, second, steps[-1]):
             step = steps[-1] + 1
         if step is None:
@@ -44,30 +44,30 @@ def check_replicas(run: ScriptRecording, layout: ParameterLayout) -> Iterator[Ru
         last = min(max(first.snapshots), max(second.snapshots))
         received = [any(state.exchanged for i, state in p.snapshots.items() if i >= step) for p in (first, second)]
         has_optimizer = [p.snapshots[steps[0]].settings is not None for p in (first, second)]
-        reconverged = any(_are_equal(first, second, later) for later in (*steps, last) if later > step)
+        reconverged = any(_have_equal_weights(first, second, later) for later in (*steps, last) if later > step)
         if any(received):  # if one of two training replicas only sends, the other's work is lost
             averaged = all(received) or not all(has_optimizer)
         else:  # the weights may travel through files or pickles
             averaged = reconverged and not first.record.synced_by_ddp
         if averaged and not (synced and has_optimizer[0]):
-            yield from _check_model_average(first, len(run.ranks))
+            yield from _check_weights_averaged_not_summed(first, len(run.ranks))
             yield UncheckedRules(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
-        elif not (synced or run.complete or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
+        elif not (synced or run.ran_to_completion or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
             yield NOT_SYNCHRONIZED_YET
         else:
             yield _describe_divergence(first, second, step, step == steps[0], synced)
 
 
 def _diverge_in_last_step(first: LocalParameter, second: LocalParameter, step: int) -> bool:
-    """Return whether the last gradients leave replicas different. Afterwards, a rank may change its own copy freely."""
+    """Return whether two replicas of a parameter differ in the end because their last gradients were not synced."""
     if any(len(p.owner.steps) != step + 1 or step + 1 not in p.snapshots for p in (first, second)):
         return False
     a, b = first.snapshots[step].gradient, second.snapshots[step].gradient
     differ = bool(a and b and a.norm) and not have_equal_gradients(first, second, step)
-    return differ and first.record.synced_by_ddp and not _are_equal(first, second, step + 1)
+    return differ and first.record.synced_by_ddp and not _have_equal_weights(first, second, step + 1)
 
 
-def _are_equal(first: LocalParameter, second: LocalParameter, step: int) -> bool:
+def _have_equal_weights(first: LocalParameter, second: LocalParameter, step: int) -> bool:
     if step not in first.snapshots or step not in second.snapshots:
         return False
     a, b = first.snapshots[step].weights, second.snapshots[step].weights
@@ -111,8 +111,8 @@ def _describe_divergence(
     )
 
 
-def _check_model_average(parameter: LocalParameter, num_ranks: int) -> Iterator[Finding]:
-    """Report an exchange of weights that multiplies them by the number of ranks."""
+def _check_weights_averaged_not_summed(parameter: LocalParameter, num_ranks: int) -> Iterator[Finding]:
+    """Report weights that are summed across ranks instead of averaged."""
     for step, after in parameter.snapshots.items():
         before = parameter.snapshots.get(step - 1)
         if before is None or not after.exchanged or parameter.record.constant or parameter.numel < 16:
@@ -130,14 +130,14 @@ def _check_model_average(parameter: LocalParameter, num_ranks: int) -> Iterator[
             return
 
 
-def check_optimizer_settings(run: ScriptRecording, layout: ParameterLayout) -> Iterator[Finding]:
+def check_optimizer_settings(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[Finding]:
     """Yield a finding for each parameter whose replicas or shards are stepped with different hyperparameters."""
     pairs = [(first, other) for first, *others in layout.namesakes.values() for other in others]
     replicas = set(layout.replica_pairs())
     for first, second in pairs:
         if not first.record.layer_type and (first, second) not in replicas:
             continue  # equal positions in two optimizers need not hold the same parameter
-        for step in sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_aligned_steps))):
+        for step in sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks))):
             a, b = first.snapshots[step].settings or {}, second.snapshots[step].settings or {}
             if key := next((key for key in a if b.get(key, a[key]) != a[key]), None):
                 values = [f"{value:g}" if isinstance(value, float) else value for value in (a[key], b[key])]
@@ -154,17 +154,21 @@ def check_optimizer_settings(run: ScriptRecording, layout: ParameterLayout) -> I
                 break
 
 
-def check_updates(run: ScriptRecording) -> Iterator[Finding]:
+def check_parameter_updates(run: ScriptRecording) -> Iterator[Finding]:
     """Yield findings for parameters that are never updated, get stale gradients or become non-finite."""
-    updated = {name for rank in run.ranks for name in rank.parameters if rank.is_updated(name)}
+    updated = {name for rank in run.ranks for name in rank.parameters if rank.is_parameter_updated(name)}
     for rank in run.ranks:
         for name in rank.parameters if rank.steps else ():
-            yield from _check_values(rank, name)
+            yield from _check_stale_grads_and_nans(rank, name)
             if name not in updated and not run.error:
                 yield from _check_unchanged_parameter(rank, name, bool(updated))
-        if not updated and run.complete:
+        if not updated and run.ran_to_completion:
             yield from _check_learning_rate(rank)
-        tail = rank.exit.tail if rank.exit and rank.exit.has_optimizer and run.complete and not run.num_steps else None
+        tail = (
+            rank.exit.tail
+            if rank.exit and rank.exit.has_optimizer and run.ran_to_completion and not run.num_steps
+            else None
+        )
         if tail and len(tail.train_inputs) >= _MIN_BACKWARD_PASSES_WITHOUT_STEP:
             yield Finding(
                 rule="not-updated",
@@ -193,7 +197,7 @@ def _check_learning_rate(rank: RankRecording) -> Iterator[Finding]:
 def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
     """Yield findings for micro-batches whose gradients are thrown away, and for a model that stays in eval mode."""
     for rank in run.ranks:
-        lossy = [(step, step.discard) for step in rank.steps if _loses_samples(step)]
+        lossy = [(step, step.discard) for step in rank.steps if _discards_microbatch_gradients(step)]
         if len(lossy) >= max(_MIN_STEPS_FOR_PATTERN, len(rank.steps) / 2) and (discard := lossy[0][1]):
             step = lossy[0][0]
             yield Finding(
@@ -219,7 +223,7 @@ def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
                 )
 
 
-def _loses_samples(step: ScriptStep) -> bool:
+def _discards_microbatch_gradients(step: ScriptStep) -> bool:
     """Return whether a step clears the gradients of some samples and then trains on others."""
     if step.discard is None:
         return False
@@ -227,8 +231,8 @@ def _loses_samples(step: ScriptStep) -> bool:
     return bool(kept) and kept < step.train_samples
 
 
-def _check_values(rank: RankRecording, name: str) -> Iterator[Finding]:
-    snapshots, finding = rank.snapshots(name), partial(Finding, ranks=(rank.rank,), tensors=(name,))
+def _check_stale_grads_and_nans(rank: RankRecording, name: str) -> Iterator[Finding]:
+    snapshots, finding = rank.parameter_snapshots(name), partial(Finding, ranks=(rank.rank,), tensors=(name,))
     if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
         yield finding(
             rule="stale-gradient",
@@ -249,7 +253,7 @@ def _check_values(rank: RankRecording, name: str) -> Iterator[Finding]:
 
 
 def _check_unchanged_parameter(rank: RankRecording, name: str, others_updated: bool) -> Iterator[Finding]:
-    snapshots = rank.snapshots(name)
+    snapshots = rank.parameter_snapshots(name)
     states = list(snapshots.values())
     if len(states) < 2:
         return

@@ -42,26 +42,26 @@ RuleOutcome = Finding | UncheckedRules
 
 
 class RankRecording:
-    """The records of one rank. `exit` is None if another rank's end cut it off."""
+    """What was recorded on one rank of a training script. `exit` is None if another rank's end stopped it early."""
 
     def __init__(self, rank: int, records: list[object]) -> None:
         self.rank, self._records = rank, records
-        self.steps = self.records_of(ScriptStep)
-        self.parameters = {record.name: record for record in self.records_of(ParameterRecord)}
-        self.exit = next(iter(self.records_of(RankExit)), None)
+        self.steps = self.records_of_type(ScriptStep)
+        self.parameters = {record.name: record for record in self.records_of_type(ParameterRecord)}
+        self.exit = next(iter(self.records_of_type(RankExit)), None)
         self.steps_and_tail = [*self.steps, *([self.exit.tail] if self.exit else [])]
 
-    def records_of(self, record_type: type[RecordT]) -> list[RecordT]:
+    def records_of_type(self, record_type: type[RecordT]) -> list[RecordT]:
         """Return the records of one type, in order."""
         return [record for record in self._records if isinstance(record, record_type)]
 
-    def snapshots(self, name: str) -> dict[int, ParameterSnapshot]:
+    def parameter_snapshots(self, name: str) -> dict[int, ParameterSnapshot]:
         """Return a parameter's snapshots by step, including the one at the end of the run."""
         return {step.index: step.parameters[name] for step in self.steps_and_tail if name in step.parameters}
 
-    def is_updated(self, name: str) -> bool:
+    def is_parameter_updated(self, name: str) -> bool:
         """Return whether a parameter's values changed during the run."""
-        weights = [snapshot.weights for snapshot in self.snapshots(name).values()]
+        weights = [snapshot.weights for snapshot in self.parameter_snapshots(name).values()]
         return any(later.distance(weights[0]) for later in weights[1:])
 
 
@@ -80,38 +80,38 @@ class ScriptRecording:
         return max(len(rank.steps) for rank in self.ranks)
 
     @cached_property
-    def num_aligned_steps(self) -> int:
+    def num_steps_on_all_ranks(self) -> int:
         """The number of steps before a rank ran out of data, after which step numbers differ between ranks."""
         joined = [step.index for rank in self.ranks for step in rank.steps if step.joined]
         return min([*joined, *(len(rank.steps) for rank in self.ranks if rank.steps)], default=0)
 
     @property
-    def limit(self) -> str | None:
-        """The limit that stopped the script, if any."""
+    def stop_reason(self) -> str | None:
+        """The limit, such as on steps or time, at which the checker stopped the script; None if it reached none."""
         return next((rank.exit.reason for rank in self.ranks if rank.exit and rank.exit.stopped), None)
 
     @cached_property
-    def shortened(self) -> bool:
+    def has_truncated_epoch(self) -> bool:
         """Whether an epoch was ended early."""
-        return any(loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of(LoaderPass))
+        return any(loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of_type(LoaderPass))
 
     @property
-    def complete(self) -> bool:
+    def ran_to_completion(self) -> bool:
         """Whether the script ran all of its steps."""
-        return not (self.error or self.limit or self.shortened)
+        return not (self.error or self.stop_reason or self.has_truncated_epoch)
 
     @cached_property
-    def exchanges(self) -> set[ActivationExchange]:
-        """The distinct exchanges of activations. Pure data parallelism has none."""
+    def activation_exchanges(self) -> set[ActivationExchange]:
+        """The distinct communication operations that carry activations. Pure data parallelism has none."""
         return {exchange for rank in self.ranks for step in rank.steps for exchange in step.exchanges}
 
-    def steps_at(self, index: int) -> list[ScriptStep]:
+    def step_on_each_rank(self, index: int) -> list[ScriptStep]:
         """Return step `index` of each rank that took it."""
         return [rank.steps[index] for rank in self.ranks if index < len(rank.steps)]
 
-    def global_batch(self, index: int) -> set[int]:
+    def global_batch_hashes(self, index: int) -> set[int]:
         """Return the hashes of all samples that the ranks trained on in step `index`."""
-        return {sample for step in self.steps_at(index) for sample in step.train_samples}
+        return {sample for step in self.step_on_each_rank(index) for sample in step.train_samples}
 
 
 def record_script(

@@ -23,12 +23,14 @@ class LocalParameter:
     @cached_property
     def snapshots(self) -> dict[int, ParameterSnapshot]:
         """The parameter's state before each step and at the end of the run."""
-        return self.owner.snapshots(self.record.name)
+        return self.owner.parameter_snapshots(self.record.name)
 
     @cached_property
     def is_trained(self) -> bool:
         """Whether it ever has a gradient or changes."""
-        return any(state.has_gradient for state in self.snapshots.values()) or self.owner.is_updated(self.record.name)
+        return any(state.has_gradient for state in self.snapshots.values()) or self.owner.is_parameter_updated(
+            self.record.name
+        )
 
     @property
     def numel(self) -> int:
@@ -39,7 +41,7 @@ class LocalParameter:
 ReplicaSet = list[LocalParameter]
 
 
-class ParameterLayout:
+class ReplicaGroups:
     """Groups the parameters of all ranks into sets of replicas.
 
     DDP and DTensor declare their replicas. Otherwise the evidence is equal gradients, equal random initial values, or
@@ -58,7 +60,7 @@ class ParameterLayout:
         for rank in run.ranks:
             for name, record in rank.parameters.items():
                 self.namesakes[stages[rank.rank], name].append(LocalParameter(rank, record, stages[rank.rank]))
-        self._splits_layers = any(exchange.kind != "send" for exchange in run.exchanges)
+        self._splits_layers = any(exchange.kind != "send" for exchange in run.activation_exchanges)
         self._starts_differ = any(len({p.record.checksum for p in group}) > 1 for group in self.namesakes.values())
         self._has_shards = any(
             name in self._full and group[0].record.shape != self._full[name].shape
@@ -66,10 +68,10 @@ class ParameterLayout:
         )
         self._holds_full_model = not self._has_shards and run.ranks[0].parameters.keys() == self._full.keys()
         self._uses_ddp = any(record.synced_by_ddp for record in run.ranks[0].parameters.values())
-        self.replica_sets = {key: self._partition(group) for key, group in self.namesakes.items()}
+        self.replica_sets = {key: self._group_into_replica_sets(group) for key, group in self.namesakes.items()}
 
     def replica_pairs(self) -> Iterator[tuple[LocalParameter, LocalParameter]]:
-        """Yield enough pairs of parameters that must be equal to connect all replicas and tied weights."""
+        """Yield the pairs of parameters to compare in order to check that all replicas and tied weights are equal."""
         sets = [replicas for partition in self.replica_sets.values() for replicas in partition]
         yield from ((first, other) for first, *others in sets for other in others)
         # Embeddings and linear layers are initialized differently, so equal values in two stages are no accident.
@@ -80,7 +82,7 @@ class ParameterLayout:
             if embedding and embedding.stage < head.stage and embedding.record.shape == head.record.shape:
                 yield embedding, head
 
-    def _partition(self, parameters: list[LocalParameter]) -> list[ReplicaSet]:
+    def _group_into_replica_sets(self, parameters: list[LocalParameter]) -> list[ReplicaSet]:
         partition: list[ReplicaSet] = []
         for parameter in parameters:
             replicas = next((replicas for replicas in partition if self._are_replicas(replicas[0], parameter)), None)
@@ -111,7 +113,7 @@ class ParameterLayout:
         if is_unsharded and (self._has_shards or (self._uses_ddp and same_start and first.numel == 1)):
             return True
         # If all ranks use one seed, even distinct shards and experts start equal.
-        routes_tokens = any(exchange.kind == "all_to_all" for exchange in self._run.exchanges)
+        routes_tokens = any(exchange.kind == "all_to_all" for exchange in self._run.activation_exchanges)
         is_norm = "Norm" in a.layer_type and not a.sharded and (is_unsharded or full is None)
         return (self._starts_differ or routes_tokens) and same_start and (is_norm or not a.constant)
 
@@ -128,8 +130,10 @@ def have_equal_gradients(first: LocalParameter, second: LocalParameter, step: in
 
 
 def find_pipeline_stages(run: ScriptRecording) -> list[int]:
-    """Return for each rank the number of sends that activations need to reach it."""
-    edges = {exchange.ranks for exchange in run.exchanges if exchange.kind == "send" and len(exchange.ranks) == 2}
+    """Return each rank's pipeline stage: the number of point-to-point sends before activations reach it."""
+    edges = {
+        exchange.ranks for exchange in run.activation_exchanges if exchange.kind == "send" and len(exchange.ranks) == 2
+    }
     frontier = {rank.rank for rank in run.ranks} - {destination for _, destination in edges}
     # Looped schedules and ring attention have no rank that only sends.
     frontier = frontier or {rank.rank for rank in run.ranks if any(step.train_inputs for step in rank.steps)}

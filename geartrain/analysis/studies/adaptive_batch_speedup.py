@@ -13,7 +13,7 @@ def adascale_gain(noise: float, scale: float) -> float:
     return (noise + 1) / (noise / scale + 1)
 
 
-def throughput_gain(speeds: Sequence[float], communication: float) -> float:
+def abs_sgd_throughput_gain(speeds: Sequence[float], communication: float) -> float:
     """Return the throughput of ABS-SGD, which gives faster devices more samples, relative to synchronous SGD.
 
     For W devices and short micro-batches, against an evenly split batch:

@@ -46,7 +46,7 @@ def best_algorithms(workload: str, samples: int) -> KnapsackSolution:
     return best
 
 
-def time_without_workspace(*, workload: str, samples: int) -> float:
+def conv_time_without_workspace(*, workload: str, samples: int) -> float:
     """Return the total forward seconds of a model's convolutions with algorithms that need no scratch memory."""
     layers = iter_convolutions(get_workload(workload), samples)
     return sum(applicable_algorithms(conv, K80_DEVICE, DEFAULT_COMPUTE)[0].seconds for conv in layers)

@@ -19,7 +19,7 @@ def two_gear_cycle_time(*, forward: float, backward: float, top: float, ratio: i
     return forward + max(ratio * (forward + backward), ratio * top) + backward
 
 
-def balanced_update_ratio(*, bottom: float, top: float, bottom_workers: int = 1, top_workers: int = 1) -> int:
+def fast_steps_per_slow_step(*, bottom: float, top: float, bottom_workers: int = 1, top_workers: int = 1) -> int:
     """Return how many steps the fast pipeline stage should take per step of the slow one, rounded and at least 1.
 
     It is the bottom stage's compute time per worker divided by that of the top stage.
@@ -27,6 +27,6 @@ def balanced_update_ratio(*, bottom: float, top: float, bottom_workers: int = 1,
     return max(1, round((bottom / bottom_workers) / (top / top_workers)))
 
 
-def boundary_bytes(*, activation: float, ratio: int) -> float:
+def stage_boundary_bytes(*, activation: float, ratio: int) -> float:
     """Return the bytes that two pipeline stages exchange for `ratio` batches of activations and their gradients."""
     return 2 * ratio * activation

@@ -35,7 +35,7 @@ intra_node = { bandwidth = "6 GB/s", latency = "10 us" }
 
 
 @dataclass(frozen=True)
-class SampledStepPhases:
+class NeighborSamplingStepTimes:
     """The mean step of a worker in neighbor-sampled training. Times are in seconds.
 
     Attributes:
@@ -58,11 +58,11 @@ class SampledStepPhases:
     cache_hit_rate: float
 
     @property
-    def loading(self) -> float:
+    def data_loading_time(self) -> float:
         return self.sample + self.gather + self.copy
 
     @property
-    def all_reduce(self) -> float:
+    def all_reduce_time(self) -> float:
         return self.wait + self.transfer
 
 
@@ -75,7 +75,7 @@ def measure_step_phases(
     steps: int = 4,
     cluster: Cluster | None = None,
     engine: Engine | None = None,
-) -> SampledStepPhases:
+) -> NeighborSamplingStepTimes:
     """Train a graph task and average the phases of `steps` steps after warm-up over all workers.
 
     By default, this simulates the paper's server.
@@ -92,11 +92,11 @@ def measure_step_phases(
     trainer.check(workers)
     engine = engine or SimulatedEngine(DEFAULT_COMPUTE)
     record = engine.run(trainer, cluster or parse_cluster(T4_SERVER_TOML), workers=workers)
-    rows = [_split_step(step) for rank in break_down_run(record).ranks for step in rank.steps[WARMUP_STEPS:]]
-    return SampledStepPhases(**{name: fmean(row[name] for row in rows) for name in rows[0]})
+    rows = [_step_phase_values(step) for rank in break_down_run(record).ranks for step in rank.steps[WARMUP_STEPS:]]
+    return NeighborSamplingStepTimes(**{name: fmean(row[name] for row in rows) for name in rows[0]})
 
 
-def _split_step(step: StepBreakdown) -> dict[str, float]:
+def _step_phase_values(step: StepBreakdown) -> dict[str, float]:
     loading = {phase: step.values[f"{phase}_seconds"] for phase in ("sample", "gather", "copy")}
     return {
         **loading,

@@ -80,7 +80,7 @@ _GPU_PRICES_USD = {"v100": 10_000.0, "2080ti": 1_300.0}
 """Price of each GPU in 2019 in USD, from a guide to GPU servers by the first author of Ren et al. (2019)."""
 
 
-def get_machine(name: str) -> GPUServer:
+def get_gpu_server(name: str) -> GPUServer:
     """Return the GPU server model called `name`. Raises `UnknownNameError` if there is none."""
     if name not in MACHINES:
         raise UnknownNameError("machine", name, MACHINES)
@@ -131,7 +131,7 @@ def bus_bandwidth(
         members: Device indices within the node; defaults to the first `ranks`.
         reached: Fraction of the link bandwidth that is achieved.
     """
-    server = get_machine(machine_name)
+    server = get_gpu_server(machine_name)
     devices = tuple(range(ranks) if members is None else members)
     if ranks < 2 or len(devices) != ranks:
         raise ConfigurationError(f"a collective needs at least 2 ranks, got {ranks} of {len(devices)} devices")
@@ -154,7 +154,7 @@ def _intra_node_bandwidth(server: GPUServer, members: tuple[int, ...]) -> float:
 
 def _equivalent_star_cluster(machine_name: str, ranks: int) -> Cluster:
     """Model a GPU server as devices on one switch, with links as fast as the server's collective bus bandwidth."""
-    server = get_machine(machine_name)
+    server = get_gpu_server(machine_name)
     rate = bus_bandwidth(machine_name=machine_name, ranks=max(ranks, 2), reached=LINK_EFFICIENCY)
     return resolve_cluster(
         {
@@ -206,7 +206,7 @@ def throughput_ratio(*, a: Mapping[str, Any], b: Mapping[str, Any]) -> float:
 def throughput_per_dollar_ratio(*, workload: str, samples: int, a: str, b: str) -> float:
     """Return the single-device throughput per dollar of machine `a` relative to machine `b`."""
     rates = [throughput(machine_name=name, ranks=1, workload=workload, samples=samples) for name in (a, b)]
-    costs = [_GPU_PRICES_USD[get_machine(name).device] for name in (a, b)]
+    costs = [_GPU_PRICES_USD[get_gpu_server(name).device] for name in (a, b)]
     return rates[0] / costs[0] / (rates[1] / costs[1])
 
 
@@ -246,7 +246,7 @@ def multiprocess_speedup_ratio(*, machine_name: str, ranks: int, base: int, work
     return more / fewer
 
 
-def precision_gain_ratio(*, machine_name: str, ranks: int, workload: str, samples: int, base: int) -> float:
+def fp16_speedup_ratio(*, machine_name: str, ranks: int, workload: str, samples: int, base: int) -> float:
     """Return how much more fp16 helps at per-device batch size `samples` than at batch size `base`.
 
     The result is the ratio of the two speedups over fp32.
@@ -261,6 +261,6 @@ def precision_gain_ratio(*, machine_name: str, ranks: int, workload: str, sample
     return gains[0] / gains[1]
 
 
-def precision_bytes(*, workload: str) -> float:
+def fp16_to_fp32_bytes_ratio(*, workload: str) -> float:
     """Return the ratio of fp16 to fp32 gradient bytes."""
     return get_workload(f"{workload}:dtype=fp16").gradient_bytes / get_workload(workload).gradient_bytes

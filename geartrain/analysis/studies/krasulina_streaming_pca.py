@@ -67,7 +67,7 @@ def first_principal_component(samples: int, data: int) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Krasulina(Task):
+class KrasulinaPCATask(Task):
     """Streaming PCA task that learns the first principal component v by Krasulina's rule.
 
     At step k, for samples x and a learning-rate constant c: v <- v + c/k * mean of x (x'v) - (x'v / |v|)^2 v.
@@ -106,7 +106,7 @@ class Krasulina(Task):
         )
 
 
-def error(*, batch: int, c: float, samples: int, draws: int) -> float:
+def principal_component_error(*, batch: int, c: float, samples: int, draws: int) -> float:
     """Return the squared sine of the angle between the learned and the empirical first principal component.
 
     It is taken after `samples` samples and averaged over `draws` data sets. Two simulated workers train with the
@@ -114,7 +114,7 @@ def error(*, batch: int, c: float, samples: int, draws: int) -> float:
     """
     errors = []
     for data in range(draws):
-        task = Krasulina(c=c, samples=samples, data=data)
+        task = KrasulinaPCATask(c=c, samples=samples, data=data)
         main = Trainer(strategy=parse("streams"), task=task, steps=samples // batch, batch=batch)
         result = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=2).results[0]
         errors.append(result["metric"]["error"])

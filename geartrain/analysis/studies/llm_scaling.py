@@ -62,17 +62,17 @@ def flop_per_token(*, size: str = "7b") -> float:
     return get_workload(f"llama2-{size}").model_flop / _SEQ_LEN
 
 
-def token_rate(*, devices: str, ranks: int = 256) -> float:
+def tokens_per_second_per_gpu(*, devices: str, ranks: int = 256) -> float:
     """Return the predicted tokens per second and GPU of Llama 2 7B at its best tensor-parallel degree."""
     return max(predict_step(ranks, devices, tp=tp).throughput for tp in _TP_DEGREES) * _SEQ_LEN / ranks
 
 
 def best_mfu(*, devices: str, ranks: int = 256) -> float:
     """Return the predicted model FLOPs utilization of Llama 2 7B at its best tensor-parallel degree."""
-    return max(_published_mfu(predict_step(ranks, devices, tp=tp)) for tp in _TP_DEGREES)
+    return max(_mfu_with_full_attention_flops(predict_step(ranks, devices, tp=tp)) for tp in _TP_DEGREES)
 
 
-def max_ranks_with_hidden_gathers(*, devices: str = "h100", size: str = "7b") -> float:
+def max_ranks_hiding_all_gather(*, devices: str = "h100", size: str = "7b") -> float:
     """Return the largest power-of-two world size, up to 4,096, at which compute hides communication."""
     ranks = 8
     while ranks < 4096:
@@ -83,14 +83,14 @@ def max_ranks_with_hidden_gathers(*, devices: str = "h100", size: str = "7b") ->
     return float(ranks)
 
 
-def throughput_change(*, ranks: int, base: int, devices: str = "h100") -> float:
+def per_gpu_throughput_change(*, ranks: int, base: int, devices: str = "h100") -> float:
     """Return the relative change in per-GPU throughput of Llama 2 7B with FSDP from `base` to `ranks` GPUs."""
     return predict_step(base, devices).step_time / predict_step(ranks, devices).step_time - 1
 
 
-def throughput_gain(*, ranks: int, base: int, devices: str = "h100") -> float:
+def total_throughput_ratio(*, ranks: int, base: int, devices: str = "h100") -> float:
     """Return the total throughput on `ranks` devices relative to `base` devices."""
-    return ranks / base * (1 + throughput_change(ranks=ranks, base=base, devices=devices))
+    return ranks / base * (1 + per_gpu_throughput_change(ranks=ranks, base=base, devices=devices))
 
 
 def tokens_per_joule(*, ranks: int, base: int, devices: str = "h100") -> float:
@@ -111,9 +111,12 @@ def tp_speedup(*, tp: int, ranks: int, over: int = 1, devices: str = "h100") -> 
 def strong_scaling_mfu(*, ranks: int, batch: int = 32, devices: str = "h100", size: str = "7b") -> float:
     """Return Llama 2's MFU under strong scaling (a fixed global batch), at the best tensor and pipeline degrees."""
     degrees = [(tp, pp) for tp, pp in product(_TP_DEGREES, repeat=2) if 1 <= ranks // (tp * pp) <= batch]
-    return max(_published_mfu(predict_step(ranks, devices, size=size, tp=tp, pp=pp, batch=batch)) for tp, pp in degrees)
+    return max(
+        _mfu_with_full_attention_flops(predict_step(ranks, devices, size=size, tp=tp, pp=pp, batch=batch))
+        for tp, pp in degrees
+    )
 
 
-def _published_mfu(step: Prediction) -> float:
+def _mfu_with_full_attention_flops(step: Prediction) -> float:
     """Return the MFU with the masked half of attention included, as papers report it."""
     return derived_metrics.mfu(step.spec, step.spec.placement(), step.step_time, count_masked=True) or 0.0

@@ -37,7 +37,7 @@ def parameter_bytes(*, workload: str) -> float:
     return float(get_workload(workload).gradient_bytes)
 
 
-def speedup(*, devices: int, overhead: float) -> float:
+def simulated_speedup(*, devices: int, overhead: float) -> float:
     """Return the simulated speedup of `devices` devices over one.
 
     Args:
@@ -46,9 +46,9 @@ def speedup(*, devices: int, overhead: float) -> float:
     return _step_time_with_serial_part(1, overhead) / _step_time_with_serial_part(devices, overhead)
 
 
-def efficiency(*, devices: int, overhead: float) -> float:
+def simulated_scaling_efficiency(*, devices: int, overhead: float) -> float:
     """Return the simulated scaling efficiency: the speedup over one device divided by `devices`."""
-    return speedup(devices=devices, overhead=overhead) / devices
+    return simulated_speedup(devices=devices, overhead=overhead) / devices
 
 
 def _step_time_with_serial_part(devices: int, overhead: float) -> float:
@@ -62,7 +62,7 @@ def _step_time_with_serial_part(devices: int, overhead: float) -> float:
     return _simulate_step_time(program, workers=devices, servers=0, rate=1e9, steps=1)
 
 
-def round_time(*, workload: str, workers: int, servers: int, bandwidth: float, compute: float) -> float:
+def simulated_round_time(*, workload: str, workers: int, servers: int, bandwidth: float, compute: float) -> float:
     """Return the simulated seconds of a parameter-server step whose pushes and pulls overlap with compute.
 
     Args:
@@ -79,7 +79,9 @@ def round_time(*, workload: str, workers: int, servers: int, bandwidth: float, c
 def fewest_servers(*, workload: str, workers: int, bandwidth: float, compute: float) -> float:
     """Return the fewest parameter servers, up to one per worker, that hide all communication in a simulation."""
     for servers in range(1, workers + 1):
-        seconds = round_time(workload=workload, workers=workers, servers=servers, bandwidth=bandwidth, compute=compute)
+        seconds = simulated_round_time(
+            workload=workload, workers=workers, servers=servers, bandwidth=bandwidth, compute=compute
+        )
         if seconds <= compute * (1 + _REL_TOL):
             return float(servers)
     raise ConfigurationError(

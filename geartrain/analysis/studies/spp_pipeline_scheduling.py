@@ -31,7 +31,7 @@ def iteration_time(
     return list_schedule(_microbatch_times(forward, backward, channel), num_microbatches).total
 
 
-def time_over_makespan_bound(
+def iteration_time_to_bound_ratio(
     *, forward: Sequence[float], backward: Sequence[float], channel: float, num_microbatches: int
 ) -> float:
     """Return a pipeline's iteration time divided by the worst-case bound from the SPP paper; at most 1.

@@ -11,7 +11,13 @@ from geartrain.analysis.predict.bottleneck import single_node_spec
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
-from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, Crossover, SweepGrid, SweepPoint, apply_sweep_values
+from geartrain.analysis.sweep.grid import (
+    SINGLE_NODE_LABEL,
+    StrategyCrossover,
+    SweepGrid,
+    SweepPoint,
+    apply_sweep_values,
+)
 from geartrain.common.errors import GeartrainError
 
 _MAX_BISECTIONS = 20
@@ -23,7 +29,7 @@ AxisPredictor = Callable[[AxisValue], Prediction]
 """A function that predicts a training step for a given value of the first swept parameter."""
 
 
-def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling: bool) -> Iterator[Crossover]:
+def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling: bool) -> Iterator[StrategyCrossover]:
     """Yield the values of the first swept parameter at which a strategy overtakes another, or a single node.
 
     Each is located by bisecting the analytical model between adjacent sweep points. The parameter must be numeric.
@@ -36,7 +42,7 @@ def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling
     axis = grid.axes[0]
     if not axis.is_numeric:
         return
-    for fixed, points in grid.slices():
+    for fixed, points in grid.curves_along_first_axis():
         predictors = [_strategy_predictor(spec, grid.axes, fixed, weak_scaling) for spec in base_specs]
         for before, after in pairwise(points):
             yield from _strategy_crossovers(grid, axis, fixed, before, after, predictors)
@@ -55,7 +61,7 @@ def _strategy_crossovers(
     before: SweepPoint,
     after: SweepPoint,
     predictors: Sequence[AxisPredictor],
-) -> Iterator[Crossover]:
+) -> Iterator[StrategyCrossover]:
     first, second = before.fastest_strategy_index, after.fastest_strategy_index
     if first is None or second is None or first == second:
         return
@@ -64,7 +70,7 @@ def _strategy_crossovers(
         return _ranking_key(predictors[first](value)) >= _ranking_key(predictors[second](value))
 
     position = _bisect(axis, before, after, order_unchanged)
-    yield Crossover(axis.key, position, grid.strategies[first], grid.strategies[second], fixed)
+    yield StrategyCrossover(axis.key, position, grid.strategies[first], grid.strategies[second], fixed)
 
 
 def _single_node_break_even_points(
@@ -73,7 +79,7 @@ def _single_node_break_even_points(
     endpoints: tuple[SweepPoint, SweepPoint],
     strategy: tuple[int, str],
     predictors: tuple[AxisPredictor, AxisPredictor],
-) -> Iterator[Crossover]:
+) -> Iterator[StrategyCrossover]:
     index, name = strategy
     is_faster = [_is_faster_than_single_node(point, index) for point in endpoints]
     if None in is_faster or is_faster[0] == is_faster[1]:
@@ -84,7 +90,7 @@ def _single_node_break_even_points(
         return (predictor(value).throughput > baseline(value).throughput) == is_faster[0]
 
     names = (name, SINGLE_NODE_LABEL) if is_faster[0] else (SINGLE_NODE_LABEL, name)
-    yield Crossover(axis.key, _bisect(axis, *endpoints, order_unchanged), *names, fixed)
+    yield StrategyCrossover(axis.key, _bisect(axis, *endpoints, order_unchanged), *names, fixed)
 
 
 def _is_faster_than_single_node(point: SweepPoint, index: int) -> bool | None:

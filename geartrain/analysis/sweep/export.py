@@ -11,7 +11,7 @@ from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.report.charts import stack_charts
 from geartrain.analysis.report.rendering import render_svg
 from geartrain.analysis.sweep.figures import fastest_strategy_heatmap, sweep_line_charts
-from geartrain.analysis.sweep.grid import Crossover, SweepGrid, SweepPoint
+from geartrain.analysis.sweep.grid import StrategyCrossover, SweepGrid, SweepPoint
 from geartrain.analysis.sweep.html_report import sweep_html
 from geartrain.perf.trace.run_files import pretty_json
 
@@ -68,7 +68,7 @@ def as_json(grid: SweepGrid) -> dict[str, Any]:
     }
 
 
-def _crossover_json(crossover: Crossover) -> dict[str, Any]:
+def _crossover_json(crossover: StrategyCrossover) -> dict[str, Any]:
     return {
         "key": crossover.axis_key,
         "at": crossover.value,

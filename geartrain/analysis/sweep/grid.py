@@ -50,7 +50,7 @@ class SweepPoint:
 
 
 @dataclass(frozen=True)
-class Crossover:
+class StrategyCrossover:
     """A value of a swept parameter at which one strategy, or the single-node baseline, overtakes another.
 
     Attributes:
@@ -78,10 +78,10 @@ class SweepGrid:
     axes: tuple[SweepAxis, ...]
     strategies: tuple[str, ...]
     points: tuple[SweepPoint, ...]
-    crossovers: tuple[Crossover, ...] = ()
+    crossovers: tuple[StrategyCrossover, ...] = ()
     warnings: tuple[str, ...] = ()
 
-    def slices(self) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
+    def curves_along_first_axis(self) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
         """Yield one curve per value of the second swept parameter, as ({name: value}, points along the first)."""
         if len(self.axes) == 1:
             yield {}, list(self.points)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
-from geartrain.analysis.predict.prediction import describe_inexact_winners
+from geartrain.analysis.predict.prediction import convergence_warnings
 from geartrain.analysis.sweep.axis import AxisValue, SweepAxis
-from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, Crossover, SweepGrid, SweepPoint
+from geartrain.analysis.sweep.grid import SINGLE_NODE_LABEL, StrategyCrossover, SweepGrid, SweepPoint
 
 MAX_SUMMARIZED_SLICES = 6
 """If the second swept parameter has more values than this, only its first, middle and last are summarized."""
@@ -15,7 +15,7 @@ MAX_SUMMARIZED_SLICES = 6
 
 def summarize_sweep(grid: SweepGrid) -> list[str]:
     """Return sentences on which strategy is fastest as the first swept parameter varies, and when one node wins."""
-    slices = list(grid.slices())
+    slices = list(grid.curves_along_first_axis())
     shown = slices if len(slices) <= MAX_SUMMARIZED_SLICES else [slices[0], slices[len(slices) // 2], slices[-1]]
     sentences = [sentence for fixed, points in shown for sentence in _summarize_along_first_axis(grid, fixed, points)]
     winners = [
@@ -25,7 +25,7 @@ def summarize_sweep(grid: SweepGrid) -> list[str]:
         if (index := point.fastest_strategy_index) is not None
     ]
     contested = [run for run in winners if len(grid.strategies) > 1 and not isinstance(run, str)]
-    return [*sentences, *describe_inexact_winners(contested)]
+    return [*sentences, *convergence_warnings(contested)]
 
 
 def _summarize_along_first_axis(
@@ -56,7 +56,7 @@ def _summarize_along_first_axis(
 
 
 def _describe_fastest_strategies(
-    grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint], crossovers: Sequence[Crossover]
+    grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint], crossovers: Sequence[StrategyCrossover]
 ) -> str:
     winners = [winner for winner, _ in groupby(points, key=lambda point: point.fastest_strategy_index)]
     if winners == [None]:
@@ -87,7 +87,7 @@ def _fastest_strategy_by_axis_value(
         yield name, point.coords[axis.key]
 
 
-def _strategy_name(crossover: Crossover) -> str:
+def _strategy_name(crossover: StrategyCrossover) -> str:
     return crossover.faster_above if crossover.faster_below == SINGLE_NODE_LABEL else crossover.faster_below
 
 
@@ -95,7 +95,7 @@ def _as_axis_value(axis: SweepAxis, position: float) -> AxisValue:
     return int(position) if axis.is_integer else position
 
 
-def describe_crossover(grid: SweepGrid, crossover: Crossover) -> str:
+def describe_crossover(grid: SweepGrid, crossover: StrategyCrossover) -> str:
     """Describe the swept value at which one strategy overtakes another.
 
     For example: "ranks 16: dear is faster below, synchronous above".

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from geartrain.analysis.validation.case_config import AccuracyThresholds, MeasurementReliabilityLimits
-from geartrain.analysis.validation.case_runner import CaseOutcome
+from geartrain.analysis.validation.case_runner import ValidationCaseResult
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class ThresholdCheck:
         return f"{self.grid}: {self.what}: {value}{culprit}{'' if self.met else '   MISSED'}"
 
 
-def unreliable_measurement_reason(outcome: CaseOutcome, trust: MeasurementReliabilityLimits) -> str | None:
+def unreliable_measurement_reason(outcome: ValidationCaseResult, trust: MeasurementReliabilityLimits) -> str | None:
     """Return why a measured run is unfit for judging the simulator, such as an overloaded host, or None.
 
     Runs on the real engine are unfit only if they failed.
@@ -92,7 +92,7 @@ def misordered_pairs(measured: Sequence[float], simulated: Sequence[float], tie:
 
 
 def check_thresholds(
-    outcomes: Sequence[CaseOutcome], trust: MeasurementReliabilityLimits, thresholds: AccuracyThresholds
+    outcomes: Sequence[ValidationCaseResult], trust: MeasurementReliabilityLimits, thresholds: AccuracyThresholds
 ) -> list[ThresholdCheck]:
     """Check the simulator's errors against the accuracy thresholds, for each set of test runs that has them."""
     checks: list[ThresholdCheck] = []
@@ -108,7 +108,10 @@ def check_thresholds(
 
 
 def _check_accuracy_of_case_grid(
-    grid: str, all_cells: Sequence[CaseOutcome], trusted: Sequence[CaseOutcome], thresholds: AccuracyThresholds
+    grid: str,
+    all_cells: Sequence[ValidationCaseResult],
+    trusted: Sequence[ValidationCaseResult],
+    thresholds: AccuracyThresholds,
 ) -> list[ThresholdCheck]:
     fraction = len(trusted) / len(all_cells)
     errors = [
@@ -120,7 +123,7 @@ def _check_accuracy_of_case_grid(
     worst, culprit = max(errors, default=(None, ""))
     pairs = [
         line
-        for cells in group_by_setup(trusted).values()
+        for cells in group_by_config_without_strategy(trusted).values()
         for line in _describe_misranked_strategies(cells, thresholds.tie)
     ]
     failed = [str(outcome.case) for outcome in all_cells if outcome.failed]
@@ -155,27 +158,29 @@ def _check_accuracy_of_case_grid(
     ]
 
 
-def group_by_setup(outcomes: Iterable[CaseOutcome]) -> dict[tuple[str, str, str, int], list[CaseOutcome]]:
+def group_by_config_without_strategy(
+    outcomes: Iterable[ValidationCaseResult],
+) -> dict[tuple[str, str, str, int], list[ValidationCaseResult]]:
     """Group the simulator's validation results whose configurations differ only in strategy."""
-    groups: dict[tuple[str, str, str, int], list[CaseOutcome]] = {}
+    groups: dict[tuple[str, str, str, int], list[ValidationCaseResult]] = {}
     for outcome in outcomes:
-        groups.setdefault(outcome.case.setup_key, []).append(outcome)
+        groups.setdefault(outcome.case.key_without_strategy, []).append(outcome)
     return groups
 
 
-def rank_correlation(cells: Sequence[CaseOutcome]) -> float | None:
+def rank_correlation(cells: Sequence[ValidationCaseResult]) -> float | None:
     """Return Kendall's tau between measured and simulated step times, ignoring failed cases."""
     return kendall_tau(*_step_times(cells)[1:])
 
 
-def _describe_misranked_strategies(cells: Sequence[CaseOutcome], tie: float) -> list[str]:
+def _describe_misranked_strategies(cells: Sequence[ValidationCaseResult], tie: float) -> list[str]:
     completed, measured, simulated = _step_times(cells)
     return [
         f"{completed[i].case} and {completed[j].case.strategy}" for i, j in misordered_pairs(measured, simulated, tie)
     ]
 
 
-def _step_times(cells: Sequence[CaseOutcome]) -> tuple[list[CaseOutcome], list[float], list[float]]:
+def _step_times(cells: Sequence[ValidationCaseResult]) -> tuple[list[ValidationCaseResult], list[float], list[float]]:
     """Return the validation cases that ran, with their measured and simulated step times."""
     completed = [
         (outcome, outcome.measured.step_time, outcome.simulated.step_time)

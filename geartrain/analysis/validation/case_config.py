@@ -138,12 +138,12 @@ class ValidationCase:
     seed: int
 
     @property
-    def compute(self) -> str:
+    def compute_model_name(self) -> str:
         """Name of the model that estimates operator times, for both the simulated and the emulated devices."""
         return "fitted" if self.engine == "emulated" else "measured"
 
     @property
-    def setup_key(self) -> tuple[str, str, str, int]:
+    def key_without_strategy(self) -> tuple[str, str, str, int]:
         """Key that groups validation cases which differ only in strategy, so that their rankings can be compared."""
         return self.grid, self.task, self.cluster.name, self.workers
 

@@ -39,7 +39,7 @@ import torch.distributed as dist
 from geartrain.analysis.calibration.op_timing import measure_op_timing_table
 from geartrain.analysis.compare.comparison_grid import ComparisonCell, ComparisonGrid
 from geartrain.analysis.compare.single_run import ComparisonRunResult, run_comparison_cell
-from geartrain.analysis.report.file_schemas import SavedCaseSchema
+from geartrain.analysis.report.file_schemas import SavedValidationCaseSchema
 from geartrain.analysis.validation.case_config import ValidationCase
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
 from geartrain.common.output_files import report_write_errors, write_files_atomically
@@ -88,7 +88,7 @@ class MeanStepBreakdown:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CaseOutcome:
+class ValidationCaseResult:
     """The simulated and the measured step time breakdown of one training configuration.
 
     The module docstring describes the fields. A field is None if a run failed or it does not apply.
@@ -106,10 +106,10 @@ class CaseOutcome:
 
     @property
     def relative_step_time_error(self) -> float | None:
-        return self.errors.get("step_time")
+        return self.relative_errors_by_phase.get("step_time")
 
     @property
-    def errors(self) -> dict[str, float]:
+    def relative_errors_by_phase(self) -> dict[str, float]:
         """The simulator's error in step, compute, communication and wait time, by name.
 
         Each is (simulated - measured) / measured step time. Empty if either run has no result.
@@ -136,20 +136,20 @@ class CaseOutcome:
             "steps": case.steps,
             "simulated": to_jsonable(self.simulated),
             "measured": to_jsonable(self.measured),
-            "errors": self.errors,
+            "errors": self.relative_errors_by_phase,
             "bandwidth_term": self.bandwidth_term,
             "small_collective": self.small_collective,
             "host_busy": self.host_busy,
             "folders": self.folders or None,
             "failed": self.failed,
-            "config": case_config(case),
+            "config": case_config_as_json(case),
         }
 
 
-def case_config(case: ValidationCase) -> dict[str, Any]:
+def case_config_as_json(case: ValidationCase) -> dict[str, Any]:
     """Return the complete configuration of a simulator validation run as a JSON-compatible dict."""
     values = {**vars(case), "strategy": str(case.strategy), "cluster": case.cluster.model_dump(mode="json")}
-    values |= {"compute": case.compute, "warm_up": f"1/{_TOTAL_TO_WARMUP_STEPS_RATIO}"}
+    values |= {"compute": case.compute_model_name, "warm_up": f"1/{_TOTAL_TO_WARMUP_STEPS_RATIO}"}
     result: dict[str, Any] = to_jsonable(values)
     return result
 
@@ -178,19 +178,19 @@ class CaseRunner:
 
         return EmulatedEngine(DEFAULT_COMPUTE)
 
-    def load_saved(self, case: ValidationCase) -> CaseOutcome | None:
+    def load_saved(self, case: ValidationCase) -> ValidationCaseResult | None:
         """Return the saved outcome of `case` when resuming, or None if it must be run."""
         if self._out is None or not self._resume:
             return None
         try:
-            saved = read_checksummed_json(self._result_path(case), "validation case", SavedCaseSchema)
+            saved = read_checksummed_json(self._result_path(case), "validation case", SavedValidationCaseSchema)
             if (
-                saved["config"] != case_config(case)
+                saved["config"] != case_config_as_json(case)
                 or saved["failed"]
                 or not (saved["simulated"] and saved["measured"])
             ):
                 return None
-            return CaseOutcome(
+            return ValidationCaseResult(
                 case=case,
                 simulated=MeanStepBreakdown(**saved["simulated"]),
                 measured=MeanStepBreakdown(**saved["measured"]),
@@ -202,7 +202,7 @@ class CaseRunner:
         except ConfigurationError:
             return None
 
-    def run(self, case: ValidationCase) -> CaseOutcome:
+    def run(self, case: ValidationCase) -> ValidationCaseResult:
         """Simulate and measure one training configuration, and save the outcome, which includes any failure."""
         outcome = self._run(case)
         if self._out is not None and not outcome.interrupted:
@@ -215,19 +215,19 @@ class CaseRunner:
                 return replace(outcome, failed="\n".join(filter(None, (outcome.failed, str(error)))))
         return outcome
 
-    def _run(self, case: ValidationCase) -> CaseOutcome:
+    def _run(self, case: ValidationCase) -> ValidationCaseResult:
         model = self._compute_model(case)
         simulated, simulated_record = self._run_on_engine(case, "simulated", SimulatedEngine(model))
         if simulated.error or simulated_record is None:
-            return CaseOutcome(case=case, failed=simulated.error, interrupted=simulated.interrupted)
+            return ValidationCaseResult(case=case, failed=simulated.error, interrupted=simulated.interrupted)
         try:
             small = self._small_all_reduce_time(case) if case.engine == "emulated" else None
         except RunError as error:
-            return CaseOutcome(case=case, failed=f"small all-reduces failed: {error}")
+            return ValidationCaseResult(case=case, failed=f"small all-reduces failed: {error}")
         engine = self._emulated_engine if case.engine == "emulated" else RealEngine("cpu")
         measured, record = self._run_on_engine(case, case.engine, engine)
         folders = {"simulated": simulated.out, "measured": measured.out}
-        return CaseOutcome(
+        return ValidationCaseResult(
             case=case,
             simulated=mean_step_breakdown(simulated_record) if simulated.mean else None,
             measured=mean_step_breakdown(record) if measured.mean else None,
@@ -259,7 +259,7 @@ class CaseRunner:
             batch=case.batch,
             seed=case.seed,
             out=out,
-            options={"task": case.task, "grid": case.grid, "compute": case.compute},
+            options={"task": case.task, "grid": case.grid, "compute": case.compute_model_name},
         )
         grid.check()
         return run_comparison_cell(grid, ComparisonCell(case.strategy, case.cluster, case.workers)), recording.record

@@ -308,7 +308,7 @@ class FairnessChecker:
     capacities: Sequence[float]
     max_violation: float = 0.0
 
-    def check_rates(self, rates: Mapping[int, float], transfers: Sequence[ScheduledFlow]) -> None:
+    def check_flow_rates(self, rates: Mapping[int, float], transfers: Sequence[ScheduledFlow]) -> None:
         """Record how far the current transfer rates exceed link capacities or violate max-min fairness.
 
         `rates` maps a transfer's index to bytes per second on its busiest link.
@@ -328,7 +328,7 @@ class FairnessChecker:
             slack = min(max(1 - utilization[link], fastest[link] / rate - 1) for link in transfers[index].bytes_by_link)
             self.max_violation = max(self.max_violation, slack)
 
-    def check_bytes(self, volume: float, carried: float, rounding_bytes: float) -> None:
+    def check_byte_conservation(self, volume: float, carried: float, rounding_bytes: float) -> None:
         """Check that a finished flow carried `volume` bytes, within `rounding_bytes`."""
         self.max_violation = max(self.max_violation, (abs(carried - volume) - rounding_bytes) / volume)
 
@@ -350,7 +350,7 @@ def simulate_flows(
             return ends
         rates = {index: flow.rate for index, flow in flows.items()}
         if checker and next_time > now:
-            checker.check_rates(rates, transfers)
+            checker.check_flow_rates(rates, transfers)
         for index, rate in rates.items():
             carried[index] += rate * (next_time - now)
             # Times are exact only to one ulp, during which a fast flow that starts late still moves bytes.
@@ -363,7 +363,9 @@ def simulate_flows(
         for index in [index for index, flow in flows.items() if flow.ended]:
             del flows[index]
             if checker:
-                checker.check_bytes(max(transfers[index].bytes_by_link.values()), carried[index], rounding_bytes[index])
+                checker.check_byte_conservation(
+                    max(transfers[index].bytes_by_link.values()), carried[index], rounding_bytes[index]
+                )
 
 
 def _end_time_recorder(ends: list[float], index: int) -> Callable[[float], None]:

@@ -1,15 +1,15 @@
 """General-purpose quantities for predicting published results: times, throughput, speedup, traffic.
 
-    step_time           seconds
-    throughput          batch / step_time                                                 samples/s
-    speedup             throughput / throughput of one worker, or step_time of another strategy / step_time
-    efficiency          speedup over one worker / workers
-    communication_time  seconds in which bytes are in flight for the slowest worker, exposed or hidden
-    exposed_communication_fraction       exposed communication / step_time
-    bytes_per_step      payload sent by a worker, the busiest rank or all ranks; messages_per_step likewise
-    machine_rate        bytes per step into and out of the busiest node / a given step time
-    memory              peak bytes of the worker that uses the most memory
-    time_ratio          step_time of one setup / step_time of another
+    step_time                       seconds
+    throughput                      batch / step_time, in samples per second
+    speedup                         throughput / that of one worker, or step_time of another strategy / step_time
+    efficiency                      speedup over one worker / workers
+    communication_time              seconds in which bytes are in flight for the slowest worker, exposed or hidden
+    exposed_communication_fraction  exposed communication / step_time
+    bytes_per_step                  payload sent by a worker, the busiest rank or all ranks; messages_per_step likewise
+    busiest_node_throughput         bytes per step into and out of the busiest node / a given step time
+    peak_memory                     peak bytes of the worker that uses the most memory
+    step_time_ratio                 step_time of one setup / step_time of another
 
 They take the fields of `ExperimentSetup` as keywords. By default they use the strategy's analytical model; with
 `simulate=True` they simulate on meta tensors, with roofline compute times.
@@ -86,12 +86,12 @@ class ExperimentSetup:
 
     def single_worker(self, batch: int) -> ExperimentSetup:
         """Return the single-worker baseline on the same devices."""
-        _, cluster, _ = self.resolve()
+        _, cluster, _ = self.load_strategy_cluster_workload()
         return replace(
             self, strategy=_SINGLE_WORKER_STRATEGY, ranks=1, batch=batch, cluster=cluster, single_throughput=None
         )
 
-    def resolve(self) -> tuple[Strategy, Cluster, Workload]:
+    def load_strategy_cluster_workload(self) -> tuple[Strategy, Cluster, Workload]:
         """Parse the fields into strategy, cluster and workload objects."""
         strategy = parse(self.strategy) if isinstance(self.strategy, str) else from_table(self.strategy)
         cluster = resolve_cluster(self.cluster)
@@ -138,7 +138,7 @@ def step_time(**setup: Any) -> float:
     return estimate_step(parse_setup(setup)).time
 
 
-def memory(**setup: Any) -> float:
+def peak_memory(**setup: Any) -> float:
     """Return the highest predicted peak memory of any worker, in bytes.
 
     Raises `ConfigurationError` with `simulate=True`.
@@ -207,7 +207,7 @@ def messages_per_step(*, of: TrafficScope = "worker", **setup: Any) -> float:
     return _traffic_metric(setup, of, "messages")
 
 
-def machine_rate(*, seconds: float, **setup: Any) -> float:
+def busiest_node_throughput(*, seconds: float, **setup: Any) -> float:
     """Return the bytes per second into and out of the busiest node if a step takes `seconds`.
 
     Always simulated.
@@ -223,7 +223,7 @@ def machine_rate(*, seconds: float, **setup: Any) -> float:
     return max(carried.values(), default=0) / steps / seconds
 
 
-def time_ratio(*, a: Mapping[str, Any], b: Mapping[str, Any]) -> float:
+def step_time_ratio(*, a: Mapping[str, Any], b: Mapping[str, Any]) -> float:
     """Return the step time of setup `a` divided by that of setup `b`."""
     return step_time(**a) / step_time(**b)
 
@@ -238,7 +238,7 @@ def efficiency_ratio(*, a: Mapping[str, Any], b: Mapping[str, Any]) -> float:
     return efficiency(**a) / efficiency(**b)
 
 
-def compute_ratio(*, a: str | Mapping[str, Any], b: str | Mapping[str, Any], dtype: str = "fp32") -> float:
+def peak_flops_ratio(*, a: str | Mapping[str, Any], b: str | Mapping[str, Any], dtype: str = "fp32") -> float:
     """Peak compute rate of the first device of cluster `a` over that of cluster `b`."""
     first, second = (resolve_cluster(cluster).nodes[0].device.flops_of(dtype) for cluster in (a, b))
     return first / second
@@ -358,7 +358,7 @@ def estimate_step(setup: ExperimentSetup) -> StepEstimate:
 
 
 def _run_spec(setup: ExperimentSetup) -> RunSpec:
-    strategy, cluster, workload = setup.resolve()
+    strategy, cluster, workload = setup.load_strategy_cluster_workload()
     return RunSpec(
         workload=workload,
         cluster=cluster,

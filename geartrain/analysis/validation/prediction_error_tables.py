@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 
-from geartrain.analysis.runs.predict_rows import RowPrediction, summarize_assumptions
-from geartrain.analysis.runs.run_table import CsvRow
-from geartrain.analysis.runs.scores import ALL_SOURCES, AccuracyScores, score_by_source
+from geartrain.analysis.run_tables.accuracy_scores import ALL_SOURCES, AccuracyScores, accuracy_by_data_source
+from geartrain.analysis.run_tables.csv_columns import CsvRow
+from geartrain.analysis.run_tables.predict_rows import RowPrediction, summarize_assumptions
 from geartrain.analysis.validation.report_section import TableValue, ValidationSection
 
 _TIME_COLUMNS = {
@@ -30,9 +30,9 @@ Bias: median of predicted / measured - 1. Median, p90: of its absolute value.
 predicted best layout. Rule: by the least recomputation and model parallelism."""
 
 
-def measured_run_sections(rows: Sequence[CsvRow], predictions: Sequence[RowPrediction]) -> dict[str, ValidationSection]:
+def build_accuracy_tables(rows: Sequence[CsvRow], predictions: Sequence[RowPrediction]) -> dict[str, ValidationSection]:
     """Score predictions against measured runs, and return a table each for step time and memory."""
-    scores = score_by_source(rows, predictions)
+    scores = accuracy_by_data_source(rows, predictions)
     time_misses = list(_missed_step_time_targets(scores))
     time_misses += [f"run {item.id} is not predicted: {item.error}: MISSED" for item in predictions if item.error]
     memory_misses = list(_missed_memory_targets(scores))
@@ -65,21 +65,21 @@ def _score_table_rows(scores: Mapping[str, AccuracyScores], columns: Mapping[str
 
 def _missed_step_time_targets(scores: Mapping[str, AccuracyScores]) -> Iterator[str]:
     for source, score in scores.items():
-        yield from _report_if_above(f"{source}: median step-time error", score.median_error, 0.10)
-    yield from _report_if_above("90th percentile of the step-time error", scores[ALL_SOURCES].p90_error, 0.25)
-    yield from _report_if_above("time lost by the chosen layout", scores[ALL_SOURCES].regret, 0.04)
+        yield from _describe_missed_target(f"{source}: median step-time error", score.median_error, 0.10)
+    yield from _describe_missed_target("90th percentile of the step-time error", scores[ALL_SOURCES].p90_error, 0.25)
+    yield from _describe_missed_target("time lost by the chosen layout", scores[ALL_SOURCES].regret, 0.04)
 
 
 def _missed_memory_targets(scores: Mapping[str, AccuracyScores]) -> Iterator[str]:
     for source, score in scores.items():
         if score.ran_and_fit is not None:
-            yield from _report_if_above(f"{source}: completed runs said not to fit", 1 - score.ran_and_fit, 0.05)
+            yield from _describe_missed_target(f"{source}: completed runs said not to fit", 1 - score.ran_and_fit, 0.05)
     overall = scores[ALL_SOURCES]
     if overall.oom_detected is not None:
-        yield from _report_if_above("out-of-memory runs said to fit", 1 - overall.oom_detected, 0.10)
-    yield from _report_if_above("median memory error", overall.memory_error, 0.08)
+        yield from _describe_missed_target("out-of-memory runs said to fit", 1 - overall.oom_detected, 0.10)
+    yield from _describe_missed_target("median memory error", overall.memory_error, 0.08)
 
 
-def _report_if_above(label: str, fraction: float | None, target: float) -> Iterator[str]:
+def _describe_missed_target(label: str, fraction: float | None, target: float) -> Iterator[str]:
     if fraction is not None and round(fraction, 9) > target:
         yield f"{label} {fraction:.1%}, target {target:.0%}: MISSED"

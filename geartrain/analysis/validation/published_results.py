@@ -132,7 +132,7 @@ class PublishedResult(FrozenSpec):
         return self
 
     @property
-    def is_ordering(self) -> bool:
+    def states_only_ordering(self) -> bool:
         """Whether the paper only says which of two quantities is larger, so that their ratio is bounded by 1."""
         return self.kind != "equal" and self.published == 1 and self.other_bound is None
 
@@ -145,8 +145,8 @@ class PublishedResult(FrozenSpec):
         """
         slack = (self.tolerance or 0.0) * abs(self.published)
         low, high = self.published - slack, self.published + slack
-        factor = _MAX_ORDERING_RATIO if self.is_ordering else _MAX_FACTOR_BEYOND_PUBLISHED_BOUND
-        if self.is_ordering and self.tolerance is None:
+        factor = _MAX_ORDERING_RATIO if self.states_only_ordering else _MAX_FACTOR_BEYOND_PUBLISHED_BOUND
+        if self.states_only_ordering and self.tolerance is None:
             low, high = _MIN_ORDERING_RATIO, 1 / _MIN_ORDERING_RATIO
         if self.kind == "at_least":
             high = self.published * factor if self.other_bound is None else self.other_bound
@@ -166,13 +166,13 @@ class PublishedResult(FrozenSpec):
             return "fitted"
         if self.origin != "read":
             return self.origin
-        if self.is_ordering:
+        if self.states_only_ordering:
             return "ordering"
         return "measured" if self.kind == "equal" else "bound"
 
     @property
-    def predicted_by(self) -> str:
-        """The method that predicts this result: "commands" (general cost model) or "formula" (paper-specific)."""
+    def prediction_method(self) -> str:
+        """How this result is predicted: "commands" (geartrain's general cost model) or "formula" (paper-specific)."""
         is_core = self.predict.startswith("geartrain.") and not self.predict.startswith("geartrain.analysis.studies.")
         return "commands" if is_core or self.predict.startswith(_STUDIES_THAT_CALL_PREDICT) else "formula"
 
@@ -189,7 +189,7 @@ class PublishedResult(FrozenSpec):
         low, high = self.accepted_range
         return low <= predicted <= high
 
-    def predicted(self) -> float:
+    def compute_prediction(self) -> float:
         """Compute geartrain's prediction of this published number. Exceptions of the function `predict` propagate."""
         with treat_code_as_untrusted():
             value = resolve_function(self.predict)(**self.args)
@@ -314,7 +314,7 @@ def _load_papers(folder: Path) -> dict[str, PaperResults]:
 def _comparison_row(paper: PaperResults, figure: PublishedResult) -> list[TableValue]:
     predicted: float | None = None
     try:
-        predicted = figure.predicted()
+        predicted = figure.compute_prediction()
         verdict = HOLDS if figure.agrees_with(predicted) else KNOWN_MISS if figure.known_miss else MISSED
     except (Exception, SystemExit) as problem:  # any failure counts as a miss and must not stop the rest
         verdict = f"{UNPREDICTED}: {_error_summary(problem)}"
@@ -327,7 +327,7 @@ def _comparison_row(paper: PaperResults, figure: PublishedResult) -> list[TableV
         paper.paper,
         figure.name,
         figure.evidence_kind,
-        figure.predicted_by,
+        figure.prediction_method,
         figure.tolerance_text,
         figure.published,
         predicted,

@@ -10,14 +10,14 @@ from typing import Any, Protocol
 
 from geartrain.analysis.validation.accuracy_thresholds import (
     check_thresholds,
-    group_by_setup,
+    group_by_config_without_strategy,
     rank_correlation,
     unreliable_measurement_reason,
 )
 from geartrain.analysis.validation.case_config import ValidationCase, ValidationConfig
 from geartrain.analysis.validation.case_runner import (
-    CaseOutcome,
     CaseRunner,
+    ValidationCaseResult,
     engine_unavailable_reason,
     estimate_duration,
 )
@@ -56,18 +56,18 @@ class ValidationProgress(Protocol):
 
 
 @dataclass
-class ValidationRuns:
+class CompletedValidationCases:
     """The results of the validation cases that finished, and whether the user interrupted the rest."""
 
-    outcomes: list[CaseOutcome]
+    outcomes: list[ValidationCaseResult]
     interrupted: bool = False
 
 
 def run_cases(
     cases: Sequence[ValidationCase], out: Path | None, resume: bool, progress: ValidationProgress
-) -> ValidationRuns:
+) -> CompletedValidationCases:
     """Simulate and measure each validation case in turn. On Ctrl-C, return the outcomes so far."""
-    runner, runs = CaseRunner(out, resume), ValidationRuns([])
+    runner, runs = CaseRunner(out, resume), CompletedValidationCases([])
     remaining = _RemainingTime(cases, lambda case: runner.load_saved(case) is not None)
     try:
         for case in cases:
@@ -103,7 +103,7 @@ class _RemainingTime:
         return f"about {format_time(seconds) if seconds < 90 else f'{seconds / 60:.0f} min'} left"
 
 
-def describe_outcome(outcome: CaseOutcome) -> str:
+def describe_outcome(outcome: ValidationCaseResult) -> str:
     """Summarize the simulated and measured results of one validation case in one line."""
     if (
         outcome.failed
@@ -116,10 +116,12 @@ def describe_outcome(outcome: CaseOutcome) -> str:
     return f"{outcome.case}: {times}, {outcome.relative_step_time_error:+.1%}"
 
 
-def accuracy_report_section(engine: str, file: ValidationConfig, outcomes: Sequence[CaseOutcome]) -> ValidationSection:
+def accuracy_report_section(
+    engine: str, file: ValidationConfig, outcomes: Sequence[ValidationCaseResult]
+) -> ValidationSection:
     """Build the report section with per-case errors, strategy rankings and threshold checks."""
     checks = check_thresholds(outcomes, file.trust, file.thresholds)
-    taus = [(group, rank_correlation(cells)) for group, cells in group_by_setup(outcomes).items()]
+    taus = [(group, rank_correlation(cells)) for group, cells in group_by_config_without_strategy(outcomes).items()]
     failures = [f"{outcome.case}: {outcome.failed}" for outcome in outcomes if outcome.failed]
     missed = [check for check in checks if not check.met]
     return ValidationSection(
@@ -149,7 +151,7 @@ def accuracy_report_section(engine: str, file: ValidationConfig, outcomes: Seque
     )
 
 
-def _outcome_json_with_reliability(outcome: CaseOutcome, why_not: str | None) -> dict[str, Any]:
+def _outcome_json_with_reliability(outcome: ValidationCaseResult, why_not: str | None) -> dict[str, Any]:
     trustworthy = why_not is None if outcome.case.engine == "emulated" else None
     return {**outcome.as_json(), "trustworthy": trustworthy, "why_not": why_not}
 
@@ -167,8 +169,8 @@ def engine_unavailable_section(engine: str) -> ValidationSection | None:
     )
 
 
-def _outcome_table_row(outcome: CaseOutcome, reason: str | None) -> list[TableValue]:
-    case, errors = outcome.case, outcome.errors
+def _outcome_table_row(outcome: ValidationCaseResult, reason: str | None) -> list[TableValue]:
+    case, errors = outcome.case, outcome.relative_errors_by_phase
     ratio = (
         outcome.bandwidth_term / outcome.small_collective
         if outcome.bandwidth_term and outcome.small_collective

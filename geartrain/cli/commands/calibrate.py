@@ -174,12 +174,12 @@ def run_calibration(options: CalibrateOptions, as_json: bool, details: bool) -> 
     """Measure the cluster, write and print the results, and return the exit code."""
     cluster = _validate_options(options)
     sizes = _message_sizes(options)
-    from geartrain.analysis.calibration.benchmark_runners import Interrupted
+    from geartrain.analysis.calibration.benchmark_runners import BenchmarkInterrupted
     from geartrain.analysis.calibration.calibrate import calibrate as run_calibration
     from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET, VIRTUAL_CLOCK_BUDGET
 
     with _open_benchmark_runner(options, cluster) as (site, remarks):
-        effort: MeasurementBudget = (
+        budget: MeasurementBudget = (
             VIRTUAL_CLOCK_BUDGET if site.has_virtual_clock else QUICK_BUDGET if options.quick else DEFAULT_BUDGET
         )
         with_table = options.out is not None and not site.has_virtual_clock
@@ -188,13 +188,13 @@ def run_calibration(options: CalibrateOptions, as_json: bool, details: bool) -> 
                 calibration = run_calibration(
                     site,
                     sizes=sizes,
-                    effort=effort,
+                    budget=budget,
                     name=_cluster_name(options.out),
                     nominal_cluster=cluster,
                     stage=stage,
                 )
                 table = _measure_op_timings(options, site, calibration, stage)
-            except (Interrupted, KeyboardInterrupt):
+            except (BenchmarkInterrupted, KeyboardInterrupt):
                 print_notes("interrupted: nothing written")
                 return 130
         write_ok = True

@@ -9,8 +9,8 @@ from typing import Any
 
 from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.analysis.compare.grid_results import num_runs
+from geartrain.analysis.compare.learning_curve_plot import check_plot_path, write_plot
 from geartrain.analysis.compare.output_folder import COMPARISON_CONFIG_FILE, read_comparison_config
-from geartrain.analysis.compare.plot import check_plot_path, write_plot
 from geartrain.analysis.compare.results_table import (
     comparison_display_items,
     failure_messages,
@@ -108,7 +108,7 @@ def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_fla
         print_display_items(stdout_console(), comparison_display_items(comparison, details))
     print_notes(*comparison.footnotes(details or as_json))
     write_ok = try_write(lambda: write_html_report(grid, comparison)) and not comparison.write_errors
-    if plot and any(all(run.loss_curve for run in trial.runs) for trial in comparison.trials):
+    if plot and any(all(run.loss_curve for run in trial.runs) for trial in comparison.best_lr_seed_groups):
         write_ok &= try_write(lambda: _write_figure(comparison, plot))
     if grid.keep_models and grid.out and any(grid.out.glob(f"*/{MODEL_DIR}")):
         print_notes(f"weights: {grid.out / '*' / MODEL_DIR}")

@@ -6,9 +6,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.analysis.runs.predict_rows import predict_rows
-from geartrain.analysis.runs.run_table import read_run_table
-from geartrain.analysis.runs.scores import rows_with_reliable_measurements
+from geartrain.analysis.run_tables.accuracy_scores import rows_with_reliable_measurements
+from geartrain.analysis.run_tables.csv_columns import read_run_table
+from geartrain.analysis.run_tables.predict_rows import predict_rows
 from geartrain.analysis.validation.case_config import (
     STUDIES_DIR,
     VALIDATION_CONFIG_FILE,
@@ -17,7 +17,7 @@ from geartrain.analysis.validation.case_config import (
 )
 from geartrain.analysis.validation.case_runner import CASE_RESULTS_DIR, RUNS_DIR
 from geartrain.analysis.validation.network_model_checks import check_network
-from geartrain.analysis.validation.prediction_error_tables import measured_run_sections
+from geartrain.analysis.validation.prediction_error_tables import build_accuracy_tables
 from geartrain.analysis.validation.published_results import check_published_results
 from geartrain.analysis.validation.report_section import ValidationSection, print_section, validation_json
 from geartrain.analysis.validation.simulator_accuracy import (
@@ -137,7 +137,7 @@ def _run_selected_validations(options: ValidateOptions, out: Path | None) -> tup
 def _score_measured_runs(path: Path) -> dict[str, ValidationSection]:
     rows = rows_with_reliable_measurements(read_run_table(path))
     with stderr_progress(len(rows)) as progress:
-        return measured_run_sections(rows, predict_rows(rows, progress))
+        return build_accuracy_tables(rows, predict_rows(rows, progress))
 
 
 def parse_only_flag(only: str | None) -> tuple[Sequence[str], Sequence[str]]:

@@ -3,7 +3,7 @@
 import pytest
 
 from geartrain.analysis.calibration import wait_for_idle_cpu
-from geartrain.analysis.calibration.host_contention import ContentionTrial, fit_contention
+from geartrain.analysis.calibration.host_contention import ContentionTimings, fit_contention
 from geartrain.analysis.calibration.wait_for_idle_cpu import IdleHostWaiter
 
 OVERLAPPED = ("all_reduce", 16 << 20)
@@ -17,7 +17,7 @@ def make_trial(slow=1.0, late=0.0):
     """
     after = {("all_reduce", size): [slow * (0.008 + late + 0.001 + size / 1e9)] * 3 for size in SIZES}
     after[OVERLAPPED] = [slow * 0.018] * 3  # adds 10 ms
-    return ContentionTrial(
+    return ContentionTimings(
         compute_bound_times=(0.004, slow * 0.008),
         memory_bound_times=(0.002, slow * 0.006),
         times_with_all_reduce=after,

@@ -67,7 +67,7 @@ def test_unsupported_kernel_is_skipped_and_reported():
     """A matmul with mismatched shapes imitates a kernel that the device lacks."""
     whole = next(
         one
-        for one in kernel_benchmark._matmul_and_conv_samples(QUICK_BUDGET)
+        for one in kernel_benchmark._matmul_and_conv_cases(QUICK_BUDGET)
         if one.call.func is torch.ops.aten.mm.default
     )
     left, right = whole.call.args
@@ -75,8 +75,8 @@ def test_unsupported_kernel_is_skipped_and_reported():
     timer = kernel_benchmark._KernelTimer(
         torch.device("cpu"), replace(QUICK_BUDGET, max_repeats=1, target_seconds=0.0), 1, time.perf_counter
     )
-    assert len(timer.time_samples([whole])) == 1 and timer.skipped_ops_note == ""
+    assert len(timer.time_kernels([whole])) == 1 and timer.skipped_ops_note == ""
     assert (
-        len(timer.time_samples([broken, whole])) == 1
+        len(timer.time_kernels([broken, whole])) == 1
         and timer.skipped_ops_note == "; could not be run: aten.mm.default"
     )

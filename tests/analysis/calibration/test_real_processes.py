@@ -12,7 +12,7 @@ import pytest
 from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.analysis.calibration.calibrate import calibrate
 from geartrain.analysis.calibration.measurement_budget import QUICK_BUDGET
-from geartrain.analysis.calibration.point_to_point import PingPongBenchmark, all_rank_pairs, estimate_links
+from geartrain.analysis.calibration.point_to_point_benchmark import PingPongBenchmark, all_rank_pairs, estimate_links
 from geartrain.cli.commands.show_cluster import iter_hardware_constants
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.real.engine import RealEngine
@@ -39,10 +39,10 @@ TINY_BUDGET = replace(
 )
 
 
-def run_calibration(engine, given, ranks, effort=TINY_BUDGET):
+def run_calibration(engine, given, ranks, budget=TINY_BUDGET):
     site = EngineBenchmarkRunner(engine, given, ranks)
     return calibrate(
-        site, sizes=[1 << 16], effort=effort, name="found", nominal_cluster=None, stage=lambda what: nullcontext()
+        site, sizes=[1 << 16], budget=budget, name="found", nominal_cluster=None, stage=lambda what: nullcontext()
     )
 
 
@@ -101,15 +101,15 @@ def test_emulated_links_measure_configured_goodput():
     wire, slow = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B"), "100 Mbit/s"
     given = cluster(Star(link=wire), 3, overrides=Overrides(links=(LinkOverride(node=2, bandwidth=slow),)))
     before, engine = Placement(given, 3), EmulatedEngine()
-    effort = replace(TINY_BUDGET, target_seconds=0.1)
+    budget = replace(TINY_BUDGET, target_seconds=0.1)
     try:
-        after = Placement(run_calibration(engine, given, 3, effort).cluster, 3)
+        after = Placement(run_calibration(engine, given, 3, budget).cluster, 3)
         rates = {pair: after.bandwidth(*pair) for pair in all_rank_pairs(3)}
         off = deviations(rates, before)
         for _ in range(3):  # a busy host occasionally delays a short message
             if max(off) <= 0.05:
                 break
-            times = EngineBenchmarkRunner(engine, given, 3).run(PingPongBenchmark(all_rank_pairs(3), effort))
+            times = EngineBenchmarkRunner(engine, given, 3).run(PingPongBenchmark(all_rank_pairs(3), budget))
             found = estimate_links({pair: one for rank in times for pair, one in rank.items()})
             off = deviations({pair: way.bandwidth for pair, way in found.items()}, before)
     finally:

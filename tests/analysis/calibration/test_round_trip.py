@@ -52,7 +52,7 @@ def calibrated(given, ranks, sizes=(1 << 12, 1 << 20)):
     return calibrate(
         site,
         sizes=sizes,
-        effort=VIRTUAL_CLOCK_BUDGET,
+        budget=VIRTUAL_CLOCK_BUDGET,
         name="found",
         nominal_cluster=given,
         stage=lambda what: nullcontext(),

@@ -8,7 +8,7 @@ from geartrain.analysis.calibration.build_cluster import CalibrationData
 from geartrain.analysis.calibration.collective_benchmark import collectives_to_benchmark
 from geartrain.analysis.calibration.device_benchmark import DeviceThroughput
 from geartrain.analysis.calibration.host_info import RankHostInfo
-from geartrain.analysis.calibration.point_to_point import (
+from geartrain.analysis.calibration.point_to_point_benchmark import (
     PING_BYTES,
     MeasuredLink,
     RoundTripTimes,

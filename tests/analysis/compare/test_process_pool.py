@@ -13,7 +13,9 @@ from tests.analysis.compare.fakes import FakeEngine, RecordingProgress, grid
 def test_jobs_give_the_same_results_in_the_same_order():
     values = {"clusters": ("ethernet-1g", "ethernet-10g"), "ranks": (4, 2)}
     one, three = (run_grid(grid(jobs=jobs, **values), RecordingProgress()) for jobs in (1, 3))
-    assert [result.summary() for result in three.results] == [result.summary() for result in one.results]
+    assert [result.to_saved_summary() for result in three.results] == [
+        result.to_saved_summary() for result in one.results
+    ]
     assert len(one.results) == 8 and three.baselines == one.baselines
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from geartrain.analysis.compare.output_folder import diff_configs
 from geartrain.analysis.compare.runner import run_grid
-from geartrain.analysis.compare.single_run import read_result, run_comparison_cell
+from geartrain.analysis.compare.single_run import load_saved_result, run_comparison_cell
 from geartrain.common.errors import ConfigurationError, DeadlockError
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 
@@ -51,14 +51,14 @@ def test_starting_a_run_clears_its_completion_record(tmp_path):
     one = grid(engine=FakeEngine(trouble), out=tmp_path)
     with pytest.raises(KeyboardInterrupt):
         run_comparison_cell(one, one.cells[0])
-    assert read_result(one, one.cells[0]) is None and read_result(one, one.cells[1]) is not None
+    assert load_saved_result(one, one.cells[0]) is None and load_saved_result(one, one.cells[1]) is not None
 
 
 def test_a_run_of_another_configuration_is_not_read(tmp_path):
     run_grid(grid(out=tmp_path), RecordingProgress())
     other = grid(out=tmp_path, batch=32)
-    assert read_result(other, other.cells[0]) is None
-    assert read_result(grid(), other.cells[0]) is None
+    assert load_saved_result(other, other.cells[0]) is None
+    assert load_saved_result(grid(), other.cells[0]) is None
 
 
 @pytest.mark.parametrize(

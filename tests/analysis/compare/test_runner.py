@@ -6,7 +6,7 @@ import pytest
 
 from geartrain.analysis.compare.fault_impact import FAULT_IMPACT_FIELDS
 from geartrain.analysis.compare.grid_results import num_runs
-from geartrain.analysis.compare.runner import describe_outcome, run_grid
+from geartrain.analysis.compare.runner import describe_run_outcome, run_grid
 from geartrain.analysis.compare.single_run import RESULT_KEYS
 from geartrain.common.errors import ConfigurationError, DeadlockError, NonFiniteLossError, PlacementError, TaskError
 from geartrain.perf.cluster import load_cluster
@@ -67,11 +67,13 @@ def test_efficiency_is_relative_to_single_worker_compute():
 
 def test_summary_reports_whether_target_was_reached():
     result = run_grid(grid(), RecordingProgress()).results[0]
-    assert describe_outcome("cell", result).endswith("after 4 steps")
-    assert describe_outcome("cell", result, StoppingTargets(evaluate_every=2)).endswith("after 4 steps")
-    assert describe_outcome("cell", result, StoppingTargets(metric=0.9)).endswith("after 4 steps, target not reached")
+    assert describe_run_outcome("cell", result).endswith("after 4 steps")
+    assert describe_run_outcome("cell", result, StoppingTargets(evaluate_every=2)).endswith("after 4 steps")
+    assert describe_run_outcome("cell", result, StoppingTargets(metric=0.9)).endswith(
+        "after 4 steps, target not reached"
+    )
     reached = replace(result, time_to_target=2.0)
-    assert describe_outcome("cell", reached, StoppingTargets(metric=0.9)).endswith(
+    assert describe_run_outcome("cell", reached, StoppingTargets(metric=0.9)).endswith(
         "after 4 steps, target reached in 2 s"
     )
 

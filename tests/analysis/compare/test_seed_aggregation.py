@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.analysis.compare.plot import write_plot
+from geartrain.analysis.compare.learning_curve_plot import write_plot
 from geartrain.analysis.compare.runner import run_grid
 from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError
@@ -47,7 +47,7 @@ def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search)
 
 
 def test_band_is_one_standard_deviation_and_survives_resume(search):
-    losses = [run.final_loss for run in search.trials[0].runs]
+    losses = [run.final_loss for run in search.best_lr_seed_groups[0].runs]
     resumed = compare(**SEARCH, out=search.grid.out, resume=True)
     assert resumed.results[0].from_cache
     for comparison in (search, resumed):

@@ -8,7 +8,7 @@ import tomllib
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.planner.export import PlanInputNames, as_command, as_json, as_python, as_toml
+from geartrain.analysis.planner.export import ModelAndClusterNames, as_command, as_json, as_python, as_toml
 from geartrain.analysis.planner.plan_types import Plan, PlanCandidate
 from geartrain.analysis.predict.analytical import predict
 from geartrain.models.tasks.digits import Digits
@@ -17,8 +17,8 @@ from geartrain.perf.compute.compute_models import Roofline
 from geartrain.strategies import from_table, parse
 from tests.analysis.planner import builders
 
-NAMES = PlanInputNames(kind="workload", model_name="resnet18", cluster="ethernet-10g")
-DIGITS = PlanInputNames(kind="task", model_name="digits", cluster="ethernet-10g")
+NAMES = ModelAndClusterNames(kind="workload", model_name="resnet18", cluster="ethernet-10g")
+DIGITS = ModelAndClusterNames(kind="task", model_name="digits", cluster="ethernet-10g")
 STRATEGIES = [
     "synchronous",
     "synchronous:overlap=false,bucket_size=none",
@@ -91,10 +91,10 @@ def test_exports_include_non_default_values():
 
 
 def test_checkpointing_is_exported_as_workload_option():
-    assert NAMES.with_checkpointing("blocks") == "resnet18:activation_checkpoint=blocks"
-    other = PlanInputNames(kind="workload", model_name="gpt2-xl:dtype=bf16", cluster="dgx-a100")
-    assert other.with_checkpointing("0-3+7") == "gpt2-xl:dtype=bf16,activation_checkpoint=0-3+7"
+    assert NAMES.model_with_checkpointing("blocks") == "resnet18:activation_checkpoint=blocks"
+    other = ModelAndClusterNames(kind="workload", model_name="gpt2-xl:dtype=bf16", cluster="dgx-a100")
+    assert other.model_with_checkpointing("0-3+7") == "gpt2-xl:dtype=bf16,activation_checkpoint=0-3+7"
     assert (
-        PlanInputNames(kind="workload", model_name="a/b.py:make", cluster="").with_checkpointing("all")
+        ModelAndClusterNames(kind="workload", model_name="a/b.py:make", cluster="").model_with_checkpointing("all")
         == "a/b.py:make:activation_checkpoint=all"
     )

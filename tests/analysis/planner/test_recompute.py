@@ -82,11 +82,11 @@ def test_shortlist_picks_smallest_near_best_batch():
     plans = batch_size.feasible_batch_plans(
         Predictor(builders.plan_request(cluster=builders.cluster("1000 Gbit/s"))), 4
     )
-    assert [plan.local_batch_size for plan in batch_size.shortlist_batches(plans)] == [
+    assert [plan.local_batch_size for plan in batch_size.shortlist_batch_plans(plans)] == [
         1
     ]  # no gain: communication is free
     slow = batch_size.feasible_batch_plans(Predictor(builders.plan_request(cluster=builders.cluster("1 Gbit/s"))), 4)
-    assert [plan.local_batch_size for plan in batch_size.shortlist_batches(slow)] == [3]
+    assert [plan.local_batch_size for plan in batch_size.shortlist_batch_plans(slow)] == [3]
 
 
 def test_blocks_can_be_checkpointed_by_index():

@@ -17,10 +17,10 @@ from geartrain.analysis.planner import (
     search_space,
     simulation_rerank,
 )
+from geartrain.analysis.planner.convergence_stats import ConvergenceStats
 from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.analysis.planner.search import plan
-from geartrain.analysis.planner.steps_to_target import ConvergenceStats
 from geartrain.analysis.predict.analytical import predict
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.perf.workload.spec import Block
@@ -65,7 +65,7 @@ def test_plan_ranks_one_candidate_per_strategy():
     names = [one.strategy.name for one in few]
     exact = ["bytescheduler", "dear", "fsdp", "mg_wfbp", "parameter_server", "pbox", "peer_to_peer", "synchronous"]
     assert sorted(names) == exact
-    assert [one.score for one in few] == sorted(one.score for one in few)
+    assert [one.effective_time_per_sample for one in few] == sorted(one.effective_time_per_sample for one in few)
     assert len(found.explanations) == len(found.runners_up)
     rejected = dict(found.rejected)
     assert "switch that sums" in rejected["switchml"]
@@ -82,7 +82,7 @@ def test_only_exact_strategies_are_ranked_by_time():
             assert any(type(limit.special_case) is STRATEGY_REGISTRY[name].kind for limit in limits), name
     everything = {
         *search_space.sync_equivalent_strategies(),
-        *search_space.incomparable_strategies(),
+        *search_space.unrankable_strategies(),
         *search_space.convergence_changing_strategies(),
     }
     assert everything == set(general_strategies())
@@ -108,7 +108,9 @@ def test_workers_that_add_nothing_are_left_out():
     found = plan(builders.plan_request(cluster=told.model_copy(update={"nodes": (pairs,), "topology": inner}), batch=4))
     assert found.best.ranks == 2
     assert {one.ranks for one in found.slower_inexact_candidates} == {4}
-    assert all(one.score < found.best.score for one in found.faster_inexact_candidates)
+    assert all(
+        one.effective_time_per_sample < found.best.effective_time_per_sample for one in found.faster_inexact_candidates
+    )
     assert not {str(one.strategy) for one in found.faster_inexact_candidates} & {
         str(one.strategy) for one in found.slower_inexact_candidates
     }
@@ -157,7 +159,7 @@ def test_server_search_starts_from_the_count_that_hides_traffic():
     asked = builders.plan_request(batch=8)
     alone = predict(asked.run_spec(parse("synchronous"), 4, 8)).compute
     size = 4 * (4 * 2**20 + 1024)
-    assert plan_explanation.required_servers(Predictor(asked), 4, 8) == scaling_bounds.min_servers(
+    assert plan_explanation.required_servers(Predictor(asked), 4, 8) == scaling_bounds.min_parameter_servers(
         size, 4, 1.25e9, alone
     )
     slow = builders.plan_request(batch=8, cluster=builders.cluster("1 Gbit/s"))
@@ -272,7 +274,7 @@ def test_inexact_strategies_are_ranked_by_measured_steps():
     few_steps = plan(dataclasses.replace(asked, statistics=statistics(synchronous=1.0, local_sgd=1.1)))
     assert str(few_steps.best.strategy) == "local_sgd"
     assert few_steps.best.relative_step_count == 1.1
-    assert few_steps.best.score == pytest.approx(1.1 * few_steps.best.analytical.step_time / 8)
+    assert few_steps.best.effective_time_per_sample == pytest.approx(1.1 * few_steps.best.analytical.step_time / 8)
     assert any(re.search("measured on digits with 2 workers .* is assumed", note) for note in few_steps.notes)
     assert dict(few_steps.rejected)["dasgd"] == "it did not reach the target within 50 steps"
     assert "dasgd" not in {one.strategy.name for one in few_steps.faster_inexact_candidates}

@@ -6,7 +6,7 @@ import geartrain as gt
 from geartrain.analysis.planner.plan_types import PlanRequest
 from geartrain.analysis.planner.search import plan
 from geartrain.analysis.validation.case_config import STUDIES_DIR
-from geartrain.analysis.validation.predicted_metrics import memory, step_time
+from geartrain.analysis.validation.predicted_metrics import peak_memory, step_time
 from geartrain.analysis.validation.published_results import load_published_results
 from geartrain.common.errors import StrategyError
 from geartrain.models import get_workload
@@ -40,7 +40,9 @@ def test_megatron_profile_matches_measured_b200_steps():
     figures = load_published_results(STUDIES_DIR / "llm-on-b200.toml").figure
     assert len(figures) == 16
     for figure in figures:
-        quantity, tolerance = (memory, 0.02) if figure.predict.endswith(":memory") else (step_time, figure.tolerance)
+        quantity, tolerance = (
+            (peak_memory, 0.02) if figure.predict.endswith(":peak_memory") else (step_time, figure.tolerance)
+        )
         assert quantity(**figure.args) == pytest.approx(figure.published, rel=tolerance), figure.name
 
 

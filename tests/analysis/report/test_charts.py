@@ -15,7 +15,7 @@ from geartrain.analysis.report.charts import (
     HeatmapCell,
     LineSeries,
     PredictedVsMeasuredPoint,
-    TimeBar,
+    StackedTimeBar,
     auto_axis,
     bar_chart,
     heatmap_chart,
@@ -70,14 +70,18 @@ def test_degenerate_lines_render(points, log):
 
 
 def test_bar_segments_are_proportional_and_may_be_empty():
-    chart = stacked_time_chart([TimeBar(name="a", segments=(1, 2, 1)), TimeBar(name="b", segments=(0, 0, 0))])
+    chart = stacked_time_chart(
+        [StackedTimeBar(name="a", segments=(1, 2, 1)), StackedTimeBar(name="b", segments=(0, 0, 0))]
+    )
     compute, exposed, _ = find_marks(chart, "rect")
     assert numbers(exposed.get("d"))[2] == pytest.approx(2 * numbers(compute.get("d"))[2], abs=0.02)
     assert "50.0% of 4 s" in exposed.get("aria-label")
 
 
 def test_long_bar_label_is_truncated_before_its_suffix():
-    svg = render_svg(stacked_time_chart([TimeBar(name="n" * 80, segments=(1, 0, 0), label_suffix=", 4 workers")]))
+    svg = render_svg(
+        stacked_time_chart([StackedTimeBar(name="n" * 80, segments=(1, 0, 0), label_suffix=", 4 workers")])
+    )
     assert "…, 4 workers<" in svg and "n" * 80 + ", 4 workers" in svg
 
 
@@ -102,7 +106,7 @@ def test_hostile_labels_render_as_text(text):
     cell = HeatmapCell(0, 0, "A", text, text)
     for chart in (
         line_chart([replace(LINE, name=text, dash_legend_label=text)], X, Y),
-        stacked_time_chart([TimeBar(name=text, segments=(1, 0, 0))]),
+        stacked_time_chart([StackedTimeBar(name=text, segments=(1, 0, 0))]),
         bar_chart([(text, 1.0, text)], X),
         predicted_vs_measured_chart([PredictedVsMeasuredPoint(text, 1, 1, text)], 0.1),
         heatmap_chart([cell], columns=[text], rows=[text], x_title="x", y_title="y", colors={text: "red"}),
@@ -113,7 +117,7 @@ def test_hostile_labels_render_as_text(text):
 
 def test_charts_use_only_colors_that_dark_mode_replaces():
     assert len(set(COLORS.values())) == len(COLORS)
-    bar = TimeBar(name="a", segments=(1, 1, 1), analytical_seconds=3)
+    bar = StackedTimeBar(name="a", segments=(1, 1, 1), analytical_seconds=3)
     for chart in (line_chart([replace(BANDED, dash_legend_label="v")], X, Y), stacked_time_chart([bar])):
         used = set(re.findall(r' (?:fill|stroke)="([^"]+)"', render_svg(chart)))
         assert used <= {*COLORS.values(), "none", "transparent"}

@@ -11,7 +11,7 @@ from geartrain.analysis.report.comparison_figures import (
     scaling_figures,
     step_breakdown_figure,
 )
-from geartrain.analysis.report.run_figures import MAX_WAIT_HEATMAP_CELLS, link_traffic_figure, wait_matrix_figure
+from geartrain.analysis.report.run_figures import MAX_WAIT_HEATMAP_CELLS, link_traffic_figure, rank_wait_heatmap
 from geartrain.analysis.report.run_loader import LossPoint, read_runs
 from geartrain.analysis.report.summary import group_runs
 from tests.analysis.report.html_helpers import figure_html
@@ -21,7 +21,7 @@ from tests.analysis.report.test_summary import FAST
 
 def test_wait_matrix_opacity_grows_with_the_wait():
     ranks = [{"rank": 0}, {"rank": 1, "role": "server"}]
-    html = figure_html(wait_matrix_figure(replace(FAST, ranks=ranks, waits=[(0, 1, 2.0), (1, 0, 1.0), (1, None, 0.5)])))
+    html = figure_html(rank_wait_heatmap(replace(FAST, ranks=ranks, waits=[(0, 1, 2.0), (1, 0, 1.0), (1, None, 0.5)])))
     assert re.findall(r'aria-label="rank[^>]* opacity="([\d.]+)"', html) == ["1", "0.6", "0.4"]
     assert "rank 0 waited 2 s for rank 1 (server)" in html and ">other<" in html
     assert "rank 1 (server) waited 500 ms for another rank, a queue or a sleep" in html
@@ -29,7 +29,7 @@ def test_wait_matrix_opacity_grows_with_the_wait():
 
 def test_dense_wait_matrix_keeps_the_longest_waits():
     waits = [(i, j, float(64 * i + j)) for i in range(64) for j in range(64) if i != j]
-    html = figure_html(wait_matrix_figure(replace(FAST, waits=waits)))
+    html = figure_html(rank_wait_heatmap(replace(FAST, waits=waits)))
     assert html.count('aria-label="rank') == MAX_WAIT_HEATMAP_CELLS
     assert "rank 63 waited 68.2 min for rank 62" in html and "rank 0 waited" not in html
 

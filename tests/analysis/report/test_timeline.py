@@ -1,7 +1,7 @@
 import pytest
 
 from geartrain.analysis.report.template_views import FigureView
-from geartrain.analysis.report.timeline import TimelineInterval, build_timeline, select_ranks, timeline_view
+from geartrain.analysis.report.timeline import TimelineInterval, build_timeline, select_ranks_to_display, timeline_view
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.summary import summarise
 from geartrain.perf.trace.time_breakdown import break_down_run
@@ -50,7 +50,7 @@ def test_small_interval_budget_shortens_the_window():
 @pytest.mark.parametrize(("count", "shown"), [(64, 64), (65, 12), (1000, 12)])
 def test_large_runs_show_extreme_and_median_ranks(count, shown):
     ranks = [{"rank": i, "role": "worker", "wait": float(count - i)} for i in range(count)]
-    chosen = select_ranks(ranks)
+    chosen = select_ranks_to_display(ranks)
     assert len(chosen) == shown
     assert {0, count - 1} <= set(chosen)
     if shown < count:
@@ -59,7 +59,7 @@ def test_large_runs_show_extreme_and_median_ranks(count, shown):
 
 def test_selected_ranks_include_servers():
     ranks = [{"rank": i, "role": "server" if i == 99 else "worker", "wait": 1.0} for i in range(100)]
-    assert 99 in select_ranks(ranks)
+    assert 99 in select_ranks_to_display(ranks)
 
 
 def test_empty_trace_has_no_timeline():

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from geartrain.analysis.report.html_report import report_html, write_report
-from geartrain.analysis.report.prediction_error import SavedValidationSection, checks_from_runs, read_validations
+from geartrain.analysis.report.prediction_error import SavedValidationSection, compare_paired_runs, read_validations
 from geartrain.analysis.report.run_loader import read_runs
 from geartrain.analysis.report.simulated_vs_measured import pair_runs, paired_timeline
 from geartrain.analysis.report.validation_views import (
@@ -169,7 +169,7 @@ def test_missing_trace_gives_a_placeholder(tmp_path):
 def test_timelines_are_limited_to_the_largest_errors(tmp_path):
     for index in range(MAX_PAIRED_TIMELINES + 2):
         write_pair(tmp_path, strategy=f"s{index:02}", scale=1.0 + index / 100)
-    view = accuracy_view(checks_from_runs(read_runs([tmp_path])))
+    view = accuracy_view(compare_paired_runs(read_runs([tmp_path])))
     assert (len(view.timelines), view.num_omitted) == (MAX_PAIRED_TIMELINES, 2)
     assert view.timelines[0][0].startswith("s13") and view.timelines[-1][0].startswith("s02")
 

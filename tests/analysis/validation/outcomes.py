@@ -1,7 +1,7 @@
 """Builders of validation cases and outcomes that need no actual run."""
 
 from geartrain.analysis.validation.case_config import ValidationCase
-from geartrain.analysis.validation.case_runner import CaseOutcome, MeanStepBreakdown
+from geartrain.analysis.validation.case_runner import MeanStepBreakdown, ValidationCaseResult
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
 
@@ -28,4 +28,4 @@ def step(seconds, compute=0.5, exposed=0.25, wait=0.25):
 def outcome(simulated=1.0, measured=1.0, *, on=None, **changes):
     """Build a trustworthy outcome: the bandwidth term is 10 small collectives and the host is half busy."""
     values = {"bandwidth_term": 0.1, "small_collective": 0.01, "host_busy": 0.5, **changes}
-    return CaseOutcome(case=on or case(), simulated=step(simulated), measured=step(measured), **values)
+    return ValidationCaseResult(case=on or case(), simulated=step(simulated), measured=step(measured), **values)

@@ -12,7 +12,7 @@ from geartrain.analysis.validation.accuracy_thresholds import (
     unreliable_measurement_reason,
 )
 from geartrain.analysis.validation.case_config import AccuracyThresholds, MeasurementReliabilityLimits
-from geartrain.analysis.validation.case_runner import CaseOutcome
+from geartrain.analysis.validation.case_runner import ValidationCaseResult
 from tests.analysis.validation.outcomes import case, outcome, step
 
 STRATEGIES = ("synchronous", "parameter_server", "peer_to_peer", "peer_to_peer:kind=broadcast")
@@ -65,9 +65,11 @@ def test_tied_strategies_may_swap_order():
 
 
 def test_errors_are_fractions_of_measured_step_time():
-    one = CaseOutcome(case=case(), simulated=step(1.1, 0.6, 0.3, 0.2), measured=step(1.0, 0.5, 0.25, 0.25))
-    assert one.errors == pytest.approx({"step_time": 0.1, "compute": 0.1, "exposed_communication": 0.05, "wait": -0.05})
-    assert CaseOutcome(case=case(), simulated=step(1.0)).errors == {}
+    one = ValidationCaseResult(case=case(), simulated=step(1.1, 0.6, 0.3, 0.2), measured=step(1.0, 0.5, 0.25, 0.25))
+    assert one.relative_errors_by_phase == pytest.approx(
+        {"step_time": 0.1, "compute": 0.1, "exposed_communication": 0.05, "wait": -0.05}
+    )
+    assert ValidationCaseResult(case=case(), simulated=step(1.0)).relative_errors_by_phase == {}
 
 
 def threshold_results(*outcomes, **bars):

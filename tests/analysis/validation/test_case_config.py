@@ -54,17 +54,17 @@ def test_grid_expands_to_cartesian_product(file):
     found = list_cases(load_validation_config(file(TEXT)), "emulated", quick=False)
     assert len(found) == 8 == len({case.name for case in found})
     first = found[0]
-    assert (first.batch, first.steps, first.seed, first.compute) == (8, 3, 0, "fitted")
+    assert (first.batch, first.steps, first.seed, first.compute_model_name) == (8, 3, 0, "fitted")
     assert str(first) == "small: synchronous, digits:hidden_size=1536, 2 workers, 50-Mbit-per-s"
     assert first.cluster.topology.link.bandwidth == 50e6 / 8
     assert first.cluster.overrides.links[0].bandwidth == 5e6 / 8
     assert first.cluster.nodes[0].device.flops == {"fp32": 1e9}
-    assert len({case.setup_key for case in found}) == 4
+    assert len({case.key_without_strategy for case in found}) == 4
 
 
 def test_a_real_grid_runs_on_this_machine(file):
     (only,) = list_cases(load_validation_config(file(TEXT)), "real", quick=True)
-    assert (only.cluster.name, only.batch, only.compute) == ("local", 14, "measured")
+    assert (only.cluster.name, only.batch, only.compute_model_name) == ("local", 14, "measured")
     assert list_cases(load_validation_config(file(TEXT)), "real", quick=False) == []
 
 

@@ -88,7 +88,7 @@ def test_a_pair_of_devices_without_a_switch_has_one_link():
 
 @pytest.mark.extended
 def test_energy_per_token_rises_as_throughput_falls():
-    change = llm_scaling.throughput_change(ranks=2048, base=128)
+    change = llm_scaling.per_gpu_throughput_change(ranks=2048, base=128)
     assert llm_scaling.tokens_per_joule(ranks=2048, base=128) == pytest.approx(1 + change)
 
 

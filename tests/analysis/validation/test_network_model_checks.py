@@ -58,7 +58,7 @@ def test_checker_distinguishes_fair_from_unfair_rates():
 
     def error(*rates):
         certificate = FairnessChecker([10.0, 30.0])
-        certificate.check_rates(dict(enumerate(rates)), transfers)
+        certificate.check_flow_rates(dict(enumerate(rates)), transfers)
         return certificate.max_violation
 
     assert error(5.0, 5.0, 25.0) == 0.0
@@ -69,7 +69,7 @@ def test_checker_distinguishes_fair_from_unfair_rates():
 
 def test_missing_bytes_are_detected():
     certificate = FairnessChecker([10.0])
-    certificate.check_bytes(100.0, 99.0, 0.5)
+    certificate.check_byte_conservation(100.0, 99.0, 0.5)
     assert certificate.max_violation == pytest.approx(0.005)
 
 

@@ -8,18 +8,18 @@ from geartrain.analysis.validation.predicted_metrics import (
     bus_bandwidth,
     bytes_per_step,
     communication_time,
-    compute_ratio,
     efficiency,
     efficiency_ratio,
     exposed_communication_fraction,
     messages_per_step,
+    peak_flops_ratio,
     resolve_cluster,
     speedup,
     step_time,
+    step_time_ratio,
     synthetic_workload,
     throughput,
     throughput_ratio,
-    time_ratio,
     traffic_factor,
 )
 from geartrain.common.errors import ClusterError, ConfigurationError, StrategyError, UnknownNameError
@@ -62,7 +62,7 @@ def test_speedups_agree_with_throughput_ratios():
     other = {**SETUP, "strategy": "parameter_server"}
     against = step_time(**other) / step_time(**SETUP)
     assert speedup(baseline="parameter_server", **SETUP) == pytest.approx(against)
-    assert time_ratio(a=other, b=SETUP) == pytest.approx(against)
+    assert step_time_ratio(a=other, b=SETUP) == pytest.approx(against)
     assert throughput_ratio(a=other, b=SETUP) == pytest.approx(1 / against)
     assert efficiency_ratio(a=SETUP, b=SETUP) == 1
 
@@ -90,7 +90,7 @@ def test_clusters_may_be_tables():
     assert faster.topology.link.bandwidth == 3.125e9 and faster.topology.link.latency == 50e-6
     other = resolve_cluster({"base": "ethernet-10g", "nodes": [{"device": {"flops": {"fp32": "1 TFLOP/s"}}}]})
     assert other.nodes[0].device.flops_of("fp32") == 1e12 and other.nodes[0].device.flops_of("fp64") == 7.8e12
-    assert compute_ratio(a="ethernet-10g", b={"base": "ethernet-10g"}) == 1
+    assert peak_flops_ratio(a="ethernet-10g", b={"base": "ethernet-10g"}) == 1
     matrix = {
         "kind": "matrix",
         "bandwidth": [["-", "1 GB/s"], ["1 GB/s", "-"]],

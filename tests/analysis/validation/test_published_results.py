@@ -270,4 +270,4 @@ def test_survey_all_reduce_figures_are_within_tolerance():
         one for one in load_published_results(FOLDER / "comm-survey.toml").figure if one.name.startswith("BSP-A2A")
     ]
     assert len(figures) == 24
-    assert [one.name for one in figures if not one.agrees_with(one.predicted())] == []
+    assert [one.name for one in figures if not one.agrees_with(one.compute_prediction())] == []

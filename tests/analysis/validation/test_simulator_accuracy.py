@@ -9,7 +9,12 @@ from rich.console import Console
 from geartrain.analysis.compare.comparison_grid import ComparisonCell
 from geartrain.analysis.validation import simulator_accuracy
 from geartrain.analysis.validation.case_config import STUDIES_DIR, VALIDATION_CONFIG_FILE, load_validation_config
-from geartrain.analysis.validation.case_runner import CaseOutcome, CaseRunner, busiest_link_seconds, mean_step_breakdown
+from geartrain.analysis.validation.case_runner import (
+    CaseRunner,
+    ValidationCaseResult,
+    busiest_link_seconds,
+    mean_step_breakdown,
+)
 from geartrain.analysis.validation.report_section import (
     ValidationSection,
     print_section,
@@ -64,7 +69,7 @@ class ProgressLog:
 
 def section():
     bound = outcome(2.0, 4.0, on=case("parameter_server"), host_busy=0.9)
-    lost = CaseOutcome(case=case("peer_to_peer"), failed="rank 1 was lost\n  see there")
+    lost = ValidationCaseResult(case=case("peer_to_peer"), failed="rank 1 was lost\n  see there")
     return accuracy_report_section("emulated", FILE, [outcome(1.02, 1.0), bound, lost])
 
 
@@ -174,7 +179,9 @@ def test_unavailable_engine_is_reported(monkeypatch):
 
 
 def test_outcome_is_summarized_in_one_line():
-    assert describe_outcome(CaseOutcome(case=case(), failed="lost\nmore")).endswith("ethernet-1g: failed: lost")
+    assert describe_outcome(ValidationCaseResult(case=case(), failed="lost\nmore")).endswith(
+        "ethernet-1g: failed: lost"
+    )
     assert describe_outcome(outcome(1.1, 1.0)).endswith("1.1 s simulated, 1 s measured, +10.0%")
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from geartrain.analysis.studies.krasulina_streaming_pca import Krasulina, PrincipalDirection
+from geartrain.analysis.studies.krasulina_streaming_pca import KrasulinaPCATask, PrincipalDirection
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.averaging import gossip_graphs
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -116,7 +116,7 @@ def test_acceleration_matches_reference_rule():
 
 
 def test_krasulina_step_matches_formula():
-    task = Krasulina(c=2.0, samples=40)
+    task = KrasulinaPCATask(c=2.0, samples=40)
     after = train(SIMULATED, parse("streams"), task, 4, steps=1, batch=40)[0]["weights"][0]
     x, v = task.batches(0, 1, 40, 0).take().inputs, PrincipalDirection(0).v.detach()
     along = x @ v

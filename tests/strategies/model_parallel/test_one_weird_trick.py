@@ -7,7 +7,7 @@ from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
 import geartrain as gt
-from geartrain.analysis.conformance.suite import ConformanceSuite
+from geartrain.analysis.conformance.strategy_checks import ConformanceSuite
 from geartrain.common.errors import StrategyError
 from geartrain.models import get_workload
 from geartrain.models.tasks.digits import Digits
@@ -115,7 +115,7 @@ def test_ranks_share_dropout_masks_inside_head():
 def test_clipping_item_counts_and_resume():
     task = cnn_task(loss=lambda model, batch: (nll(model, batch), 3 * len(batch[1])), max_grad_norm=0.1)
     suite = ConformanceSuite(task=task, cluster=CLUSTER, workers=3, batch=8, steps=2, tolerance=1e-10)
-    assert suite.check_single_process(gt.OneWeirdTrick()).status == "passed"
+    assert suite.check_matches_single_process(gt.OneWeirdTrick()).status == "passed"
     assert suite.check_resume(gt.OneWeirdTrick(update_every_round=True)).status == "passed"
 
 
@@ -123,7 +123,9 @@ def test_clipping_item_counts_and_resume():
 def test_training_and_replay_send_predicted_bytes(exchange):
     strategy = gt.OneWeirdTrick(exchange=exchange, update_every_round=exchange == "interleave")
     batch = 8
-    outcome = ConformanceSuite(task=Digits(), cluster=CLUSTER, workers=3, batch=batch, steps=1).check_bytes(strategy)
+    outcome = ConformanceSuite(task=Digits(), cluster=CLUSTER, workers=3, batch=batch, steps=1).check_predicted_traffic(
+        strategy
+    )
     assert outcome.status == "passed", outcome.message
     trained, replayed = (
         run(SIMULATED, StepRunner(strategy, Digits(), 1, batch), 3, meta=meta) for meta in (False, True)

@@ -135,11 +135,11 @@ def test_conformance_checks_pass():
         checks(mlp_recipe(residual_mlp).task(max_grad_norm=None), 2, tolerance=1e-5),
         parse("tensor_parallel"),
     )
-    for check in (suite.check_single_process, suite.check_bytes, suite.check_resume):
+    for check in (suite.check_matches_single_process, suite.check_predicted_traffic, suite.check_resume):
         assert_passed(check(strategy))
     for equivalence in strategy.equivalences():
         if equivalence.num_workers is None:
-            assert_passed(suite.check_equivalence(equivalence))
+            assert_passed(suite.check_declared_equivalence(equivalence))
 
 
 class SplittableInfiniteLossTask(InfiniteLossTask):

@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from geartrain.analysis.validation.predicted_metrics import machine_rate, resolve_cluster
+from geartrain.analysis.validation.predicted_metrics import busiest_node_throughput, resolve_cluster
 from geartrain.distributed.servers.partition import ServerPartition
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.placement import Placement
@@ -55,7 +55,7 @@ def test_traffic_of_four_placements_matches_formulas():
         "parameter_server:servers=8",
     ]
     given = {"cluster": "ethernet-10g", "workload": {"parameters": MEGABYTE}, "ranks": 8, "batch": 8, "seconds": 1.0}
-    found = [machine_rate(strategy=text, **given) / (4 * MEGABYTE) for text in placed]
+    found = [busiest_node_throughput(strategy=text, **given) / (4 * MEGABYTE) for text in placed]
     assert found == pytest.approx([14, 3.5, 16, 2], rel=1e-3)
 
 

@@ -83,22 +83,22 @@ def speedup(workers, **options):
 
 def test_cache_saves_the_bytes_of_its_hits():
     cached = phases(cache=0.2)
-    assert cached.cache_hit_rate > 0.2 and cached.loading < phases().loading
+    assert cached.cache_hit_rate > 0.2 and cached.data_loading_time < phases().data_loading_time
     assert cached.feature_bytes == pytest.approx((1 - cached.cache_hit_rate) * phases().feature_bytes)
 
 
 def test_three_observations():
     one, two, four = phases(1), phases(2), phases(4)
-    assert all(step.loading > max(step.compute, step.all_reduce) for step in (one, two, four))
-    assert one.all_reduce < two.all_reduce < four.all_reduce and one.wait < four.wait
+    assert all(step.data_loading_time > max(step.compute, step.all_reduce_time) for step in (one, two, four))
+    assert one.all_reduce_time < two.all_reduce_time < four.all_reduce_time and one.wait < four.wait
     assert 1 > speedup(2) / 2 > speedup(4) / 4
     for smaller in (phases(features=8), phases(fanouts="3-3")):
-        assert smaller.loading / smaller.step_time < one.loading / one.step_time
+        assert smaller.data_loading_time / smaller.step_time < one.data_loading_time / one.step_time
 
 
 def test_shared_host_link_limits_the_speedup():
     slow, ample = 'total_link_bandwidth = "10 MB/s"', 'optimizer_bandwidth = "1000 TB/s"'
     assert speedup(4, host=slow) == pytest.approx(1, rel=0.15)
     alone, four = phases(1, host=ample), phases(4, host=ample)
-    assert four.step_time - four.all_reduce == pytest.approx(alone.step_time, rel=0.15)
+    assert four.step_time - four.all_reduce_time == pytest.approx(alone.step_time, rel=0.15)
     assert phases(4, host=slow).compute == pytest.approx(four.compute)  # no loading is counted as compute

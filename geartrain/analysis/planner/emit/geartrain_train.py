@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import shlex
 
-from geartrain.analysis.planner.emit.target import (
+from geartrain.analysis.planner.emit.target_framework import (
     LAUNCH_SCRIPT,
-    EmitTarget,
+    TargetFramework,
     count_nodes,
     render_launch_script,
     torchrun_command,
 )
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.strategies.model_parallel.layout_choices import LayoutSpace
 from geartrain.training.core.strategy_parse import with_options
 
 
-def _render_train_script(job: JobEstimate, names: PlanInputNames) -> dict[str, str]:
+def _render_train_script(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
     best, workload = job.plan.best, job.plan.request.workload
     strategy = best.strategy
     if names.kind == "workload" and workload.has_master_weights and hasattr(strategy, "param_dtype"):
@@ -36,7 +36,7 @@ def _render_train_script(job: JobEstimate, names: PlanInputNames) -> dict[str, s
     return {LAUNCH_SCRIPT: render_launch_script(job, f"Usage: sh {LAUNCH_SCRIPT} {' '.join(missing)}", command)}
 
 
-GEARTRAIN_TARGET: EmitTarget = EmitTarget(
+GEARTRAIN_TARGET: TargetFramework = TargetFramework(
     framework="eager",
     precisions=("bf16_mixed", "fp16_mixed", "bf16", "fp16", "tf32", "fp32"),
     tunings=("full", "lora"),

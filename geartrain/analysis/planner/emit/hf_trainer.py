@@ -7,17 +7,17 @@ from typing import Any
 
 import yaml
 
-from geartrain.analysis.planner.emit.target import (
+from geartrain.analysis.planner.emit.target_framework import (
     LAUNCH_SCRIPT,
     MASTER_ADDR_ARGUMENT,
     NODE_RANK_ARGUMENT,
-    EmitTarget,
+    TargetFramework,
     count_nodes,
     planned_layout,
     render_launch_script,
     torchrun_command,
 )
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout_choices import LAYOUTS_BY_FRAMEWORK, LayoutChoice
@@ -30,7 +30,7 @@ _CLASS_BY_CONFIG_FILE = {
 }
 
 
-def _render_accelerate_files(job: JobEstimate, names: PlanInputNames) -> dict[str, str]:
+def _render_accelerate_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
     layout, dtype = planned_layout(job), job.plan.request.workload.dtype
     config: dict[str, Any] = {
         "compute_environment": "LOCAL_MACHINE",
@@ -71,7 +71,7 @@ def _accelerate_fsdp_settings(layout: LayoutChoice) -> dict[str, Any]:
     return settings
 
 
-def _render_deepspeed_files(job: JobEstimate, names: PlanInputNames) -> dict[str, str]:
+def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
     layout, dtype = planned_layout(job), job.plan.request.workload.dtype
     stage = int(layout.sharding.removeprefix("zero")) if layout.dp_shard > 1 or layout.cpu_offload else 0
     zero: dict[str, Any] = {"stage": stage, "overlap_comm": True}
@@ -106,7 +106,7 @@ def _training_arguments(job: JobEstimate) -> dict[str, Any]:
     }
 
 
-def _adapter_configs(workload: Workload) -> dict[str, dict[str, Any]]:
+def _lora_configs(workload: Workload) -> dict[str, dict[str, Any]]:
     """Return the keyword arguments for PEFT and bitsandbytes that LoRA and QLoRA need, by file name."""
     recipe, configs = workload.recipe, dict[str, dict[str, Any]]()
     if recipe.tuning != "full":
@@ -124,7 +124,7 @@ def _adapter_configs(workload: Workload) -> dict[str, dict[str, Any]]:
 
 def _render_trainer_files(job: JobEstimate, arguments: dict[str, Any], command: list[str]) -> dict[str, str]:
     workload = job.plan.request.workload
-    configs = {"training_args.json": arguments, **_adapter_configs(workload)}
+    configs = {"training_args.json": arguments, **_lora_configs(workload)}
     uses = " and ".join(f"{name} to {_CLASS_BY_CONFIG_FILE[name]}" for name in configs)
     usage = f"Usage, in this folder: sh {LAUNCH_SCRIPT} SCRIPT.py [ARGS]. The script must pass the values in {uses}."
     if workload.recipe.tuning != "full":
@@ -139,12 +139,12 @@ def _format_json(config: dict[str, Any]) -> str:
     return json.dumps(config, indent=2) + "\n"
 
 
-ACCELERATE_TARGET: EmitTarget = EmitTarget(
+ACCELERATE_TARGET: TargetFramework = TargetFramework(
     framework="transformers",
     layout_space=lambda workload: LAYOUTS_BY_FRAMEWORK["transformers"],
     render=_render_accelerate_files,
 )
-DEEPSPEED_TARGET: EmitTarget = EmitTarget(
+DEEPSPEED_TARGET: TargetFramework = TargetFramework(
     framework="deepspeed",
     layout_space=lambda workload: LAYOUTS_BY_FRAMEWORK["deepspeed"],
     render=_render_deepspeed_files,

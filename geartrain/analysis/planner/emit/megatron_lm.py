@@ -6,15 +6,15 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from geartrain.analysis.planner.emit.target import (
+from geartrain.analysis.planner.emit.target_framework import (
     LAUNCH_SCRIPT,
-    EmitTarget,
+    TargetFramework,
     count_layers_per_chunk,
     planned_layout,
     render_launch_script,
     torchrun_command,
 )
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.common.errors import ConfigurationError
 from geartrain.models.hf_configs import NAMED_CONFIGS
@@ -44,7 +44,7 @@ def _supported_layouts(workload: Workload) -> LayoutSpace:
     return LAYOUTS_BY_FRAMEWORK["megatron"]
 
 
-def _render_pretrain_script(job: JobEstimate, names: PlanInputNames) -> dict[str, str]:
+def _render_pretrain_script(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
     workload = job.plan.request.workload
     architecture = _architecture_flags(workload)
     flags = {
@@ -149,7 +149,7 @@ def _architecture_flags(workload: Workload) -> dict[str, Any]:
     return flags
 
 
-MEGATRON_TARGET: EmitTarget = EmitTarget(
+MEGATRON_TARGET: TargetFramework = TargetFramework(
     framework="megatron:dp_overlap=true",
     precisions=tuple(_FLAGS_BY_PRECISION),
     tunings=("full",),

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from geartrain.analysis.planner.emit.geartrain_train import GEARTRAIN_TARGET
 from geartrain.analysis.planner.emit.hf_trainer import ACCELERATE_TARGET, DEEPSPEED_TARGET
 from geartrain.analysis.planner.emit.megatron_lm import MEGATRON_TARGET
-from geartrain.analysis.planner.emit.target import EmitTarget
+from geartrain.analysis.planner.emit.target_framework import TargetFramework
 from geartrain.analysis.planner.emit.torchtitan_recipe import TORCHTITAN_TARGET
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.option_string_parser import parse_key_values
 from geartrain.perf.graph.framework_profiles import load_framework, with_framework_options
 
-EMIT_TARGETS: Mapping[str, EmitTarget] = {
+EMIT_TARGETS: Mapping[str, TargetFramework] = {
     "geartrain": GEARTRAIN_TARGET,
     "torchtitan": TORCHTITAN_TARGET,
     "deepspeed": DEEPSPEED_TARGET,

@@ -6,15 +6,15 @@ from dataclasses import replace
 from importlib import resources
 from itertools import accumulate, pairwise
 
-from geartrain.analysis.planner.emit.target import (
+from geartrain.analysis.planner.emit.target_framework import (
     LAUNCH_SCRIPT,
-    EmitTarget,
+    TargetFramework,
     count_layers_per_chunk,
     planned_layout,
     render_launch_script,
     torchrun_command,
 )
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.common.errors import ConfigurationError
 from geartrain.models.hf_configs import NAMED_CONFIGS
@@ -55,7 +55,7 @@ def _supported_layouts(workload: Workload) -> LayoutSpace:
     return replace(LAYOUTS_BY_FRAMEWORK["torchtitan"], axes=tuple(axes))
 
 
-def _render_recipe_files(job: JobEstimate, names: PlanInputNames) -> dict[str, str]:
+def _render_recipe_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
     import jinja2  # slow to import
 
     preset = _find_preset_name(job.plan.request.workload)
@@ -76,7 +76,7 @@ def _render_recipe_files(job: JobEstimate, names: PlanInputNames) -> dict[str, s
     return {"torchtitan_plan.py": recipe, LAUNCH_SCRIPT: render_launch_script(job, usage, command)}
 
 
-TORCHTITAN_TARGET: EmitTarget = EmitTarget(
+TORCHTITAN_TARGET: TargetFramework = TargetFramework(
     # Release 0.4 compiles the loss and the activations by default, and its selective policy saves every matmul.
     framework="torchtitan:fused=loss+activation:selective_checkpoint=save_matmuls",
     precisions=("bf16_mixed",),

@@ -12,7 +12,7 @@ import typing_extensions
 
 import geartrain as gt
 from geartrain.analysis.planner.emit.registry import EMIT_TARGETS
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.analysis.planner.plan_types import Plan, PlanCandidate, PlanRequest
 from geartrain.analysis.predict.analytical import predict
@@ -45,7 +45,7 @@ def write_plan(folder, target_name, model, layout):
         )
         step = predict(request.run_spec(layout.to_parallel(), layout.ranks, layout.batch))
         job = JobEstimate(Plan(request=request, best=PlanCandidate(analytical=step, layout=layout)), tokens=1e9)
-        files = target.render(job, PlanInputNames(kind="workload", model_name=model, cluster="h100"))
+        files = target.render(job, ModelAndClusterNames(kind="workload", model_name=model, cluster="h100"))
     for name, text in files.items():
         (folder / name).write_text(text)
     return layout

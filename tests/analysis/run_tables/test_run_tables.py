@@ -6,8 +6,8 @@ import json
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.runs.predict_rows import RowPrediction, predict_row
-from geartrain.analysis.runs.scores import rows_with_reliable_measurements, score_by_source
+from geartrain.analysis.run_tables.accuracy_scores import accuracy_by_data_source, rows_with_reliable_measurements
+from geartrain.analysis.run_tables.predict_rows import RowPrediction, predict_row
 from geartrain.cli import main
 from geartrain.perf.cluster import typical_cluster
 
@@ -122,7 +122,7 @@ def test_scores_match_a_hand_calculation():
         RowPrediction(id="a", step_time=seconds, fits=fits, allocated=11 * 2**30, reserved=13 * 2**30)
         for seconds, fits in [(1, False), (2.2, True), (2.8, True), (2.5, True), (1, False)]
     ]
-    score = score_by_source(rows, predictions)["all"]
+    score = accuracy_by_data_source(rows, predictions)["all"]
     assert (score.bias, score.median_error, score.baseline_median_error) == pytest.approx((-0.15, 0.2, 0.5))
     assert (score.regret, score.rule_of_thumb_regret) == pytest.approx((1, 3))
     assert (score.ran_and_fit, score.oom_detected, score.memory_error) == pytest.approx((0.75, 1, 0.2))

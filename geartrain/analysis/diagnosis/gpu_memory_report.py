@@ -34,14 +34,14 @@ def _memory_by_rank(record: RunRecord) -> list[RankMemory]:
     ]
 
 
-def fullest_gpu(record: RunRecord) -> RankMemory | None:
+def fullest_gpu_memory(record: RunRecord) -> RankMemory | None:
     """Return the peak memory of the rank that comes closest to its GPU's capacity, or None if no GPU was used."""
     return most_memory_constrained_rank(_memory_by_rank(record)) if record.gpu_memory else None
 
 
 def describe_memory(record: RunRecord) -> Iterator[Paragraph]:
     """Yield whether the run fits its GPUs, and what takes the memory."""
-    memory = fullest_gpu(record)
+    memory = fullest_gpu_memory(record)
     if memory is None or not memory.total:
         return
     required, limit, allocated, reserved = (
@@ -60,8 +60,8 @@ def describe_memory(record: RunRecord) -> Iterator[Paragraph]:
     )
 
 
-def describe_shapes_only(record: RunRecord) -> Iterator[Paragraph]:
-    """Yield what a shapes-only run has assumed. Other runs yield nothing."""
+def describe_shapes_only_assumptions(record: RunRecord) -> Iterator[Paragraph]:
+    """Yield the assumptions of a simulation whose large tensors have shapes but no data; nothing for other runs."""
     if not record.equivalent_ranks:
         return
     sentences = ["Large tensors hold no data, so losses are placeholders."]
@@ -82,7 +82,7 @@ def describe_shapes_only(record: RunRecord) -> Iterator[Paragraph]:
 
 def memory_and_shapes_json(record: RunRecord) -> dict[str, Any]:
     """Return the "memory" and "shapes_only" entries of `geartrain simulate --json`. Sizes are in bytes."""
-    fullest, ranks = fullest_gpu(record), [_rank_memory_json(memory) for memory in _memory_by_rank(record)]
+    fullest, ranks = fullest_gpu_memory(record), [_rank_memory_json(memory) for memory in _memory_by_rank(record)]
     shapes_only = {
         "equivalent_ranks": {str(rank): members for rank, members in record.equivalent_ranks.items()},
         "placeholder_uses": [asdict(use) for use in record.placeholder_uses],

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByLocation
+from geartrain.analysis.diagnosis.candidate_fix import CandidateFix, TimeByRankAndLine
 from geartrain.analysis.diagnosis.recorded_run import RecordedRun
 from geartrain.analysis.diagnosis.what_if_replay import WhatIfChange
 from geartrain.common.units import format_time
@@ -32,67 +32,69 @@ _NOMINAL_WAIT_SECONDS = 1e-5  # waits have no duration of their own, but their l
 
 
 def propose_host_fixes(run: RecordedRun) -> Iterator[CandidateFix]:
-    """Yield a candidate for each kind of avoidable work in the steady-state steps."""
+    """Yield a possible speedup for each kind of avoidable work in a rank, such as host syncs and kernel launches."""
     by_category: dict[TimeCategory, list[tuple[int, ActivityEvent]]] = defaultdict(list)
     for rank in run.ranks:
-        for event in run.steady_events(rank):
+        for event in run.steady_state_events(rank):
             by_category[event.category].append((rank.rank, event))
     for category in _FIX_BY_CATEGORY:
         if any(event.line or event.host for _, event in by_category[category]):
-            yield _remove_category(run, category, by_category[category])
+            yield _propose_removing_host_work(run, category, by_category[category])
     matmuls = by_category[TimeCategory.FP32_MATMUL]
     if matmuls:
-        yield _use_tensor_cores(matmuls)
+        yield _propose_tensor_cores(matmuls)
     launches = [entry for entry in (*by_category[TimeCategory.COMPUTE], *matmuls) if entry[1].host]
     if launches:
-        yield _remove_launch_overhead(run, launches)
+        yield _propose_fewer_kernel_launches(run, launches)
 
 
-def _rewrite_category(category: TimeCategory, rewrite: Callable[[ActivityEvent], ActivityEvent | None]) -> WhatIfChange:
+def _change_events_in_category(
+    category: TimeCategory, rewrite: Callable[[ActivityEvent], ActivityEvent | None]
+) -> WhatIfChange:
     return WhatIfChange(lambda _rank, _step, event: rewrite(event) if event.category is category else event)
 
 
-def _count_per_step(run: RecordedRun, events: _RankEvents) -> str:
+def _format_events_per_step(run: RecordedRun, events: _RankEvents) -> str:
     count = len(events) / len({rank for rank, _ in events}) / run.window.num_steps
     return (f"{count:.0f}" if count >= 10 else f"{count:.2g}") + (" per step" if run.window.stop else " in total")
 
 
-def _remove_category(run: RecordedRun, category: TimeCategory, events: _RankEvents) -> CandidateFix:
-    spent = TimeByLocation((rank, e.line, e.host + e.device or _NOMINAL_WAIT_SECONDS) for rank, e in events)
-    change = _rewrite_category(category, lambda _: None)
+def _propose_removing_host_work(run: RecordedRun, category: TimeCategory, events: _RankEvents) -> CandidateFix:
+    spent = TimeByRankAndLine((rank, e.line, e.host + e.device or _NOMINAL_WAIT_SECONDS) for rank, e in events)
+    change = _change_events_in_category(category, lambda _: None)
     removal = CandidateFix(category.name.lower(), category.value, _FIX_BY_CATEGORY[category], change, spent)
     waits = [entry for entry in events if entry[1].action == "wait_mark"]
-    slow_ranks = spent.main_ranks()
+    slow_ranks = spent.most_affected_ranks()
     batches = [event for rank, event in events if event.action == "batch" and rank in slow_ranks]
     if batches:
         workers, seconds = max(event.ref[2] for event in batches), fmean(event.host for event in batches)
         return replace(removal, detail=f"a batch takes {format_time(seconds)}; num_workers={workers}")
     if category is TimeCategory.HOST_SYNC and waits:
-        return replace(removal, detail=_count_per_step(run, waits))
+        return replace(removal, detail=_format_events_per_step(run, waits))
     if category is TimeCategory.HOST_COPY and waits:
         return CandidateFix(
             "blocking_copy",
             "blocking host-device copies",
             "use pinned memory (pin_memory=True) and non_blocking=True",
-            _rewrite_category(category, lambda event: event if event.action == "kernel" else None),
+            _change_events_in_category(category, lambda event: event if event.action == "kernel" else None),
             spent,
-            _count_per_step(run, waits),
+            _format_events_per_step(run, waits),
             fallback=removal,
         )
     return removal
 
 
-def _use_tensor_cores(matmuls: _RankEvents) -> CandidateFix:
+def _propose_tensor_cores(matmuls: _RankEvents) -> CandidateFix:
     return CandidateFix(
         "fp32_matmul",
         "fp32 matmuls without tensor cores",
         'call torch.set_float32_matmul_precision("high") (A100 or newer), or use torch.autocast',
-        _rewrite_category(TimeCategory.FP32_MATMUL, lambda event: event._replace(device=event.ref)),
-        TimeByLocation((rank, event.line, event.device) for rank, event in matmuls),
+        _change_events_in_category(TimeCategory.FP32_MATMUL, lambda event: event._replace(device=event.ref)),
+        TimeByRankAndLine((rank, event.line, event.device) for rank, event in matmuls),
     )
 
 
-def _remove_launch_overhead(run: RecordedRun, launches: _RankEvents) -> CandidateFix:
+def _propose_fewer_kernel_launches(run: RecordedRun, launches: _RankEvents) -> CandidateFix:
     return CandidateFix(
         "kernel_launches",
         "kernel launches",
@@ -100,7 +102,7 @@ def _remove_launch_overhead(run: RecordedRun, launches: _RankEvents) -> Candidat
         WhatIfChange(
             lambda _rank, _step, event: event._replace(host=0.0) if event.action in _LAUNCH_ACTIONS else event
         ),
-        TimeByLocation((rank, event.line, event.host) for rank, event in launches),
-        _count_per_step(run, launches),
+        TimeByRankAndLine((rank, event.line, event.host) for rank, event in launches),
+        _format_events_per_step(run, launches),
         upper_bound=True,
     )

@@ -14,12 +14,12 @@ from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 
-def describe_gain(candidate: PlanCandidate) -> str:
+def describe_gain_over_uniform_layout(candidate: PlanCandidate) -> str:
     """Compare the throughput of an auto-parallelism result with the best layout that shards all layers alike."""
     uniform = candidate.best_uniform
     if uniform is None:
         return "no uniform layout was found to fit"
-    gain = uniform.score / candidate.score - 1
+    gain = uniform.effective_time_per_sample / candidate.effective_time_per_sample - 1
     tight = ", memory tight" if uniform.analytical.verdict == "tight" else ""
     return (
         f"{abs(gain):.1%} {'more' if gain >= 0 else 'less'} throughput than the best uniform layout "
@@ -27,7 +27,7 @@ def describe_gain(candidate: PlanCandidate) -> str:
     )
 
 
-def describe_searched_layout(candidate: PlanCandidate) -> Iterator[str]:
+def describe_auto_parallel_layout(candidate: PlanCandidate) -> Iterator[str]:
     """Yield phrases that describe the micro-batches, rank order and per-layer sharding of a parallel layout."""
     assert isinstance(candidate.strategy, Parallel)
     layout = candidate.strategy.layout(candidate.ranks)

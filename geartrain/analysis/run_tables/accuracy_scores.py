@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from geartrain.analysis.runs.predict_rows import RowPrediction
-from geartrain.analysis.runs.run_table import CsvRow, RunMeasurements, RunSettings
+from geartrain.analysis.run_tables.csv_columns import CsvRow, RunMeasurements, RunSettings
+from geartrain.analysis.run_tables.predict_rows import RowPrediction
 from geartrain.common.errors import ConfigurationError
 
 BASELINE_MFU = 0.4
@@ -49,7 +49,7 @@ class AccuracyScores:
     memory_error: float | None
 
 
-class _ComparedRun(NamedTuple):
+class _RunWithPrediction(NamedTuple):
     settings: RunSettings
     measured: RunMeasurements
     predicted: RowPrediction
@@ -76,7 +76,7 @@ def rows_with_reliable_measurements(rows: Iterable[CsvRow]) -> list[CsvRow]:
     return selected
 
 
-def score_by_source(rows: Sequence[CsvRow], predictions: Sequence[RowPrediction]) -> dict[str, AccuracyScores]:
+def accuracy_by_data_source(rows: Sequence[CsvRow], predictions: Sequence[RowPrediction]) -> dict[str, AccuracyScores]:
     """Return the accuracy of the predictions for each `source` of measured runs, and then for all runs."""
     pairs = list(zip(rows, predictions, strict=True))
     by_source = defaultdict[str, list[tuple[CsvRow, RowPrediction]]](list)
@@ -87,7 +87,7 @@ def score_by_source(rows: Sequence[CsvRow], predictions: Sequence[RowPrediction]
 
 def _score_runs(pairs: Sequence[tuple[CsvRow, RowPrediction]]) -> AccuracyScores:
     runs = [
-        _ComparedRun(RunSettings.from_row(row), RunMeasurements.from_row(row), prediction)
+        _RunWithPrediction(RunSettings.from_row(row), RunMeasurements.from_row(row), prediction)
         for row, prediction in pairs
         if prediction.error is None
     ]
@@ -102,15 +102,15 @@ def _score_runs(pairs: Sequence[tuple[CsvRow, RowPrediction]]) -> AccuracyScores
         p90_error=_quantile(errors, 0.9),
         baseline_median_error=_quantile(baseline_errors, 0.5),
         baseline_p90_error=_quantile(baseline_errors, 0.9),
-        regret=_mean_layout_regret(runs, _rank_by_prediction),
-        rule_of_thumb_regret=_mean_layout_regret(runs, _rank_by_rule_of_thumb),
+        regret=_mean_slowdown_of_chosen_layout(runs, _predicted_speed_sort_key),
+        rule_of_thumb_regret=_mean_slowdown_of_chosen_layout(runs, _rule_of_thumb_sort_key),
         ran_and_fit=_mean([run.predicted.fits for run in runs if not run.measured.oom]),
         oom_detected=_mean([not run.predicted.fits for run in runs if run.measured.oom]),
         memory_error=_quantile(_peak_memory_errors(runs), 0.5),
     )
 
 
-def _peak_memory_errors(runs: Iterable[_ComparedRun]) -> list[float]:
+def _peak_memory_errors(runs: Iterable[_RunWithPrediction]) -> list[float]:
     errors = []
     for settings, measured, predicted in runs:
         # One rank of a pipeline says little about the stage that uses the most memory.
@@ -120,17 +120,17 @@ def _peak_memory_errors(runs: Iterable[_ComparedRun]) -> list[float]:
     return errors
 
 
-def _rank_by_prediction(run: _ComparedRun) -> tuple[float, ...]:
+def _predicted_speed_sort_key(run: _RunWithPrediction) -> tuple[float, ...]:
     return not run.predicted.fits, run.predicted.step_time / run.settings.global_batch
 
 
-def _rank_by_rule_of_thumb(run: _ComparedRun) -> tuple[float, ...]:
+def _rule_of_thumb_sort_key(run: _RunWithPrediction) -> tuple[float, ...]:
     layout = run.settings
     return layout.recompute not in (None, "none"), layout.tp * layout.pp, layout.tp, -(layout.micro_batch or 1)
 
 
-def _mean_layout_regret(
-    runs: Iterable[_ComparedRun], rank: Callable[[_ComparedRun], tuple[float, ...]]
+def _mean_slowdown_of_chosen_layout(
+    runs: Iterable[_RunWithPrediction], rank: Callable[[_RunWithPrediction], tuple[float, ...]]
 ) -> float | None:
     """Return how much slower the parallel layout predicted to be best ran than the actual best, on average."""
     groups = defaultdict[str, list[tuple[tuple[float, ...], float]]](list)

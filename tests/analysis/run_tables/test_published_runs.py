@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.analysis.runs.predict_rows import predict_rows
-from geartrain.analysis.runs.run_table import read_run_table
-from geartrain.analysis.runs.scores import score_by_source
+from geartrain.analysis.run_tables.accuracy_scores import accuracy_by_data_source
+from geartrain.analysis.run_tables.csv_columns import read_run_table
+from geartrain.analysis.run_tables.predict_rows import predict_rows
 
 
 @pytest.mark.extended
 def test_predictions_match_published_gpu_runs():
     rows = read_run_table(Path(__file__).with_name("published_runs.csv"))
-    scores = score_by_source(rows, predict_rows(rows))
+    scores = accuracy_by_data_source(rows, predict_rows(rows))
     overall = scores.pop("all")
     assert overall.predicted == len(rows)
     assert overall.median_error < 0.06 < overall.baseline_median_error

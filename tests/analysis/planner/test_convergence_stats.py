@@ -5,7 +5,7 @@ import json
 import pytest
 
 from geartrain.analysis.compare.output_folder import FORMAT_VERSION
-from geartrain.analysis.planner.steps_to_target import ConvergenceStats
+from geartrain.analysis.planner.convergence_stats import ConvergenceStats
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.run_files import checksummed_json
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import torch
 
 from geartrain.analysis.conformance.check_report import CheckOutcome
-from geartrain.analysis.conformance.reference_run import ReferenceRun, l2_distance, train_in_one_process
+from geartrain.analysis.conformance.single_process_reference import ReferenceRun, l2_distance, train_in_one_process
 from geartrain.analysis.conformance.weight_capture_task import (
     WeightCaptureTask,
     Weights,
     is_batch_norm,
-    random_draws_differ,
+    tensor_lists_differ,
 )
 from geartrain.analysis.predict.simulated_step_cost import traffic_per_step
 from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
@@ -78,13 +78,13 @@ class ConformanceSuite:
         Stops early if the strategy does not support the task.
         """
         checks = [
-            ("single_process", partial(self.check_single_process, strategy)),
+            ("single_process", partial(self.check_matches_single_process, strategy)),
             ("resume", partial(self.check_resume, strategy)),
-            ("bytes", partial(self.check_bytes, strategy)),
-            *(("equivalence", partial(self.check_equivalence, claim)) for claim in strategy.equivalences()),
+            ("bytes", partial(self.check_predicted_traffic, strategy)),
+            *(("equivalence", partial(self.check_declared_equivalence, claim)) for claim in strategy.equivalences()),
         ]
         if strategy.effect != "exact":  # otherwise single_process covers it
-            checks.append(("communication", partial(self.check_communication, strategy)))
+            checks.append(("communication", partial(self.check_workers_share_updates, strategy)))
         for name, check in checks:
             outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
             if outcome.status == "rejected" and name == "equivalence":  # of other options than the user's
@@ -94,12 +94,12 @@ class ConformanceSuite:
                 return
 
     @property
-    def notes(self) -> tuple[str, ...]:
+    def task_change_notes(self) -> tuple[str, ...]:
         """Notes on what was changed in the task, such as disabling dropout, to make trained weights comparable."""
         changes = self._deterministic_task.changes
         return (f"single_process and equivalence ran with {' and '.join(changes)}.",) if changes else ()
 
-    def check_single_process(self, strategy: Strategy) -> CheckOutcome:
+    def check_matches_single_process(self, strategy: Strategy) -> CheckOutcome:
         """Compare a strategy's trained weights with those of single-process training on the global batch.
 
         Strategies that do not claim to match single-process training run on one worker.
@@ -114,10 +114,10 @@ class ConformanceSuite:
             partial(self._trained_weights, strategy, workers),
             lambda steps: train_in_one_process(self._deterministic_task, steps, self.batch, self.seed),
         )
-        return _with_advice(outcome, lambda: self._likely_mismatch_cause(strategy, workers))
+        return _add_advice_on_mismatch(outcome, lambda: self._likely_mismatch_cause(strategy, workers))
 
-    def check_communication(self, strategy: Strategy) -> CheckOutcome:
-        """Check that the trained weights depend on the data of the other workers, within two periods."""
+    def check_workers_share_updates(self, strategy: Strategy) -> CheckOutcome:
+        """Check that workers exchange updates: changing the other workers' data must change the trained weights."""
         shards = strategy.data_shard(0, self.workers)[1]
         if shards == 1 or self.task.kind:
             return CheckOutcome("skipped", "the workers do not draw separate samples")
@@ -126,7 +126,7 @@ class ConformanceSuite:
         tasks = [WeightCaptureTask(self.task), WeightCaptureTask(self.task).with_other_shards_reshuffled()]
         with fork_rng(self.seed):
             first_batches = [task.batches(1, shards, self.batch, self.seed).take().tensors() for task in tasks]
-        if not random_draws_differ(first_batches):
+        if not tensor_lists_differ(first_batches):
             return CheckOutcome("skipped", "the task's data does not depend on the seed")
         steps = max(self.steps, _MIN_COMMUNICATION_STEPS, 2 * strategy.steps_per_period)
         for task in tasks:
@@ -140,7 +140,7 @@ class ConformanceSuite:
             "less often, define steps_per_period.",
         )
 
-    def check_equivalence(self, claim: Equivalence) -> CheckOutcome:
+    def check_declared_equivalence(self, claim: Equivalence) -> CheckOutcome:
         """Check that two strategy configurations declared to be equivalent train to the same weights."""
         subject = f"{claim.special_case} against {claim.reference}"
         if reason := self._unmet_equivalence_condition(claim):
@@ -155,20 +155,20 @@ class ConformanceSuite:
             return CheckOutcome("skipped", f"{subject}: they differ, but batch norm depends on how a batch is split")
         return outcome
 
-    def check_bytes(self, strategy: Strategy) -> CheckOutcome:
+    def check_predicted_traffic(self, strategy: Strategy) -> CheckOutcome:
         """Compare the bytes and messages that each rank sends with the prediction of `Strategy.cost`.
 
         Traffic is counted over the strategy's second communication period.
         """
         if reason := self._why_traffic_is_unknown(strategy):
             return CheckOutcome("skipped", reason)
-        assert self._workload is not None
+        assert self._traced_workload is not None
         placement, cycle = self._placement(strategy, self.workers), strategy.steps_per_period
-        cost_args = (self._workload, placement, self.batch)
+        cost_args = (self._traced_workload, placement, self.batch)
         predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
         record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * cycle)
         for rank, (sent, expected) in enumerate(zip(traffic_per_step(record, cycle, cycle), predicted, strict=True)):
-            if not self._is_same_traffic(sent, expected, placement.num_ranks):
+            if not self._traffic_matches_prediction(sent, expected, placement.num_ranks):
                 return CheckOutcome(
                     "differs",
                     f"rank {rank} sent {sent.nbytes:.10g} B in {sent.messages:g} messages per step, but cost() gives "
@@ -197,7 +197,9 @@ class ConformanceSuite:
         outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
         if outcome.status == "passed" and not cycle:
             return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
-        return _with_advice(outcome, lambda: "Some state is not checkpointed. Hooks list such attributes in `saved`.")
+        return _add_advice_on_mismatch(
+            outcome, lambda: "Some state is not checkpointed. Hooks list such attributes in `saved`."
+        )
 
     def _check_same_weights(
         self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
@@ -236,7 +238,7 @@ class ConformanceSuite:
     ) -> RunRecord:
         placement = self._placement(strategy, workers)
         if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise there is no need to trace
-            strategy = strategy.resolve_options(self._workload, placement, self.batch)
+            strategy = strategy.resolve_options(self._traced_workload, placement, self.batch)
         strategy = strategy.resolve_task_options(task, placement, self.batch)
         trainer = Trainer(
             strategy=strategy, task=task, steps=steps, batch=self.batch, seed=self.seed, checkpoints=checkpoints
@@ -269,11 +271,11 @@ class ConformanceSuite:
         return bool(self._deterministic_task.changes) and self._deterministic_task.has_random_loss(self.batch)
 
     @cached_property
-    def _workload(self) -> Workload | None:
+    def _traced_workload(self) -> Workload | None:
         return task_workload_if_traceable(self.task, self.seed)
 
     @cached_property
-    def _loss_has_item_count(self) -> bool:
+    def _loss_reports_token_count(self) -> bool:
         task = self.task
         return task.compute_loss(task.build_model(self.seed), task.example_batch(self.batch)).items is not None
 
@@ -289,22 +291,22 @@ class ConformanceSuite:
             return "If one worker is not meant to equal a plain loop, set `matches_single_process = False`."
         if self._has_batch_norm and workers > 1:
             return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
-        if strategy == parse("ddp") or self._ddp_outcome.status == "differs":
+        if strategy == parse("ddp") or self._ddp_baseline_outcome.status == "differs":
             return "The cause is in the task: its loss is not a mean over independent samples, or needs an item count."
-        if self._ddp_outcome.status != "passed":
+        if self._ddp_baseline_outcome.status != "passed":
             return "The cause may be in the task or in the strategy."
         return 'The task passes with ddp. A strategy that changes learning must say so, like `effect = "local"`.'
 
     @cached_property
-    def _ddp_outcome(self) -> CheckOutcome:
-        return _run_check_catching_errors(partial(self.check_single_process, parse("ddp")))
+    def _ddp_baseline_outcome(self) -> CheckOutcome:
+        return _run_check_catching_errors(partial(self.check_matches_single_process, parse("ddp")))
 
     def _unmet_equivalence_condition(self, claim: Equivalence) -> str | None:
         optimizer = self.task.build_optimizer(self.task.build_model(self.seed))
         if claim.needs_linear_optimizer and type(optimizer) is not torch.optim.SGD:
             return "it holds only for SGD"
         both_exact = claim.special_case.effect == claim.reference.effect == "exact"
-        if not both_exact and (self.task.max_grad_norm or self._loss_has_item_count):
+        if not both_exact and (self.task.max_grad_norm or self._loss_reports_token_count):
             return "it is not claimed with clipping or an item count"
         return None
 
@@ -319,19 +321,19 @@ class ConformanceSuite:
             return "cost() omits the messages of sync_batch_norm"
         if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
             return "it sends activations, and the shapes of the batches vary"
-        return "the task cannot be traced" if self._workload is None else None
+        return "the task cannot be traced" if self._traced_workload is None else None
 
     def _has_varying_shapes(self) -> bool:
         batches = self.task.batches(0, 1, 1, self.seed)
         return len({batches.take().shapes for _ in range(2 * self.batch)}) > 1
 
-    def _is_same_traffic(self, sent: Traffic, expected: Traffic, num_ranks: int) -> bool:
-        if self._loss_has_item_count or self.task.max_grad_norm or self.task.autocast == torch.float16:
+    def _traffic_matches_prediction(self, sent: Traffic, expected: Traffic, num_ranks: int) -> bool:
+        if self._loss_reports_token_count or self.task.max_grad_norm or self.task.autocast == torch.float16:
             return 0 <= sent.nbytes - expected.nbytes <= _UNMODELED_TRAFFIC_BYTES_PER_RANK * num_ranks
         return sent == expected
 
 
-def _with_advice(outcome: CheckOutcome, advice: Callable[[], str]) -> CheckOutcome:
+def _add_advice_on_mismatch(outcome: CheckOutcome, advice: Callable[[], str]) -> CheckOutcome:
     return replace(outcome, message=f"{outcome.message}\n  {advice()}") if outcome.status == "differs" else outcome
 
 

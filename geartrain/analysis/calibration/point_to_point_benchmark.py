@@ -39,7 +39,7 @@ def all_rank_pairs(num_ranks: int) -> tuple[RankPair, ...]:
 
 
 def initial_rank_pairs_to_benchmark(num_ranks: int) -> tuple[RankPair, ...]:
-    """Return the rank pairs whose links are benchmarked first.
+    """Return the rank pairs whose latency and bandwidth are measured first, before a topology is fitted.
 
     With up to 8 ranks these are all pairs. With more, they are the pairs that are adjacent or opposite when the ranks
     are arranged in a ring.
@@ -116,7 +116,7 @@ class PingPongBenchmark:
         for source, target in self.pairs:
             dist.barrier(group=ctx.workers)
             if ctx.rank == source:
-                times_by_pair[source, target] = _PingSender(ctx, target, self.measurement_budget).measure()
+                times_by_pair[source, target] = _PingSender(ctx, target, self.measurement_budget).measure_round_trips()
             elif ctx.rank == target:
                 _reply_to_pings(ctx, source, self.measurement_budget)
         return times_by_pair
@@ -125,29 +125,29 @@ class PingPongBenchmark:
 class _PingSender:
     """Sends messages to one rank and times the round trips."""
 
-    def __init__(self, ctx: Context, target: int, effort: MeasurementBudget) -> None:
-        self._ctx, self._target, self._effort = ctx, target, effort
+    def __init__(self, ctx: Context, target: int, budget: MeasurementBudget) -> None:
+        self._ctx, self._target, self._budget = ctx, target, budget
         self._reply = _byte_buffer(ctx, PING_BYTES)
 
-    def measure(self) -> RoundTripTimes:
-        effort = self._effort
-        if effort.is_deterministic:
-            ping, large = self._time_round_trips(1, PING_BYTES), self._time_round_trips(1, effort.max_message_bytes)
-            return RoundTripTimes(ping[0], ping[0], effort.max_message_bytes, large[0], large[0], 1, 1)
+    def measure_round_trips(self) -> RoundTripTimes:
+        budget = self._budget
+        if budget.is_deterministic:
+            ping, large = self._time_round_trips(1, PING_BYTES), self._time_round_trips(1, budget.max_message_bytes)
+            return RoundTripTimes(ping[0], ping[0], budget.max_message_bytes, large[0], large[0], 1, 1)
         warm = min(self._time_round_trips(_WARMUP_PINGS, PING_BYTES))
-        pings = self._time_round_trips(effort.repeats_for_duration(warm, effort.max_pings), PING_BYTES)
+        pings = self._time_round_trips(budget.repeats_for_duration(warm, budget.max_pings), PING_BYTES)
         extra = min(self._time_round_trips(3, _PROBE_BYTES)) - min(pings)
         size = max(
-            _PROBE_BYTES, min(effort.max_message_bytes, int(_PROBE_BYTES * effort.target_seconds / max(extra, 1e-9)))
+            _PROBE_BYTES, min(budget.max_message_bytes, int(_PROBE_BYTES * budget.target_seconds / max(extra, 1e-9)))
         )
-        large = self._time_round_trips(effort.num_large_messages, size)
+        large = self._time_round_trips(budget.num_large_messages, size)
         self._send_header(0, 0)
         return RoundTripTimes(
             *(min(pings), statistics.median(pings), size, min(large), statistics.median(large)), len(pings), len(large)
         )
 
     def _send_header(self, count: int, size: int) -> None:
-        if not self._effort.is_deterministic:
+        if not self._budget.is_deterministic:
             header = torch.tensor([count, size], device=self._ctx.device)
             dist.send(header, group=self._ctx.workers, group_dst=self._target)
 
@@ -163,11 +163,11 @@ class _PingSender:
         dist.recv(self._reply, group=self._ctx.workers, group_src=self._target)
 
 
-def _reply_to_pings(ctx: Context, source: int, effort: MeasurementBudget) -> None:
+def _reply_to_pings(ctx: Context, source: int, budget: MeasurementBudget) -> None:
     """Acknowledge each message from `source` with a short reply until it signals the end."""
     reply = _byte_buffer(ctx, PING_BYTES)
     for count, size in (
-        ((1, PING_BYTES), (1, effort.max_message_bytes)) if effort.is_deterministic else _receive_headers(ctx, source)
+        ((1, PING_BYTES), (1, budget.max_message_bytes)) if budget.is_deterministic else _receive_headers(ctx, source)
     ):
         message = _byte_buffer(ctx, size)
         dist.send(reply, group=ctx.workers, group_dst=source)

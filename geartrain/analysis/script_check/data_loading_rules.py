@@ -32,7 +32,9 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     yield from _check_sampler_seeds(run)
     for rank in run.ranks:
         yield from _check_loader_workers(rank)
-    batches = {frozenset(run.global_batch(step)) for step in range(run.num_aligned_steps)} - {frozenset[int]()}
+    batches = {frozenset(run.global_batch_hashes(step)) for step in range(run.num_steps_on_all_ranks)} - {
+        frozenset[int]()
+    }
     if len(batches) < 2:
         reason = "every step uses the same batch" if batches else "no batch was seen entering a model"
         yield UncheckedRules(("duplicate-data",), reason)
@@ -40,10 +42,10 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     stages = find_pipeline_stages(run)
     pairs = [(a, b) for a, b in combinations(run.ranks, 2) if stages[a.rank] == stages[b.rank]]
     for first, second in pairs:
-        steps = list(zip(first.steps[: run.num_aligned_steps], second.steps, strict=False))
+        steps = list(zip(first.steps[: run.num_steps_on_all_ranks], second.steps, strict=False))
         steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
-        repeated, shared = [b for a, b in steps if _ranks_repeat_work(a, b)], _find_shared_samples(steps)
-        finding = partial(_input_finding, ranks=(first.rank, second.rank))
+        repeated, shared = [b for a, b in steps if _ranks_duplicate_computation(a, b)], _find_shared_samples(steps)
+        finding = partial(_model_input_finding_factory, ranks=(first.rank, second.rank))
         always_shared = len({step.index for step in shared}) == len(steps) >= _MIN_OVERLAPPING_STEPS
         if 2 * len(repeated) > len(steps):
             yield finding(repeated[0])(
@@ -59,21 +61,21 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
             )
 
 
-def _input_finding(step: ScriptStep, ranks: tuple[int, ...]) -> partial[Finding]:
+def _model_input_finding_factory(step: ScriptStep, ranks: tuple[int, ...]) -> partial[Finding]:
     batch = step.train_inputs[0]
     tensor = f"model input {list(batch.shape)}"
     return partial(Finding, ranks=ranks, step=step.index, tensors=(tensor,), location=batch.location)
 
 
-def _ranks_repeat_work(first: ScriptStep, second: ScriptStep) -> bool:
-    """Return whether two ranks compute the same from one batch. Model-parallel ranks compute different parts."""
+def _ranks_duplicate_computation(first: ScriptStep, second: ScriptStep) -> bool:
+    """Return whether two ranks compute the same results from the same batch, unlike model-parallel ranks."""
     differs_by_chance = bool(first.random_draws ^ second.random_draws) and not first.exchanges
     same_results = first.first_payload == second.first_payload or differs_by_chance
     return same_results and first.train_samples == second.train_samples
 
 
 def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[ScriptStep]:
-    """Return one step for each sample that both ranks use in the first epoch, which ends when a rank repeats one."""
+    """Return a step number for each sample that both ranks train on in the first epoch."""
     seen: tuple[set[int], set[int]] = set(), set()
     shared: list[ScriptStep] = []
     num_within_epoch = 0
@@ -93,14 +95,16 @@ def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[Scr
     return shared[:num_within_epoch]
 
 
-def _training_passes(rank: RankRecording) -> list[LoaderPass]:
-    """Return the loader passes that fed training. A validation iterator that spans many steps yields few batches."""
-    passes = sorted(rank.records_of(LoaderPass), key=lambda loader_pass: loader_pass.first_step)
+def _training_loader_epochs(rank: RankRecording) -> list[LoaderPass]:
+    """Return the iterations over a `DataLoader` that fed training steps, excluding those used for validation."""
+    passes = sorted(rank.records_of_type(LoaderPass), key=lambda loader_pass: loader_pass.first_step)
     return [p for p in passes if 0 < p.last_step - p.first_step <= 2 * p.num_batches]
 
 
 def _check_sampler_seeds(run: ScriptRecording) -> Iterator[Finding]:
-    firsts = [(rank.rank, p) for rank in run.ranks for p in _training_passes(rank)[:1] if p.sampler_seed is not None]
+    firsts = [
+        (rank.rank, p) for rank in run.ranks for p in _training_loader_epochs(rank)[:1] if p.sampler_seed is not None
+    ]
     for rank, loader_pass in firsts[1:]:
         if loader_pass.sampler_seed != firsts[0][1].sampler_seed:
             yield Finding(
@@ -116,7 +120,7 @@ def _check_sampler_seeds(run: ScriptRecording) -> Iterator[Finding]:
 
 def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
     finding = partial(Finding, rule="duplicate-data", ranks=(rank.rank,))
-    for loader_pass in _training_passes(rank):
+    for loader_pass in _training_loader_epochs(rank):
         hashes, workers = loader_pass.batch_hashes, loader_pass.num_workers
         if len(set(hashes)) > 1 and all(a == b for a, b in zip(hashes[::workers], hashes[1::workers], strict=False)):
             yield finding(
@@ -127,7 +131,7 @@ def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
                 location=loader_pass.location,
             )
     first_worker: dict[tuple[int, int], int] = {}
-    for state in rank.records_of(WorkerRandomState):
+    for state in rank.records_of_type(WorkerRandomState):
         if first_worker.setdefault((state.step, state.digest), state.worker) != state.worker:
             yield finding(
                 message="The workers of a DataLoader draw the same random numbers.",
@@ -142,7 +146,7 @@ def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield a finding for each rank that shuffles its data into the same order in every epoch."""
     saw_two_shuffles = False
     for rank in run.ranks:
-        for repeated, step, location in (*_loader_shuffles(rank), *_manual_shuffles(rank)):
+        for repeated, step, location in (*_find_dataloader_shuffles(rank), *_find_manual_shuffles(rank)):
             saw_two_shuffles = True
             if repeated:
                 yield Finding(
@@ -158,10 +162,10 @@ def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
         yield UncheckedRules(("no-reshuffle",), "the run had no second shuffled epoch")
 
 
-def _loader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+def _find_dataloader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """For each dataset that is shuffled twice, yield whether the order repeats, and the second epoch's start."""
     by_dataset = defaultdict(list)
-    for loader_pass in _training_passes(rank):
+    for loader_pass in _training_loader_epochs(rank):
         head = loader_pass.indices[:-1]  # the last index may be padding
         if len(loader_pass.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head):
             by_dataset[loader_pass.dataset_id].append(loader_pass)
@@ -171,10 +175,10 @@ def _loader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLoc
             yield repeated, later[0].first_step, later[0].location
 
 
-def _manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
-    """Yield the same as `_loader_shuffles` for each line that shuffles."""
+def _find_manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+    """For each line that shuffles data without a `DataLoader`, yield (order repeats, second epoch's step, line)."""
     by_line: dict[SourceLocation | None, dict[int, DrawnPermutation]] = defaultdict(dict)
-    for permutation in rank.records_of(DrawnPermutation):
+    for permutation in rank.records_of_type(DrawnPermutation):
         if permutation.step < len(rank.steps) and rank.steps[permutation.step].train_inputs:
             by_line[permutation.location][permutation.step] = permutation
     for location, by_step in by_line.items():
@@ -184,16 +188,16 @@ def _manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLoc
             yield len(orders) == 1, drawn[1].step, location
 
 
-def check_data_against_reference(run: ScriptRecording, reference: ScriptRecording) -> Iterator[RuleOutcome]:
+def check_data_against_one_rank(run: ScriptRecording, reference: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield findings for samples that only a one-rank run uses, and for tensor-parallel ranks with different inputs."""
     yield from _check_tensor_parallel_inputs(run, reference)
     readers = [rank for rank in run.ranks if rank.steps and rank.steps[0].train_inputs]
-    count_samples = _count_trained_samples if run.complete else _count_samples_per_epoch
+    count_samples = _count_trained_samples if run.ran_to_completion else _count_samples_per_epoch
     used, expected = count_samples(run), count_samples(reference)
     if not (readers and used and expected):
         yield UncheckedRules(("missing-data",), "the length of an epoch is unknown")
     elif used <= _MAX_COVERAGE * expected or (used < expected and _drops_samples_in_every_step(run, reference)):
-        yield _input_finding(readers[0].steps[0], tuple(rank.rank for rank in readers))(
+        yield _model_input_finding_factory(readers[0].steps[0], tuple(rank.rank for rank in readers))(
             rule="missing-data",
             message=f"Together, the ranks train on only {used / expected:.0%} as many samples as one rank does.",
             fix="Shard the data exactly once, by the rank and size of the data-parallel group.",
@@ -201,8 +205,11 @@ def check_data_against_reference(run: ScriptRecording, reference: ScriptRecordin
 
 
 def _drops_samples_in_every_step(run: ScriptRecording, reference: ScriptRecording) -> bool:
-    """Return whether each global batch is a part of one rank's, and lacks more than an uneven split would leave."""
-    pairs = [(run.global_batch(step), reference.global_batch(step)) for step in range(run.num_aligned_steps)]
+    """Return whether in every step the ranks together omit samples that a one-rank run uses, beyond an uneven split."""
+    pairs = [
+        (run.global_batch_hashes(step), reference.global_batch_hashes(step))
+        for step in range(run.num_steps_on_all_ranks)
+    ]
     return len(pairs) > 1 and all(used < full and len(full - used) >= len(run.ranks) for used, full in pairs)
 
 
@@ -212,12 +219,12 @@ def _count_trained_samples(run: ScriptRecording) -> int:
 
 def _count_samples_per_epoch(run: ScriptRecording) -> int:
     """Return the total length of the ranks' first training loaders, or 0 if one is unknown."""
-    counts = [sum((p.length or 0) * p.batch_size for p in _training_passes(rank)[:1]) for rank in run.ranks]
+    counts = [sum((p.length or 0) * p.batch_size for p in _training_loader_epochs(rank)[:1]) for rank in run.ranks]
     return sum(counts) if all(counts) else 0
 
 
 def _check_tensor_parallel_inputs(run: ScriptRecording, reference: ScriptRecording) -> Iterator[Finding]:
-    """Report ranks that add up per-sample activations of different samples."""
+    """Report tensor-parallel ranks that sum their activations although they received different input samples."""
     full = reference.ranks[0]
     for rank in run.ranks:
         if not rank.steps or not rank.steps[0].train_inputs or not full.steps[0].train_inputs:
@@ -231,7 +238,7 @@ def _check_tensor_parallel_inputs(run: ScriptRecording, reference: ScriptRecordi
         per_sample = len(exchange.shape) > 1 and exchange.shape[0] in (shape[0], math.prod(shape[:2]))
         peers = [other for peer in exchange.ranks for other in run.ranks[peer].steps[:1]]
         if exchange.kind == "all_reduce" and per_sample and any(p.train_samples != step.train_samples for p in peers):
-            yield _input_finding(step, exchange.ranks)(
+            yield _model_input_finding_factory(step, exchange.ranks)(
                 rule="inputs-differ",
                 message="Tensor-parallel ranks add up activations that they computed from different samples.",
                 fix="Shard and seed the data by the data-parallel rank, so that a TP group shares each batch.",

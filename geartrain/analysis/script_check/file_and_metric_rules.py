@@ -22,7 +22,7 @@ def check_file_races(run: ScriptRecording) -> Iterator[Finding]:
     """Yield a finding for each file that several ranks write, or that one reads while another may be writing it."""
     by_path: dict[str, list[tuple[int, FileAccess]]] = defaultdict(list)
     for rank in run.ranks:
-        for access in rank.records_of(FileAccess):
+        for access in rank.records_of_type(FileAccess):
             by_path[access.path].append((rank.rank, access))
     for path, accesses in by_path.items():
         finding = partial(Finding, rule="file-race", tensors=(shorten_path(path),))
@@ -70,7 +70,7 @@ def check_printed_metrics(
             others = [other for other in steps.values() if other is not step]
             yield from _check_metric_is_reduced(rank, step, others, expected)
             if expected is not None and index <= equal_steps and step.eval_reduced:
-                yield from _check_reduced_metric(rank, step, others, expected)
+                yield from _check_metric_matches_one_rank(rank, step, others, expected)
 
 
 def _check_metric_is_reduced(
@@ -85,7 +85,9 @@ def _check_metric_is_reduced(
         return
     printed_elsewhere = {text.location for other in others for text in other.printed}
     for text in step.printed:
-        if text.location not in printed_elsewhere and (metrics := _find_metrics(text, step, len(everything))):
+        if text.location not in printed_elsewhere and (
+            metrics := _find_metrics_in_printed_text(text, step, len(everything))
+        ):
             yield Finding(
                 rule="wrong-metric",
                 message=f"The printed result {next(iter(metrics.values()))} covers only this rank's {len(own)} of "
@@ -98,7 +100,7 @@ def _check_metric_is_reduced(
             )
 
 
-def _check_reduced_metric(
+def _check_metric_matches_one_rank(
     rank: int, step: ScriptStep, others: list[ScriptStep], expected: ScriptStep
 ) -> Iterator[Finding]:
     samples = set(step.eval_samples).union(*(other.eval_samples for other in others))
@@ -108,7 +110,7 @@ def _check_reduced_metric(
     for expected_text in expected.printed:
         texts = [text for text in step.printed if text.location == expected_text.location]
         numbers = _DECIMAL_NUMBER.findall(texts[0].text) if len(texts) == 1 else []
-        for position, metric in _find_metrics(expected_text, expected).items():
+        for position, metric in _find_metrics_in_printed_text(expected_text, expected).items():
             tolerance = _METRIC_TOLERANCE * abs(float(metric)) + 2 * _rounding_error(metric)
             if position < len(numbers) and all(abs(value - float(metric)) > tolerance for value in printed):
                 yield Finding(
@@ -123,8 +125,8 @@ def _check_reduced_metric(
                 )
 
 
-def _find_metrics(text: PrintedText, step: ScriptStep, global_samples: int = 1) -> dict[int, str]:
-    """Return, by position, the printed numbers that equal an evaluation scalar or a usual aggregate of several."""
+def _find_metrics_in_printed_text(text: PrintedText, step: ScriptStep, global_samples: int = 1) -> dict[int, str]:
+    """Return the printed numbers, by position, that equal an evaluation result or its sum, mean or perplexity."""
     candidates, sizes = [], [len(batch.samples) for batch in step.inputs if not batch.trained]
     for values in step.eval_scalars.values():
         total, weighted = sum(values), sum(value * size for value, size in zip(values, sizes, strict=False))

@@ -9,8 +9,8 @@ from typing import Any
 
 from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.memory import most_memory_constrained_rank
-from geartrain.analysis.runs.row_to_spec import build_run_spec
-from geartrain.analysis.runs.run_table import CsvRow, RunSettings
+from geartrain.analysis.run_tables.csv_columns import CsvRow, RunSettings
+from geartrain.analysis.run_tables.row_to_spec import build_run_spec
 from geartrain.common.errors import GeartrainError
 from geartrain.perf.graph.framework_profiles import with_framework_options
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
@@ -53,7 +53,7 @@ def predict_row(row: CsvRow, **framework_options: object) -> RowPrediction:
     """
     try:
         spec, assumptions = build_run_spec(RunSettings.from_row(row))
-        framework = with_framework_options(spec.framework_text, **framework_options)
+        framework = with_framework_options(spec.framework_spec_string, **framework_options)
         prediction = predict(replace(spec, framework=framework))
     except GeartrainError as error:
         return RowPrediction(id=row["id"], error=" ".join(str(error).split()))

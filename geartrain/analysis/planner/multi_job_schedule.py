@@ -21,7 +21,7 @@ _SOLVER_SECONDS = 10.0
 
 
 class ScheduledTrial(NamedTuple):
-    """The GPUs of a trial, and its start and end in seconds."""
+    """The GPUs assigned to one training job of a hyperparameter search, and its start and end in seconds."""
 
     gpus: range
     start: float
@@ -29,7 +29,7 @@ class ScheduledTrial(NamedTuple):
 
 
 def trial_gpu_counts(num_gpus: int) -> list[int]:
-    """Return the numbers of GPUs that a trial may use: the powers of two, and all."""
+    """Return the GPU counts that one training job may use: the powers of two, and the total number of GPUs."""
     return sorted({num_gpus, *(2**power for power in range(num_gpus.bit_length()))})
 
 
@@ -38,7 +38,7 @@ def schedule_makespan(schedule: Sequence[ScheduledTrial]) -> float:
     return max(trial.end for trial in schedule)
 
 
-def best_job_queue(times: TrialTimes, num_gpus: int) -> list[ScheduledTrial]:
+def longest_first_schedule(times: TrialTimes, num_gpus: int) -> list[ScheduledTrial]:
     """Return the best schedule that runs the longest trial first and gives all the same number of GPUs.
 
     A trial that cannot use that number gets the nearest one that it can.
@@ -47,7 +47,11 @@ def best_job_queue(times: TrialTimes, num_gpus: int) -> list[ScheduledTrial]:
     for target in trial_gpu_counts(num_gpus):
         counts = [min((abs(count - target), count) for count in seconds)[1] for seconds in times]
         order = sorted((-times[trial][count], trial) for trial, count in enumerate(counts))
-        schedules.append(_start_earliest(times, {trial: _gpu_ranges(counts[trial], num_gpus) for _, trial in order}))
+        schedules.append(
+            _assign_earliest_free_gpus(
+                times, {trial: _aligned_gpu_ranges(counts[trial], num_gpus) for _, trial in order}
+            )
+        )
     return min(schedules, key=schedule_makespan)
 
 
@@ -55,9 +59,9 @@ def schedule_trials(times: TrialTimes, num_gpus: int) -> tuple[list[ScheduledTri
     """Return the shortest schedule that the solver finds in 10 s, and whether it has proved it optimal."""
     from scipy.optimize import Bounds, LinearConstraint, milp  # slow to import
 
-    queue = best_job_queue(times, num_gpus)
+    queue = longest_first_schedule(times, num_gpus)
     counts = sorted(((count, trial) for trial, seconds in enumerate(times) for count in seconds), key=lambda c: -c[0])
-    choices = [(trial, gpus) for count, trial in counts for gpus in _gpu_ranges(count, num_gpus)]
+    choices = [(trial, gpus) for count, trial in counts for gpus in _aligned_gpu_ranges(count, num_gpus)]
     # There is a binary variable for each choice. The last variable is the makespan, relative to that of the queue.
     is_makespan = np.arange(len(choices) + 1) == len(choices)
     chosen_once, excess_load = np.zeros((len(times), len(choices) + 1)), np.tile(-1.0 * is_makespan, (num_gpus, 1))
@@ -74,15 +78,15 @@ def schedule_trials(times: TrialTimes, num_gpus: int) -> tuple[list[ScheduledTri
     if solution.x is None:
         return queue, False
     chosen = {trial: [gpus] for (trial, gpus), value in zip(choices, solution.x[:-1], strict=True) if value > 0.5}
-    return min(queue, _start_earliest(times, chosen), key=schedule_makespan), bool(solution.success)
+    return min(queue, _assign_earliest_free_gpus(times, chosen), key=schedule_makespan), bool(solution.success)
 
 
-def _gpu_ranges(count: int, num_gpus: int) -> list[range]:
+def _aligned_gpu_ranges(count: int, num_gpus: int) -> list[range]:
     return [range(first, first + count) for first in range(0, num_gpus - count + 1, count)]
 
 
-def _start_earliest(times: TrialTimes, choices: Mapping[int, Sequence[range]]) -> list[ScheduledTrial]:
-    """Start the trials in the order of `choices`, each on the range of GPUs among its choices that is free first."""
+def _assign_earliest_free_gpus(times: TrialTimes, choices: Mapping[int, Sequence[range]]) -> list[ScheduledTrial]:
+    """Schedule training jobs in the order of `choices`, each on whichever of its allowed GPU ranges is free first."""
     free_at, schedule = dict[int, float](), {}
     for trial, ranges in choices.items():
         start, index = min((max(free_at.get(gpu, 0.0) for gpu in gpus), index) for index, gpus in enumerate(ranges))

@@ -27,26 +27,26 @@ class IgnoredRule:
 
 def parse_ignored_rules(items: str | Iterable[str]) -> list[IgnoredRule]:
     """Parse comma-separated `RULE` or `RULE:PATTERN` items. Raises `UnknownNameError` for an unknown rule."""
-    ignored = _split_items(items if isinstance(items, str) else ",".join(items))
+    ignored = _parse_rule_list(items if isinstance(items, str) else ",".join(items))
     for item in ignored:
         if item.rule not in FINDING_RULES:
             raise UnknownNameError("rule", item.rule, FINDING_RULES)
     return ignored
 
 
-def _split_items(text: str) -> list[IgnoredRule]:
+def _parse_rule_list(text: str) -> list[IgnoredRule]:
     items = [item.strip().partition(":") for item in text.split(",") if item.strip()]
     return [IgnoredRule(rule, pattern or "*") for rule, _, pattern in items]
 
 
-def split_suppressed(
+def partition_suppressed_findings(
     findings: Iterable[Finding], ignored: Sequence[IgnoredRule]
 ) -> tuple[tuple[Finding, ...], tuple[Finding, ...]]:
     """Return the merged findings that remain, and those that `ignored` or a comment on their line suppresses."""
     remaining: list[Finding] = []
     suppressed: list[Finding] = []
     for finding in findings:
-        items = [*ignored, *_split_items(",".join(_IGNORE_COMMENT.findall(finding.source_line)))]
+        items = [*ignored, *_parse_rule_list(",".join(_IGNORE_COMMENT.findall(finding.source_line)))]
         for tensor in finding.tensors or ("",):
             target = suppressed if any(item.matches(finding.rule, tensor) for item in items) else remaining
             target.append(replace(finding, tensors=(tensor,) if tensor else ()))
@@ -54,7 +54,7 @@ def split_suppressed(
 
 
 def _merge_findings(findings: list[Finding]) -> tuple[Finding, ...]:
-    """Merge the findings with one rule, line and fix into the earliest. Causes come before their consequences."""
+    """Merge repeated reports of a bug (same rule, source line and fix), and sort causes before their consequences."""
     merged: dict[object, Finding] = {}
     for finding in sorted(findings, key=lambda finding: (FINDING_RULES.index(finding.rule), finding.step)):
         key = finding.rule, finding.location, finding.fix

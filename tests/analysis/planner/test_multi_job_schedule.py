@@ -6,8 +6,8 @@ from itertools import combinations, permutations, product
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.planner.trial_schedule import (
-    best_job_queue,
+from geartrain.analysis.planner.multi_job_schedule import (
+    longest_first_schedule,
     schedule_makespan,
     schedule_trials,
     trial_gpu_counts,
@@ -36,7 +36,7 @@ def test_schedule_equals_brute_force_and_can_beat_a_job_queue():
         assert is_optimal and schedule_makespan(schedule) == pytest.approx(best, rel=2e-4)
         for a, b in combinations(schedule, 2):
             assert set(a.gpus).isdisjoint(b.gpus) or a.end <= b.start or b.end <= a.start
-        gains.append(schedule_makespan(best_job_queue(times, num_gpus)) / best)
+        gains.append(schedule_makespan(longest_first_schedule(times, num_gpus)) / best)
     assert max(gains) > 1.05
 
 

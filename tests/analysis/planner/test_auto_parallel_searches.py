@@ -6,10 +6,14 @@ from pathlib import Path
 import pytest
 
 import geartrain as gt
-from geartrain.analysis.planner.export import PlanInputNames, as_command
+from geartrain.analysis.planner.auto_parallel_summary import (
+    describe_auto_parallel_layout,
+    describe_gain_over_uniform_layout,
+    describe_link_use,
+)
+from geartrain.analysis.planner.export import ModelAndClusterNames, as_command
 from geartrain.analysis.planner.plan_types import PlanRequest
 from geartrain.analysis.planner.search import plan
-from geartrain.analysis.planner.searched_layout_text import describe_gain, describe_link_use, describe_searched_layout
 from tests.strategies.model_parallel.layout_searches import linked_by, small_llama
 
 
@@ -21,11 +25,13 @@ def test_plan_reorders_ranks_and_its_printed_strategy_trains():
     result = plan(PlanRequest(workload=workload, cluster=cluster, ranks=4, batch=8, layouts_only=True, gpu="test"))
     best = result.best
     assert best.found_by == "dt_fm" and best.best_uniform == result.runners_up[0]
-    assert describe_gain(best).startswith(f"{best.best_uniform.step_time / best.step_time - 1:.1%} more throughput")
+    assert describe_gain_over_uniform_layout(best).startswith(
+        f"{best.best_uniform.step_time / best.step_time - 1:.1%} more throughput"
+    )
     assert "stages pass activations at 80 Gbit/s" in describe_link_use(best)
-    assert "ranks reordered to avoid slow links" in describe_searched_layout(best)
+    assert "ranks reordered to avoid slow links" in describe_auto_parallel_layout(best)
     assert {"osdp", "paro", "galvatron"} <= {note.partition(":")[0] for note in result.notes}
-    words = shlex.split(as_command(result, PlanInputNames(kind="task", model_name="llama", cluster="test")))
+    words = shlex.split(as_command(result, ModelAndClusterNames(kind="task", model_name="llama", cluster="test")))
     recipe.check(words[words.index("--strategies") + 1], 4)
 
 

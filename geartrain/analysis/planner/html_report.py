@@ -36,11 +36,11 @@ def render_plan_page(
     return render_template(
         "plan",
         title=job.plan.request.workload.name,
-        headline=summary.describe_job(job),
+        headline=summary.format_plan_headline(job),
         fields=fields,
-        hardware=list(_hardware_figures(job, compared)) if len(compared) > 1 else [],
+        hardware=list(_gpu_cost_figures(job, compared)) if len(compared) > 1 else [],
         step=[_memory_figure(best), step_timeline_figure(best)],
-        alternatives=list(_alternative_figures(job)) if job.plan.runners_up else [],
+        alternatives=list(_runner_up_figures(job)) if job.plan.runners_up else [],
         explanations=summary.explanation_sections(job.plan),
         files=files,
     )
@@ -58,10 +58,10 @@ def _memory_figure(best: PlanCandidate) -> FigureView:
     )
 
 
-def _hardware_figures(chosen: JobEstimate, jobs: Sequence[JobEstimate]) -> Iterator[FigureView]:
+def _gpu_cost_figures(chosen: JobEstimate, jobs: Sequence[JobEstimate]) -> Iterator[FigureView]:
     table = _table_view(summary.time_and_cost_table(jobs, chosen))
     yield FigureView(
-        "GPU types and counts", f"Time and cost {chosen.length_text}. *: chosen.", table=table, width="double"
+        "GPU types and counts", f"Time and cost {chosen.job_size_text}. *: chosen.", table=table, width="double"
     )
     points = dict[str, list[tuple[float, float]]]()
     for job in jobs:
@@ -74,16 +74,16 @@ def _hardware_figures(chosen: JobEstimate, jobs: Sequence[JobEstimate]) -> Itera
         yield FigureView("Cost against time", "Each point is a GPU count. The lower left is best.", chart=chart)
 
 
-def _alternative_figures(job: JobEstimate) -> Iterator[FigureView]:
+def _runner_up_figures(job: JobEstimate) -> Iterator[FigureView]:
     best = job.plan.best
     candidates = (best, *job.plan.runners_up)
     bars = []
     for candidate in candidates[:_MAX_CHARTED_LAYOUTS]:
-        step, seconds = candidate.analytical, candidate.score * best.batch
+        step, seconds = candidate.analytical, candidate.effective_time_per_sample * best.batch
         parts = (step.compute + step.codec, step.exposed_communication, step.wait + step.bubble)
         segments = [part * seconds / step.step_time for part in parts]
         bars.append(
-            charts.TimeBar(
+            charts.StackedTimeBar(
                 name=candidate.label,
                 label_suffix=" (tight)" if step.verdict == "tight" else "",
                 segments=segments,

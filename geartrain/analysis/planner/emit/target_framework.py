@@ -1,4 +1,4 @@
-"""`EmitTarget`, which describes a framework that plans can be written for, and helpers for its launch script."""
+"""`TargetFramework`, which describes a framework that plans can be written for, and helpers for its launch script."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from geartrain.analysis.planner.export import PlanInputNames
+from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
-from geartrain.analysis.predict.assumptions import describe_recipe
+from geartrain.analysis.predict.assumptions import describe_training_settings
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
@@ -21,7 +21,7 @@ MASTER_ADDR_ARGUMENT = '"${MASTER_ADDR:?set it to the address of node 0}"'
 
 
 @dataclass(frozen=True, kw_only=True)
-class EmitTarget:
+class TargetFramework:
     """A training framework for which the planner can write config files.
 
     Attributes:
@@ -35,7 +35,7 @@ class EmitTarget:
     precisions: tuple[str, ...] = ("bf16_mixed", "fp16_mixed", "fp32")
     tunings: tuple[str, ...] = ("full", "lora", "qlora")
     layout_space: Callable[[Workload], LayoutSpace]
-    render: Callable[[JobEstimate, PlanInputNames], Mapping[str, str]]
+    render: Callable[[JobEstimate, ModelAndClusterNames], Mapping[str, str]]
 
     def check_workload(self, name: str, workload: Workload) -> None:
         """Raise `ConfigurationError` if the framework `name` cannot be configured with these training settings."""
@@ -97,7 +97,7 @@ def render_launch_script(job: JobEstimate, usage: str, command: Iterable[str]) -
     """Return a shell script that runs the lines of `command` with its own arguments. `$here` is the script's folder."""
     workload = job.plan.request.workload
     paragraphs = [
-        f"Planned by geartrain for {workload.name} on {job.hardware}, assuming {describe_recipe(workload)}.",
+        f"Planned by geartrain for {workload.name} on {job.hardware}, assuming {describe_training_settings(workload)}.",
         usage,
     ]
     if count_nodes(job) > 1:

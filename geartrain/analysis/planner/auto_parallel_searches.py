@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from geartrain.analysis.planner.auto_parallel_summary import describe_gain_over_uniform_layout
 from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.planner.predictor import Predictor
-from geartrain.analysis.planner.searched_layout_text import describe_gain
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.graph.pipeline_network import is_irregular_cluster
 from geartrain.strategies.model_parallel.dt_fm_device_placement import DTFM
@@ -24,7 +24,7 @@ _MIN_SPEEDUP = 1.03
 """A searched layout is harder to read and to port, so it must beat the best uniform one by this factor."""
 
 
-class LayoutSearchRunner:
+class AutoParallelSearchRunner:
     """Runs several auto-parallelism algorithms for `ranks` devices and a global batch of `batch` samples.
 
     Args:
@@ -51,17 +51,17 @@ class LayoutSearchRunner:
         for search in (OSDP(), PaRO(), Galvatron(), DTFM()):
             if reason := self._reason_to_skip(search):
                 self.notes.append(f"{search.name}: not run, because {reason}")
-            elif candidate := self._run_search(replace(search, framework=self._spec.framework_text)):
+            elif candidate := self._run_search(replace(search, framework=self._spec.framework_spec_string)):
                 if not self._uniform or candidate.ranking_score * _MIN_SPEEDUP < self._uniform.ranking_score:
                     winners.append(candidate)
                 else:
-                    self.notes.append(f"{search.name}: {describe_gain(candidate)}")
+                    self.notes.append(f"{search.name}: {describe_gain_over_uniform_layout(candidate)}")
         return winners
 
     def _reason_to_skip(self, search: LayoutSearch) -> str | None:
         if self._predict.request.uniform_only:
             return "several GPU types or counts were compared; give one --gpu and one --ranks"
-        if not self._predict.request.may_split_tensors:
+        if not self._predict.request.optimizer_allows_tensor_sharding:
             return f"it splits tensors, which {self._spec.workload.recipe.optimizer} updates whole"
         if self._spec.ranks > _MAX_RANKS:
             return f"there are over {_MAX_RANKS} devices; `predict --strategies {search.name}` runs it"
@@ -81,7 +81,7 @@ class LayoutSearchRunner:
         self._predict.progress(f"{spec.cluster.name} with {spec.ranks} worker(s): the search of {search.name}")
         problem = "none of its layouts fits with a safe margin"
         try:
-            for variant in self._search_variants(search):
+            for variant in self._narrow_search_options(search):
                 variant.propose_layouts(evaluator)
         except ConfigurationError as error:
             problem = str(error).splitlines()[0]
@@ -98,8 +98,8 @@ class LayoutSearchRunner:
             self.notes.append(f"{search.name}: {problem}")
         return min(candidates, key=lambda candidate: candidate.ranking_score, default=None)
 
-    def _search_variants(self, search: LayoutSearch) -> list[LayoutSearch]:
-        """Restrict the per-layer `search` to the pipeline degrees and checkpointing that were best model-wide."""
+    def _narrow_search_options(self, search: LayoutSearch) -> list[LayoutSearch]:
+        """Limit a per-layer sharding search to the pipeline degrees and checkpointing of the best uniform layouts."""
         if not self._meshes:
             return [replace(search, activation_checkpoint="full") if isinstance(search, OSDP | PaRO) else search]
         if isinstance(search, OSDP | PaRO):

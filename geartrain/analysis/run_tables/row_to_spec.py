@@ -12,7 +12,7 @@ from geartrain.analysis.predict.analytical import predict
 from geartrain.analysis.predict.memory_remedy import accumulate_until_fit
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.what_if_clusters import with_cluster_value
-from geartrain.analysis.runs.run_table import RunSettings
+from geartrain.analysis.run_tables.csv_columns import RunSettings
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.models import find_preset, get_workload
 from geartrain.models.hf_configs import known_config
@@ -39,9 +39,9 @@ def build_run_spec(run: RunSettings) -> tuple[RunSpec, list[str]]:
     """
     assumptions = list[str]()
     cluster = _build_cluster(run, assumptions)
-    framework = _format_framework(run, assumptions)
+    framework = _framework_spec_string(run, assumptions)
     spec = RunSpec(
-        workload=_cached_workload(_format_workload(run, assumptions), cluster.nodes[0].device),
+        workload=_cached_workload(_workload_spec_string(run, assumptions), cluster.nodes[0].device),
         cluster=cluster,
         strategy=_build_parallel_strategy(run, framework, assumptions),
         ranks=run.gpus,
@@ -77,7 +77,7 @@ def _build_cluster(run: RunSettings, assumptions: list[str]) -> Cluster:
     return cluster
 
 
-def _format_workload(run: RunSettings, assumptions: list[str]) -> str:
+def _workload_spec_string(run: RunSettings, assumptions: list[str]) -> str:
     """Return the string that selects a run's model: an architecture with its dimensions, or else the model's name."""
     options: dict[str, object] = {"seq_len": run.seq, "dtype": run.precision}
     if run.attention:
@@ -126,7 +126,7 @@ def _transformer_dimensions(run: RunSettings, hidden: int, assumptions: list[str
     return options | {"intermediate_size": run.ffn or 4 * hidden, "dropout": run.dropout or 0.0}
 
 
-def _format_framework(run: RunSettings, assumptions: list[str]) -> str:
+def _framework_spec_string(run: RunSettings, assumptions: list[str]) -> str:
     """Return the framework string of a run, such as "torchtitan:compile=true"."""
     notes = [note.strip() for note in re.split("[;,]", run.note.lower()) if note.strip()]
     assumptions += [

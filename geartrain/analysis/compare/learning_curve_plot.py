@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING
 
-from geartrain.analysis.compare.seed_aggregation import Trial
+from geartrain.analysis.compare.seed_aggregation import SeedGroup
 from geartrain.analysis.compare.single_run import ComparisonRunResult
 from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
 from geartrain.analysis.report.comparison_figures import downsample_curve
@@ -25,16 +25,21 @@ if TYPE_CHECKING:
 _PNG_PIXELS_PER_INCH = 300
 
 
-def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str, engine: str) -> alt.LayerChart:
+def learning_curves(seed_groups: Sequence[SeedGroup], x: str, y: str, subject: str, engine: str) -> alt.LayerChart:
     """Return a chart of learning curves, each averaged over the seeds of one configuration. See `Comparison.plot`."""
     if x not in ("time", "step") or y not in ("loss", "metric"):
         raise ConfigurationError(f'plot(x={x!r}, y={y!r}): x must be "time" or "step", and y "loss" or "metric"')
-    series = [line for trial in trials for line in _learning_curve_series(trial, trials, x, y) if line.points]
+    series = [
+        line
+        for seed_group in seed_groups
+        for line in _learning_curve_series(seed_group, seed_groups, x, y)
+        if line.points
+    ]
     if not series:
         remedy = "compare a task, not a workload" if y == "loss" else "give the task eval_data and set evaluate_every"
         raise ConfigurationError(f"there is nothing to plot: no run recorded a {y} during training\n  {remedy}")
-    metric = next((name for trial in trials for name in trial.runs[0].metrics), "metric")
-    num_seeds = max(len(trial.runs) for trial in trials)
+    metric = next((name for seed_group in seed_groups for name in seed_group.runs[0].metrics), "metric")
+    num_seeds = max(len(seed_group.runs) for seed_group in seed_groups)
     time_title = "training time" if engine == "real" else f"{engine} training time"
     return line_chart(
         series,
@@ -44,9 +49,11 @@ def learning_curves(trials: Sequence[Trial], x: str, y: str, subject: str, engin
     )
 
 
-def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str) -> Iterator[LineSeries]:
+def _learning_curve_series(
+    seed_group: SeedGroup, seed_groups: Sequence[SeedGroup], x: str, y: str
+) -> Iterator[LineSeries]:
     """Yield the mean over seeds until the first one stops, and then the rest of each other seed as a thin line."""
-    curves = [_loss_or_metric_curve(run, y) for run in trial.runs]
+    curves = [_loss_or_metric_curve(run, y) for run in seed_group.runs]
     length = min(map(len, curves))  # seeds reach a target at different steps
     points, band = [], []
     for seeds in zip(*(downsample_curve(curve[:length]) for curve in curves), strict=True):
@@ -54,15 +61,15 @@ def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str
         points.append((position, fmean(values)))
         if len(values) > 1:
             band.append((position, fmean(values) - stdev(values), fmean(values) + stdev(values)))
-    names = list(dict.fromkeys(str(other.cell.strategy) for other in trials))
-    setups = list(dict.fromkeys(map(_workers_and_cluster_label, trials)))
+    names = list(dict.fromkeys(str(other.cell.strategy) for other in seed_groups))
+    setups = list(dict.fromkeys(map(_workers_and_cluster_label, seed_groups)))
     mean = LineSeries(
-        name=str(trial.cell.strategy),
+        name=str(seed_group.cell.strategy),
         points=points,
         band=band,
-        color=names.index(str(trial.cell.strategy)),
-        dash=setups.index(_workers_and_cluster_label(trial)),
-        dash_legend_label=_workers_and_cluster_label(trial) if len(setups) > 1 else "",
+        color=names.index(str(seed_group.cell.strategy)),
+        dash=setups.index(_workers_and_cluster_label(seed_group)),
+        dash_legend_label=_workers_and_cluster_label(seed_group) if len(setups) > 1 else "",
     )
     yield mean
     for curve in (curve for curve in curves if len(curve) > length):
@@ -70,8 +77,8 @@ def _learning_curve_series(trial: Trial, trials: Sequence[Trial], x: str, y: str
         yield replace(mean, points=rest, band=(), markers=False, thin=True)
 
 
-def _workers_and_cluster_label(trial: Trial) -> str:
-    return f"{format_workers(trial.cell.ranks)}, {trial.cell.cluster.name}"
+def _workers_and_cluster_label(seed_group: SeedGroup) -> str:
+    return f"{format_workers(seed_group.cell.ranks)}, {seed_group.cell.cluster.name}"
 
 
 def _loss_or_metric_curve(run: ComparisonRunResult, y: str) -> Sequence[LossPoint]:
