@@ -26,7 +26,7 @@ from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.analysis.compare.grid_results import GridRun, GridRunOutcome, execute_run
 from geartrain.analysis.compare.single_run import ComparisonRunResult
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, ChildProcess, stop_processes
-from geartrain.engines.simulated.hide_host_gpus import can_fork, spawn_without_gpus
+from geartrain.engines.simulated.hide_host_gpus import can_use_torch_after_fork, spawn_without_gpus
 
 if TYPE_CHECKING:
     from geartrain.perf.trace.progress import ProgressReporter
@@ -102,7 +102,7 @@ class _PoolWorker:
 
     def __init__(self, grid: ComparisonGrid) -> None:
         self.connection, child_end = multiprocessing.Pipe()
-        forked = can_fork()
+        forked = can_use_torch_after_fork()
         self._dumps = (
             pickle.dumps if forked else cloudpickle.dumps
         )  # A new interpreter lacks the classes of `__main__`.

@@ -14,9 +14,9 @@ from geartrain.analysis.script_check.one_rank_comparison import (
 from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import ReplicaGroups
 from geartrain.common.errors import ConfigurationError
-from geartrain.engines.simulated.training_recorder.data_loaders import SHORT_EPOCH_BATCHES
+from geartrain.engines.simulated.training_recorder.data_loader_observer import SHORT_EPOCH_BATCHES
 from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions
-from geartrain.engines.simulated.training_recorder.records import LoaderPass
+from geartrain.engines.simulated.training_recorder.records import LoaderEpochRecord
 from geartrain.perf.trace.findings import FINDING_RULES, Finding, FindingRule
 
 DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
@@ -126,7 +126,7 @@ class ScriptChecker:
         """Rerun with equal global batches and no dropout if needed to compare with one rank; list those changes."""
         options, changes = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS)), ""
         factor = round(len(self.run.global_batch_hashes(0)) / max(len(reference.global_batch_hashes(0)), 1))
-        can_scale = not verdict.equal_steps and factor > 1 and reference.ranks[0].records_of_type(LoaderPass)
+        can_scale = not verdict.equal_steps and factor > 1 and reference.ranks[0].records_of_type(LoaderEpochRecord)
         if can_scale and (scaled := self._record_one_rank_run(replace(options, batch_factor=factor))):
             reference, verdict = scaled, OneRankComparison(self.run, scaled).compare_steps()
             changes += f", with {factor} times the loader's batch size"

@@ -12,9 +12,9 @@ from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutc
 from geartrain.analysis.script_check.replica_groups import find_pipeline_stages
 from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.engines.simulated.training_recorder.records import (
-    DrawnPermutation,
-    LoaderPass,
+    LoaderEpochRecord,
     ScriptStep,
+    ShuffleRecord,
     WorkerRandomState,
 )
 from geartrain.perf.trace.findings import Finding
@@ -95,9 +95,9 @@ def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[Scr
     return shared[:num_within_epoch]
 
 
-def _training_loader_epochs(rank: RankRecording) -> list[LoaderPass]:
+def _training_loader_epochs(rank: RankRecording) -> list[LoaderEpochRecord]:
     """Return the iterations over a `DataLoader` that fed training steps, excluding those used for validation."""
-    passes = sorted(rank.records_of_type(LoaderPass), key=lambda loader_pass: loader_pass.first_step)
+    passes = sorted(rank.records_of_type(LoaderEpochRecord), key=lambda loader_pass: loader_pass.first_step)
     return [p for p in passes if 0 < p.last_step - p.first_step <= 2 * p.num_batches]
 
 
@@ -177,8 +177,8 @@ def _find_dataloader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, 
 
 def _find_manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """For each line that shuffles data without a `DataLoader`, yield (order repeats, second epoch's step, line)."""
-    by_line: dict[SourceLocation | None, dict[int, DrawnPermutation]] = defaultdict(dict)
-    for permutation in rank.records_of_type(DrawnPermutation):
+    by_line: dict[SourceLocation | None, dict[int, ShuffleRecord]] = defaultdict(dict)
+    for permutation in rank.records_of_type(ShuffleRecord):
         if permutation.step < len(rank.steps) and rank.steps[permutation.step].train_inputs:
             by_line[permutation.location][permutation.step] = permutation
     for location, by_step in by_line.items():

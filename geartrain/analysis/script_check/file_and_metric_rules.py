@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
-from geartrain.engines.simulated.training_recorder.records import FileAccess, PrintedText, ScriptStep
+from geartrain.engines.simulated.training_recorder.records import EvalOutputRecord, FileAccess, ScriptStep
 from geartrain.perf.trace.findings import Finding, format_file_and_line, shorten_path
 
 _DECIMAL_NUMBER = re.compile(r"(?<![\w.])-?\d+\.\d+(?![\w.])")
@@ -125,7 +125,7 @@ def _check_metric_matches_one_rank(
                 )
 
 
-def _find_metrics_in_printed_text(text: PrintedText, step: ScriptStep, global_samples: int = 1) -> dict[int, str]:
+def _find_metrics_in_printed_text(text: EvalOutputRecord, step: ScriptStep, global_samples: int = 1) -> dict[int, str]:
     """Return the printed numbers, by position, that equal an evaluation result or its sum, mean or perplexity."""
     candidates, sizes = [], [len(batch.samples) for batch in step.inputs if not batch.trained]
     for values in step.eval_scalars.values():

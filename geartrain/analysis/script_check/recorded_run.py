@@ -11,11 +11,11 @@ from typing import TypeVar
 from geartrain.common.errors import RunError, ScriptError
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
-from geartrain.engines.simulated.training_recorder.file_journal import restore_files_on_exit
+from geartrain.engines.simulated.training_recorder.file_undo_log import restore_files_on_exit
 from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions, record_training
 from geartrain.engines.simulated.training_recorder.records import (
     ActivationExchange,
-    LoaderPass,
+    LoaderEpochRecord,
     ParameterRecord,
     ParameterSnapshot,
     RankExit,
@@ -93,7 +93,9 @@ class ScriptRecording:
     @cached_property
     def has_truncated_epoch(self) -> bool:
         """Whether an epoch was ended early."""
-        return any(loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of_type(LoaderPass))
+        return any(
+            loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of_type(LoaderEpochRecord)
+        )
 
     @property
     def ran_to_completion(self) -> bool:

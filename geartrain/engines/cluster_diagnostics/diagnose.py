@@ -69,7 +69,7 @@ def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
     store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
     rank, machine_by_rank, report = launched.rank, launch_info.machine_by_rank, None
     if machine_by_rank.index(machine_by_rank[rank]) == rank:  # one process checks each machine
-        report = _MachineCheck(store, launch_info, machine_by_rank[rank], requested).run()
+        report = _MachineDiagnostics(store, launch_info, machine_by_rank[rank], requested).run()
     if rank:
         store.set(f"{_STORE_KEY_PREFIX}/left/{rank}", "")
     for other in range(1, 1 if rank else launched.size):
@@ -77,7 +77,7 @@ def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
     return report
 
 
-class _MachineCheck:
+class _MachineDiagnostics:
     """Runs one machine's configuration and network checks.
 
     Results go through the rendezvous store, which works when little else does.

@@ -87,7 +87,7 @@ class EmulatedAccelerator:
 
     def _start_thread_timing(self) -> None:
         compute_accounting.set_op_time_accumulator(self)
-        self.resume()
+        self.on_thread_unblocked()
 
     def charge(self, op_cost: OpCost) -> None:
         """Queue the estimated time of one operator on the device."""
@@ -95,7 +95,7 @@ class EmulatedAccelerator:
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         """Queue the estimated time of a sequence of operators on the device."""
-        self._add_device_seconds(sum(self._op_times.all_op_seconds(op_costs)))
+        self._add_device_seconds(sum(self._op_times.sequence_op_seconds(op_costs)))
 
     def _add_device_seconds(self, seconds: float) -> None:
         if self._speed_sampler.next_change_time < math.inf and self._now() >= self._speed_sampler.next_change_time:
@@ -120,7 +120,7 @@ class EmulatedAccelerator:
             deadline.finish_time -= remaining
             self._add_counters(charged, lag=-remaining if charged else 0.0)
 
-    def resume(self) -> None:
+    def on_thread_unblocked(self) -> None:
         """Mark the emulated device as idle until now, after the thread has been blocked."""
         self._deadline.finish_time, self._deadline.charged_seconds = time.monotonic(), 0.0
 

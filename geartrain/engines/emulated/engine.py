@@ -147,7 +147,7 @@ def _run_emulated(
     fault_schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
     check_start_method(placement, start_method)
     plan = make_network_plan(placement)
-    supervisor = supervisor_client.get_supervisor(_PRELOADED_MODULES)
+    supervisor = supervisor_client.get_network_supervisor(_PRELOADED_MODULES)
     network = supervisor.get_network(plan)
     rank_configs = tuple(_rank_configs(placement, network, compute))
     roles = [placement.role(rank) for rank in range(placement.num_ranks)]
@@ -180,7 +180,7 @@ def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -
 
 
 def _rank_configs(
-    placement: Placement, network: supervisor_client.NetworkHandle, compute: ComputeModel | None
+    placement: Placement, network: supervisor_client.EmulatedNetworkHandle, compute: ComputeModel | None
 ) -> Iterator[EmulatedRankConfig]:
     seen: set[int] = set()
     for rank, host in enumerate(network.plan.host_by_rank):
@@ -193,8 +193,8 @@ def _rank_configs(
 
 
 def _run_processes(
-    supervisor: supervisor_client.SupervisorClient,
-    network: supervisor_client.NetworkHandle,
+    supervisor: supervisor_client.NetworkSupervisorClient,
+    network: supervisor_client.EmulatedNetworkHandle,
     placement: Placement,
     job: RankJob,
     prefix_output: bool,
@@ -221,7 +221,7 @@ def _run_processes(
 
 
 def _emulation_report(
-    network: supervisor_client.NetworkHandle, privilege: str, result: EmulatedRunResult
+    network: supervisor_client.EmulatedNetworkHandle, privilege: str, result: EmulatedRunResult
 ) -> dict[str, Any]:
     """Return the network's configuration and measured traffic for `RunRecord.emulation`."""
     plan, info = network.plan, network.info
@@ -257,7 +257,7 @@ def _rate_limited_links(plan: NetworkPlan) -> Iterator[tuple[str, dict[str, floa
 
 
 def _traffic_shaping_params(rate: float, edge: EmulatedLink) -> dict[str, float]:
-    return {"shaped_rate": rate, "burst": traffic_shaping.burst_bytes(rate, edge.mtu), "mtu": edge.mtu}
+    return {"shaped_rate": rate, "burst": traffic_shaping.token_bucket_bytes(rate, edge.mtu), "mtu": edge.mtu}
 
 
 def _link_traffic(rates: dict[str, float], link: str, result: EmulatedRunResult) -> dict[str, float]:

@@ -30,7 +30,7 @@ from geartrain.engines.emulated.network_plan import (
     SWITCH_ADDRESS,
     EmulatedLink,
     NetworkPlan,
-    RateLimitedPath,
+    RateLimitedLinkDirection,
 )
 from geartrain.engines.emulated.packet_delay_relay import (
     MAX_RELAY_BANDWIDTH,
@@ -128,10 +128,14 @@ class EmulatedNetwork:
         traffic: dict[str, tuple[int, int]] = {}
         with in_netns(self._switch_netns) as core:
             for edge, (_, name) in zip(self.plan.edges, self._interface_pairs, strict=True):
-                traffic |= traffic_shaping.read_traffic(core, _interface_index(core, name), edge.downlink_paths)
+                traffic |= traffic_shaping.read_traffic_counters(
+                    core, _interface_index(core, name), edge.downlink_paths
+                )
         for edge, (name, _) in zip(self.plan.edges, self._interface_pairs, strict=True):
             with in_netns(self._netns_of(edge)) as route:
-                traffic |= traffic_shaping.read_traffic(route, _interface_index(route, name), edge.uplink_paths)
+                traffic |= traffic_shaping.read_traffic_counters(
+                    route, _interface_index(route, name), edge.uplink_paths
+                )
         return traffic
 
     def packet_delay_statistics(self) -> dict[str, float] | None:
@@ -226,7 +230,12 @@ class EmulatedNetwork:
         return taps
 
     def _configure_interface(
-        self, route: IPRoute, name: str, edge: EmulatedLink, paths: tuple[RateLimitedPath, ...], **link_options: Any
+        self,
+        route: IPRoute,
+        name: str,
+        edge: EmulatedLink,
+        paths: tuple[RateLimitedLinkDirection, ...],
+        **link_options: Any,
     ) -> int:
         device = _interface_index(route, name)
         gso_size = max(traffic_shaping.gso_frame_bytes(path.bandwidth, edge.mtu) for path in paths)

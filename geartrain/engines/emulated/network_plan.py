@@ -40,7 +40,7 @@ SWITCH_ADDRESS = "10.77.255.254"
 
 
 @dataclass(frozen=True)
-class RateLimitedPath:
+class RateLimitedLinkDirection:
     """One direction of an emulated link.
 
     Attributes:
@@ -87,8 +87,8 @@ class EmulatedLink:
 
     endpoint: str
     bridge: str
-    uplink_paths: tuple[RateLimitedPath, ...] = (RateLimitedPath(),)
-    downlink_paths: tuple[RateLimitedPath, ...] = (RateLimitedPath(),)
+    uplink_paths: tuple[RateLimitedLinkDirection, ...] = (RateLimitedLinkDirection(),)
+    downlink_paths: tuple[RateLimitedLinkDirection, ...] = (RateLimitedLinkDirection(),)
     mtu: int = DEFAULT_MTU
     local_peers: tuple[str, ...] = ()
 
@@ -145,11 +145,11 @@ def make_network_plan(placement: Placement) -> NetworkPlan:
             f"{placement.num_nodes} nodes are too many for one machine; emulate at most {MAX_NODES}"
         )
     if isinstance(topology, SwitchedTopology):
-        _check_topology(topology)
+        _check_topology_supported(topology)
     devices_by_node = _used_devices(placement)
     hosts = list(_make_emulated_hosts(placement, devices_by_node))
     inter_node = LinkSpec(bandwidth=1.0, latency=0.0) if isinstance(topology, Matrix) else topology.link
-    builder = _LinkBuilder(placement, devices_by_node, hosts, _mtu(inter_node, "topology.link"))
+    builder = _EmulatedLinkBuilder(placement, devices_by_node, hosts, _validated_mtu(inter_node, "topology.link"))
     edges = builder.per_destination_links() if isinstance(topology, Matrix) else builder.switch_links(topology)
     if topology.intra_node is not None:
         edges += builder.intra_node_links(topology.intra_node)
@@ -167,7 +167,7 @@ def make_network_plan(placement: Placement) -> NetworkPlan:
     )
 
 
-def _check_topology(topology: SwitchedTopology) -> None:
+def _check_topology_supported(topology: SwitchedTopology) -> None:
     if (topology.nics or 1) > 1:
         raise ConfigurationError(
             f"{topology.nics} NICs per machine cannot be emulated, only one link per machine or device.\n"
@@ -211,7 +211,7 @@ def _distinct_route_latencies(placement: Placement, host_by_rank: tuple[int, ...
                 yield host_by_rank[a], host_by_rank[b], (latency + placement.route(b, a).latency) / 2
 
 
-class _LinkBuilder:
+class _EmulatedLinkBuilder:
     def __init__(
         self, placement: Placement, devices_by_node: dict[int, list[int]], hosts: list[EmulatedHost], mtu: int
     ) -> None:
@@ -219,13 +219,13 @@ class _LinkBuilder:
         self._devices_by_node, self._hosts, self._mtu = devices_by_node, hosts, mtu
         self._links = {link.name: link for link in placement.links}
 
-    def _path_for_link(self, link: str, mtu: int, nodes: tuple[int, ...] = ()) -> RateLimitedPath:
-        return _rate_limited_path(self._links[link], mtu, nodes)
+    def _make_link_direction(self, link: str, mtu: int, nodes: tuple[int, ...] = ()) -> RateLimitedLinkDirection:
+        return _make_rate_limited_direction(self._links[link], mtu, nodes)
 
-    def _duplex_paths(
+    def _make_both_directions(
         self, name: str, mtu: int, suffixes: tuple[str, str] = ("up", "down")
-    ) -> tuple[tuple[RateLimitedPath], tuple[RateLimitedPath]]:
-        up, down = (self._path_for_link(f"{name}.{suffix}", mtu) for suffix in suffixes)
+    ) -> tuple[tuple[RateLimitedLinkDirection], tuple[RateLimitedLinkDirection]]:
+        up, down = (self._make_link_direction(f"{name}.{suffix}", mtu) for suffix in suffixes)
         return (up,), (down,)
 
     def _hosts_of_node(self, node: int) -> list[EmulatedHost]:
@@ -242,18 +242,24 @@ class _LinkBuilder:
             if topology.link_per == "device":
                 ports = [(host, f"{name}.{host.device}") for host in hosts]
                 edges += [
-                    EmulatedLink(host.name, leaf, *self._duplex_paths(port, self._mtu), self._mtu)
+                    EmulatedLink(host.name, leaf, *self._make_both_directions(port, self._mtu), self._mtu)
                     for host, port in ports
                 ]
             else:
-                edges += self._node_uplink(node, leaf, *self._duplex_paths(name, self._mtu))
+                edges += self._node_uplink(node, leaf, *self._make_both_directions(name, self._mtu))
         leaves = dict.fromkeys(edge.bridge for edge in edges if edge.bridge.startswith("leaf-"))
         for leaf in leaves:
-            edges.append(EmulatedLink(leaf, CORE_SWITCH, *self._duplex_paths(f"switch/{leaf}", self._mtu), self._mtu))
+            edges.append(
+                EmulatedLink(leaf, CORE_SWITCH, *self._make_both_directions(f"switch/{leaf}", self._mtu), self._mtu)
+            )
         return edges
 
     def _node_uplink(
-        self, node: int, bridge: str, up: tuple[RateLimitedPath, ...], down: tuple[RateLimitedPath, ...]
+        self,
+        node: int,
+        bridge: str,
+        up: tuple[RateLimitedLinkDirection, ...],
+        down: tuple[RateLimitedLinkDirection, ...],
     ) -> list[EmulatedLink]:
         """Return the links that connect a node to its switch through one uplink, which its devices share."""
         hosts = self._hosts_of_node(node)
@@ -271,23 +277,25 @@ class _LinkBuilder:
         for node in self._devices_by_node:
             others = [other for other in self._devices_by_node if other != node]
             names = {other: f"{self._cluster.node_name(node)}>{self._cluster.node_name(other)}" for other in others}
-            up = tuple(self._path_for_link(name, self._mtu, (other,)) for other, name in names.items())
-            edges += self._node_uplink(node, CORE_SWITCH, up or (RateLimitedPath(),), (RateLimitedPath(),))
+            up = tuple(self._make_link_direction(name, self._mtu, (other,)) for other, name in names.items())
+            edges += self._node_uplink(
+                node, CORE_SWITCH, up or (RateLimitedLinkDirection(),), (RateLimitedLinkDirection(),)
+            )
         return edges
 
     def intra_node_links(self, link_spec: LinkSpec) -> list[EmulatedLink]:
         """Return the links between the devices within each node."""
-        mtu, edges = _mtu(link_spec, "topology.intra_node"), []
+        mtu, edges = _validated_mtu(link_spec, "topology.intra_node"), []
         for node in self._devices_by_node:
             hosts, name = self._hosts_of_node(node), self._cluster.node_name(node)
             for host in hosts if len(hosts) > 1 else ():
                 local_peers = tuple(other.address for other in hosts if other is not host)
-                paths = self._duplex_paths(f"{name}.{host.device}", mtu, ("out", "in"))
+                paths = self._make_both_directions(f"{name}.{host.device}", mtu, ("out", "in"))
                 edges.append(EmulatedLink(host.name, f"{name}/in", *paths, mtu, local_peers))
         return edges
 
 
-def _rate_limited_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> RateLimitedPath:
+def _make_rate_limited_direction(link: Link, mtu: int, nodes: tuple[int, ...]) -> RateLimitedLinkDirection:
     if not MIN_BANDWIDTH <= link.capacity <= MAX_BANDWIDTH:
         raise ConfigurationError(
             f"link {link.name} has a payload bandwidth of {format_bandwidth(link.capacity)}, "
@@ -295,12 +303,12 @@ def _rate_limited_path(link: Link, mtu: int, nodes: tuple[int, ...]) -> RateLimi
             f"{format_bandwidth(MAX_BANDWIDTH)}.\n"
             "  use a slower cluster, or scale bandwidths and compute together; the simulated engine has no such limit"
         )
-    return RateLimitedPath(
+    return RateLimitedLinkDirection(
         link.name, link.capacity * (mtu + ETHERNET_HEADER_BYTES) / (mtu - TCP_IP_HEADER_BYTES), link.latency, nodes
     )
 
 
-def _mtu(link_spec: LinkSpec, field_name: str) -> int:
+def _validated_mtu(link_spec: LinkSpec, field_name: str) -> int:
     if link_spec.mtu is None:
         return DEFAULT_MTU
     if not MIN_MTU <= link_spec.mtu <= MAX_MTU:

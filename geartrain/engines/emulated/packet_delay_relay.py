@@ -201,12 +201,12 @@ class _TimerFd:
     def set(self, when: float) -> None:
         if when != self._deadline:
             self._deadline = when
-            self._set(when)
+            self._call_settime(when)
 
     def stop(self) -> None:
         if self._deadline >= 0:
             self._deadline = -1.0
-            self._set(0.0)
+            self._call_settime(0.0)
 
     def clear(self) -> None:
         self._deadline = -1.0
@@ -215,7 +215,7 @@ class _TimerFd:
         except BlockingIOError:
             return
 
-    def _set(self, when: float) -> None:
+    def _call_settime(self, when: float) -> None:
         seconds = int(when)
         timer_spec = struct.pack("llll", 0, 0, seconds, int((when - seconds) * 1e9))
         self._libc.timerfd_settime(self.descriptor, self._absolute, timer_spec, None)

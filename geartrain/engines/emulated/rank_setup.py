@@ -103,9 +103,9 @@ class EmulationHooks:
         if self._accelerator is not None:
             self._accelerator.wait_for_device()
 
-    def resume(self) -> None:
+    def on_thread_unblocked(self) -> None:
         if self._accelerator is not None:
-            self._accelerator.resume()
+            self._accelerator.on_thread_unblocked()
 
     def enter_background_task(self) -> None:
         if self._accelerator is not None:

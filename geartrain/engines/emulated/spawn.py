@@ -27,7 +27,7 @@ from torch.distributed.run import parse_args, run
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated.rank_setup import serve_rendezvous_store
-from geartrain.engines.emulated.supervisor_client import NetworkHandle, spawn_preparation_data
+from geartrain.engines.emulated.supervisor_client import EmulatedNetworkHandle, multiprocessing_spawn_data
 from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS
 from geartrain.engines.launch.launcher_env import make_torchrun_env
@@ -60,7 +60,7 @@ def check_start_method(placement: Placement, start: StartMethod) -> None:
 
 
 def make_child_process_specs(
-    network: NetworkHandle, placement: Placement, job: RankJob, prefix_output: bool, start: StartMethod
+    network: EmulatedNetworkHandle, placement: Placement, job: RankJob, prefix_output: bool, start: StartMethod
 ) -> Iterator[ChildProcessSpec]:
     """Yield a description of each process to start for an emulated run.
 
@@ -69,7 +69,7 @@ def make_child_process_specs(
     host_by_rank, port = network.plan.host_by_rank, _next_port()
     master = network.info.addresses[host_by_rank[0]]
     if start == "torchrun":
-        Path(job.folder, PICKLED_JOB_FILE).write_bytes(pickle.dumps((spawn_preparation_data(), job)))
+        Path(job.folder, PICKLED_JOB_FILE).write_bytes(pickle.dumps((multiprocessing_spawn_data(), job)))
     else:
         yield ChildProcessSpec(
             host_by_rank[0], {}, pickle.dumps(partial(serve_rendezvous_store, master, port)), auxiliary=True

@@ -39,7 +39,7 @@ _EXIT_TIMEOUT = 10.0  # seconds to wait for the supervisor to exit (heuristic)
 
 
 @dataclass(frozen=True)
-class NetworkHandle:
+class EmulatedNetworkHandle:
     """Handle to an emulated network that has been built.
 
     Attributes:
@@ -50,7 +50,7 @@ class NetworkHandle:
     info: NetworkInfo
 
 
-class SupervisorClient:
+class NetworkSupervisorClient:
     """Starts and controls the supervisor process that owns the emulated networks, after cleaning up crashed runs.
 
     Args:
@@ -95,13 +95,13 @@ class SupervisorClient:
         threads = {name: os.environ.get(name, "1") for name in _THREAD_COUNT_ENV_VARS}
         return {**os.environ, **threads, RUN_ID_ENV: self.run_id, "PYTHONPATH": os.pathsep.join(paths)}
 
-    def get_network(self, plan: NetworkPlan) -> NetworkHandle:
+    def get_network(self, plan: NetworkPlan) -> EmulatedNetworkHandle:
         """Build a network or reuse an identical one. Raises `ConfigurationError` if it cannot be built."""
-        return NetworkHandle(plan, self._request(BuildNetworkRequest(plan)))
+        return EmulatedNetworkHandle(plan, self._request(BuildNetworkRequest(plan)))
 
     def run_children(
         self,
-        network: NetworkHandle,
+        network: EmulatedNetworkHandle,
         children: Sequence[ChildProcessSpec],
         descriptors: Sequence[int],
         grace: float,
@@ -111,7 +111,7 @@ class SupervisorClient:
         with self._close_if_interrupted():
             self._control.send(
                 RunChildrenRequest(
-                    network.plan, tuple(children), spawn_preparation_data(), len(descriptors), grace, fault_schedule
+                    network.plan, tuple(children), multiprocessing_spawn_data(), len(descriptors), grace, fault_schedule
                 )
             )
             with socket.socket(fileno=os.dup(self._control.fileno())) as channel:
@@ -176,24 +176,24 @@ class SupervisorClient:
             remove_stale_runs()
 
 
-def spawn_preparation_data() -> dict[str, Any]:
+def multiprocessing_spawn_data() -> dict[str, Any]:
     """Return the data that `multiprocessing.spawn.prepare` needs to unpickle this process's objects."""
     with configure_child_interpreters():
         data: dict[str, Any] = spawn.get_preparation_data(process.current_process().name)
     return {name: bytes(value) if name == "authkey" else value for name, value in data.items()}
 
 
-_supervisors: dict[tuple[int, tuple[str, ...]], SupervisorClient] = {}
+_supervisors: dict[tuple[int, tuple[str, ...]], NetworkSupervisorClient] = {}
 
 
-def get_supervisor(modules: Sequence[str] = ()) -> SupervisorClient:
+def get_network_supervisor(modules: Sequence[str] = ()) -> NetworkSupervisorClient:
     """Return a client for the process that owns the emulated networks, starting that process if needed.
 
     It stops at exit or in `close_all_supervisors`.
     """
     key = (os.getpid(), tuple(modules))
     if key not in _supervisors or not _supervisors[key].is_open:
-        _supervisors[key] = SupervisorClient(modules)
+        _supervisors[key] = NetworkSupervisorClient(modules)
     return _supervisors[key]
 
 

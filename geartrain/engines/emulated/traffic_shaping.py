@@ -17,7 +17,7 @@ from typing import Any
 
 from pyroute2 import IPRoute, NetlinkError
 
-from geartrain.engines.emulated.network_plan import ETHERNET_HEADER_BYTES, TCP_IP_HEADER_BYTES, RateLimitedPath
+from geartrain.engines.emulated.network_plan import ETHERNET_HEADER_BYTES, TCP_IP_HEADER_BYTES, RateLimitedLinkDirection
 from geartrain.perf.cluster.fault_schedule import LinkState
 
 MAX_GSO_FRAME_SECONDS = 1e-3  # heuristic
@@ -37,7 +37,7 @@ def gso_frame_bytes(bandwidth: float, mtu: int) -> int:
     return int(min(max(bandwidth * MAX_GSO_FRAME_SECONDS, 2 * mtu), _MAX_GSO_BYTES))
 
 
-def burst_bytes(bandwidth: float, mtu: int) -> int:
+def token_bucket_bytes(bandwidth: float, mtu: int) -> int:
     """Return the token bucket size in bytes: one GSO frame with all packet headers, plus one MTU."""
     packets = math.ceil(gso_frame_bytes(bandwidth, mtu) / (mtu - TCP_IP_HEADER_BYTES))
     return gso_frame_bytes(bandwidth, mtu) + packets * (TCP_IP_HEADER_BYTES + ETHERNET_HEADER_BYTES) + mtu
@@ -48,7 +48,9 @@ def receive_buffer_bytes(bandwidth: float, delay: float) -> int:
     return max(round(2 * bandwidth * (TCP_WINDOW_SECONDS + 2 * delay)), MIN_TCP_WINDOW_BYTES)
 
 
-def limit_bandwidth(route: IPRoute, device: int, paths: Sequence[RateLimitedPath], mtu: int, use_netem: bool) -> None:
+def limit_bandwidth(
+    route: IPRoute, device: int, paths: Sequence[RateLimitedLinkDirection], mtu: int, use_netem: bool
+) -> None:
     """Limit a network interface's outgoing traffic to the bandwidths of `paths`.
 
     Args:
@@ -63,14 +65,14 @@ def limit_bandwidth(route: IPRoute, device: int, paths: Sequence[RateLimitedPath
                 device,
                 handle=_ROOT_QDISC_HANDLE,
                 rate=bandwidth,
-                burst=burst_bytes(bandwidth, mtu),
+                burst=token_bucket_bytes(bandwidth, mtu),
                 limit=QUEUE_BYTES,
             )
         return
     route.tc("add", "htb", device, handle=_ROOT_QDISC_HANDLE, default=0)
     for index, path in enumerate(paths, 1):
         bandwidth = round(path.bandwidth)
-        size = burst_bytes(bandwidth, mtu)
+        size = token_bucket_bytes(bandwidth, mtu)
         route.tc("add-class", "htb", device, handle=_ROOT_QDISC_HANDLE + index, parent=_ROOT_QDISC_HANDLE,
                  rate=bandwidth, ceil=bandwidth,
                  burst=size, cburst=size, quantum=mtu)  # fmt: skip
@@ -89,7 +91,7 @@ def limit_bandwidth(route: IPRoute, device: int, paths: Sequence[RateLimitedPath
                      target=_ROOT_QDISC_HANDLE + index, keys=keys)  # fmt: skip
 
 
-def add_netem_delay(route: IPRoute, device: int, paths: Sequence[RateLimitedPath]) -> None:
+def add_netem_delay(route: IPRoute, device: int, paths: Sequence[RateLimitedLinkDirection]) -> None:
     """Add latency to a network interface's outgoing traffic, with Linux netem queues under its rate limiters."""
     for index, path in enumerate(paths, 1):
         if path.latency > 0:
@@ -103,7 +105,7 @@ def add_netem_delay(route: IPRoute, device: int, paths: Sequence[RateLimitedPath
 def apply_link_state(
     route: IPRoute,
     device: int,
-    paths: Sequence[RateLimitedPath],
+    paths: Sequence[RateLimitedLinkDirection],
     index: int,
     mtu: int,
     state: LinkState,
@@ -119,7 +121,7 @@ def apply_link_state(
     bandwidth = round(
         min(path.bandwidth, state.bandwidth * (mtu + ETHERNET_HEADER_BYTES) / (mtu - TCP_IP_HEADER_BYTES))
     )
-    size = burst_bytes(bandwidth, mtu)
+    size = token_bucket_bytes(bandwidth, mtu)
     if single_path:
         limit = 1 if state.down else QUEUE_BYTES
         route.tc("change", "tbf", device, handle=_ROOT_QDISC_HANDLE, rate=bandwidth, burst=size, limit=limit)
@@ -164,7 +166,9 @@ def has_netem(route: IPRoute, device: int) -> bool:
     return True
 
 
-def read_traffic(route: IPRoute, device: int, paths: Sequence[RateLimitedPath]) -> dict[str, tuple[int, int]]:
+def read_traffic_counters(
+    route: IPRoute, device: int, paths: Sequence[RateLimitedLinkDirection]
+) -> dict[str, tuple[int, int]]:
     """Return (bytes, packets) sent through a network interface's rate limiters, by link, including all headers."""
     if len(paths) == 1 and not paths[0].destination_nodes:
         counts = [

@@ -125,7 +125,7 @@ def connection_pair() -> tuple[SignedConnection, SignedConnection]:
 
 
 def connect(address: tuple[str, int], secret: bytes, rank: int, timeout: float) -> SignedConnection:
-    """Open an authenticated connection to a server that runs `accept_ranks`.
+    """Open an authenticated connection to a server that runs `accept_rank_connections`.
 
     Raises `ConfigurationError` unless both sides have the same secret.
     """
@@ -146,7 +146,9 @@ def connect(address: tuple[str, int], secret: bytes, rank: int, timeout: float) 
     return _open_signed_connection(sock, session, "client", "server")
 
 
-def accept_ranks(server: socket.socket, secret: bytes, ranks: range, timeout: float) -> list[SignedConnection]:
+def accept_rank_connections(
+    server: socket.socket, secret: bytes, ranks: range, timeout: float
+) -> list[SignedConnection]:
     """Accept an authenticated connection from each of `ranks`, returned in order. Unknown clients cannot block this.
 
     Raises:

@@ -41,8 +41,8 @@ _parent_alive_pipes: weakref.WeakSet[Connection] = weakref.WeakSet()
 
 
 def _close_parent_alive_pipes() -> None:
-    for lifeline in _parent_alive_pipes:
-        lifeline.close()
+    for parent_pipe in _parent_alive_pipes:
+        parent_pipe.close()
 
 
 if IS_POSIX:
@@ -84,13 +84,13 @@ class ChildProcess:
         if method != "fork":
             target = partial(_call_pickled, cloudpickle.dumps(target))
         context: Any = multiprocessing.get_context(method)
-        lifeline, self._lifeline = multiprocessing.Pipe(duplex=False)
+        parent_pipe, self._lifeline = multiprocessing.Pipe(duplex=False)
         _parent_alive_pipes.add(self._lifeline)
-        self._process = context.Process(target=_start_with_parent_pipe, args=(lifeline, target, *connections))
+        self._process = context.Process(target=_start_with_parent_pipe, args=(parent_pipe, target, *connections))
         with warnings.catch_warnings(), nullcontext() if method == "fork" else configure_child_interpreters():
             warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
             self._process.start()
-        for connection in (lifeline, *connections):
+        for connection in (parent_pipe, *connections):
             connection.close()
         self.pid: int = self._process.pid
         self.sentinel: int = self._process.sentinel
@@ -183,15 +183,15 @@ def configure_child_interpreters() -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
-def _start_with_parent_pipe(lifeline: Connection, target: Callable[..., object], *args: Any) -> None:
-    """Run `target` in a child process that detects its parent's exit through the pipe `lifeline`.
+def _start_with_parent_pipe(parent_pipe: Connection, target: Callable[..., object], *args: Any) -> None:
+    """Run `target` in a child process that detects its parent's exit through the pipe `parent_pipe`.
 
     The pipe replaces the parent sentinel of `multiprocessing`, which later forks of the parent would keep open.
     """
     parent = multiprocessing.parent_process()
     assert parent is not None
-    with lifeline:
-        os.dup2(lifeline.fileno(), parent.sentinel, inheritable=False)
+    with parent_pipe:
+        os.dup2(parent_pipe.fileno(), parent.sentinel, inheritable=False)
     child_main(target, *args)
 
 

@@ -131,7 +131,7 @@ def launch(
             (start or _run_processes)(job, prefix_output, outcome, attempts)
         if outcome.interrupted and NOT_STARTED in read_current_steps(folder):
             kill_fork_server()
-        attempts.collect_outcome()
+        attempts.collect_exit_reports()
         outcome.wall_seconds = time.monotonic() - start_time
         try:
             return attempts.merge_records(outcome.to_run_record())
@@ -146,7 +146,7 @@ def launch(
 def _run_processes(job: RankJob, prefix_output: bool, outcome: LaunchOutcome, attempts: RestartTracker) -> None:
     before = set(multiprocessing.active_children())
     try:
-        with _restore_signal_handlers(), _quiet_launcher():
+        with _restore_signal_handlers(), _silence_torchelastic_logs():
             start_fork_server()
             agent = LocalRunAgent(
                 Path(job.folder).name,
@@ -235,7 +235,7 @@ def _restore_signal_handlers() -> Iterator[None]:
 
 
 @contextmanager
-def _quiet_launcher() -> Iterator[None]:
+def _silence_torchelastic_logs() -> Iterator[None]:
     """Silence torchelastic's failure logs, which duplicate `RankFailed`."""
     names = [name for name in logging.root.manager.loggerDict if name.startswith(_NOISY_LOGGERS)]
     loggers = [logger for logger in map(logging.getLogger, names) if not logger.disabled]

@@ -97,7 +97,7 @@ class LaunchOutcome:
         )
         where, during = f"rank {rank} ({self.roles[rank]})", self._describe_last_step(rank)
         if report is not None and report.failure is not None:
-            _raise_failure(report.failure, rank, step, where, during)
+            _raise_rank_failure(report.failure, rank, step, where, during)
         if report is not None and report.status == "stopped" and report.signal == signal.SIGINT:
             if (
                 _UNKNOWN_EXIT_CODE in self.failed_exit_codes.values()
@@ -110,11 +110,11 @@ class LaunchOutcome:
         advice = "; a rank must return from its program" if by_itself else ""
         raise RankFailed(f"{where} {text}{advice}", rank=rank, step=step)
 
-    def _raise_hang_error(self, verdict: HangDiagnosis) -> NoReturn:
-        if verdict.rank is None:
-            raise DeadlockError(verdict.message)
-        step = self.last_step_by_rank[verdict.rank]
-        raise RankFailed(verdict.message, rank=verdict.rank, step=step if step >= 0 else None)
+    def _raise_hang_error(self, diagnosis: HangDiagnosis) -> NoReturn:
+        if diagnosis.rank is None:
+            raise DeadlockError(diagnosis.message)
+        step = self.last_step_by_rank[diagnosis.rank]
+        raise RankFailed(diagnosis.message, rank=diagnosis.rank, step=step if step >= 0 else None)
 
     def _describe_last_step(self, rank: int) -> str:
         return "" if self.last_step_by_rank[rank] < 0 else f" in step {self.last_step_by_rank[rank]}"
@@ -163,7 +163,7 @@ class LaunchOutcome:
         return choices[0]
 
 
-def _raise_failure(failure: RankFailure, rank: int, step: int | None, where: str, during: str) -> None:
+def _raise_rank_failure(failure: RankFailure, rank: int, step: int | None, where: str, during: str) -> None:
     task = f", background task {failure.task_name!r}," if failure.task_name else ""
     trace = "".join(f"  {line}\n" for line in failure.traceback.splitlines()).rstrip()
     if failure.pickled_error is not None:

@@ -19,7 +19,7 @@ class EngineHooks(Protocol):
     def wait_for_device(self) -> None:
         """Block until the device has finished the calling thread's work."""
 
-    def resume(self) -> None:
+    def on_thread_unblocked(self) -> None:
         """Notify that the calling thread resumes after a stall, during which its device was idle."""
 
     def enter_background_task(self) -> None:
@@ -109,10 +109,10 @@ class RankLogRecorder:
         if self.engine_hooks is not None:
             self.engine_hooks.wait_for_device()
 
-    def resume(self) -> None:
+    def on_thread_unblocked(self) -> None:
         """Notify the engine that the calling thread is no longer blocked."""
         if self.engine_hooks is not None:
-            self.engine_hooks.resume()
+            self.engine_hooks.on_thread_unblocked()
 
     @contextmanager
     def record_blocked_time(self, what: str, key: OpKey | None = None) -> Iterator[None]:
@@ -127,7 +127,7 @@ class RankLogRecorder:
         finally:
             self.waits.pop(entry.task_name, None)
             entry.end = self.now()
-            self.resume()
+            self.on_thread_unblocked()
 
     def snapshot(self) -> RankLog:
         """Return a copy of the log that is safe to serialize while other threads run."""

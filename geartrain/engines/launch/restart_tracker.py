@@ -73,8 +73,8 @@ class RestartTracker:
         """
         outcome, folder, now = self._outcome, Path(self._job.folder), time.monotonic()
         outcome.failed_exit_codes = dict(failed)
-        self.collect_outcome()
-        record, reason = _record_and_exit_reason(outcome)
+        self.collect_exit_reports()
+        record, reason = _summarize_attempt(outcome)
         start, end_time = (
             _read_attempt_start(folder),
             now - float(_read_text_if_exists(folder / TIME_ORIGIN_FILE) or self._job.time_origin),
@@ -96,7 +96,7 @@ class RestartTracker:
         create_steps_file(self._job.folder, len(self._job.roles))
         self._watchdog.reset()
 
-    def collect_outcome(self) -> None:
+    def collect_exit_reports(self) -> None:
         """Store the watchdog's diagnosis and the ranks' exit reports in the run's `LaunchOutcome`."""
         num_ranks = len(self._job.roles)
         self._outcome.hang_diagnosis, self._outcome.killed_worker_reasons = (
@@ -155,7 +155,7 @@ def exited_for_restart(results: Iterable[object]) -> bool:
     return any(isinstance(result, dict) and result.get("left") is not None for result in results)
 
 
-def _record_and_exit_reason(outcome: LaunchOutcome) -> tuple[RunRecord, str]:
+def _summarize_attempt(outcome: LaunchOutcome) -> tuple[RunRecord, str]:
     """Return an attempt's record and a description of why it ended."""
     try:
         record = outcome.to_run_record()

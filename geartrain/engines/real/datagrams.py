@@ -158,7 +158,7 @@ class RealDatagrams(DatagramEndpoint):
         if recorder.task_name:  # Waits in background tasks are too frequent to log.
             recorder.wait_for_device()
             self._readable.poll(timeout)
-            recorder.resume()
+            recorder.on_thread_unblocked()
             return
         with recorder.record_blocked_time("datagrams", self._operation.key if self._operation is not None else None):
             self._readable.poll(timeout)

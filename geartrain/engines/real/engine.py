@@ -40,8 +40,8 @@ from geartrain.engines.launch.supervisor import (
     rank_done_key,
 )
 from geartrain.engines.real.context import RankConfig, RealContext
-from geartrain.engines.real.logging_process_group import RecordingGroup, record_all_groups
-from geartrain.engines.real.script_host_activity import HostActivityRecorder
+from geartrain.engines.real.host_activity_recorder import HostActivityRecorder
+from geartrain.engines.real.logging_process_group import RecordingGroup, log_all_process_groups
 from geartrain.engines.real.user_script_context import set_rank_process, set_script_context
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
@@ -202,7 +202,7 @@ class ScriptProgram:
     def run(self, rank: RankProcess) -> None:
         _reset_inherited_state()
         patch_tcp_store()
-        record_all_groups(rank.recorder)
+        log_all_process_groups(rank.recorder)
         set_rank_process(rank)
         track_user_script_checkpoints(rank)
         HostActivityRecorder(rank.recorder).install()
@@ -276,7 +276,7 @@ class FunctionProgram:
         patch_tcp_store()
         recorder, size = rank.recorder, len(rank.job.roles)
         recorder.recording = False
-        record_all_groups(recorder, through_host=True)
+        log_all_process_groups(recorder, through_host=True)
         store = _connect_store(rank)
         index = self.devices[rank.rank]
         device = torch.device("cpu") if index is None else torch.device("cuda", index)

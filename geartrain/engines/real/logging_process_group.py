@@ -93,7 +93,9 @@ def _nbytes(tensors: Sequence[Tensor]) -> int:
 
 
 @lru_cache(maxsize=1024)
-def gloo_traffic(kind: str, size: int, rank: int, nbytes: int, element_size: int, root: int) -> tuple[int, int]:
+def estimate_gloo_traffic(
+    kind: str, size: int, rank: int, nbytes: int, element_size: int, root: int
+) -> tuple[int, int]:
     """Return the bytes and messages that a group rank sends under gloo's algorithm."""
     total = messages = 0
     for phase, algorithm in GLOO_ALGORITHMS[kind]:
@@ -146,7 +148,9 @@ class RecordingGroup(ForwardingGroup):
             others = [t.nbytes for item in call.items for r, t in enumerate(item.inputs) if r != self.group_rank]
             nbytes, messages = sum(others), len(others)
         else:
-            nbytes, messages = gloo_traffic(call.kind, self.group_size, self.group_rank, size, element_size, call.root)
+            nbytes, messages = estimate_gloo_traffic(
+                call.kind, self.group_size, self.group_rank, size, element_size, call.root
+            )
         if self._in_flight:
             self.poll_completed()
         op = CommOp(key, call.kind, nbytes, messages, recorder.now(), recorder.task_name, self.ranks, size)
@@ -256,7 +260,7 @@ class RecordedWork(dist.Work):
             raise
         finally:
             recorder.waits.pop(entry.task_name, None)
-            recorder.resume()
+            recorder.on_thread_unblocked()
         if self._any_source is not None:
             self._group.assign_message_key(op, recv_source_rank(self._work), self._group.group_rank, self._any_source)
             entry.key = op.key
@@ -333,7 +337,7 @@ def _create_group(request: ProcessGroupArgs) -> dist.ProcessGroup:
     return RecordingGroup(inner, recorder, request.name, request.ranks)
 
 
-def record_all_groups(recorder: RankLogRecorder, through_host: bool = False) -> None:
+def log_all_process_groups(recorder: RankLogRecorder, through_host: bool = False) -> None:
     """Make every process group created later in this process, with any backend, log its operations to `recorder`.
 
     Args:

@@ -116,7 +116,7 @@ def _make_rank_config(process: RankProcess | None) -> RankConfig:
         nodes=tuple(names.index(host) for host in hosts),
         make_group=_new_process_group,
         exit_with_error=_exit_with_error if process is None else process.fail,
-        on_step=_ignore_step if process is None else process.on_step,
+        on_step=_noop_on_step if process is None else process.on_step,
     )
 
 
@@ -151,7 +151,7 @@ def _exit_with_error(error: BaseException) -> None:
     os._exit(1)
 
 
-def _ignore_step(step: int) -> None:
+def _noop_on_step(step: int) -> None:
     return
 
 

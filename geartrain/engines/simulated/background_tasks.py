@@ -7,22 +7,22 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent, SimThread
-from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.engines.simulated.simulation_state import SimulationState
 from geartrain.training.core.context import BackgroundTask, Queue, Waitable
 
 
-class ReadyNotifier:
+class TaskReadyNotifier:
     """Wakes a rank's threads when one of its queues or tasks may have become ready.
 
     Args:
-        fabric: Shared simulation state.
+        simulation: Shared simulation state.
 
     Attributes:
         count: Number of notifications so far.
     """
 
-    def __init__(self, fabric: Fabric) -> None:
-        self.fabric, self.scheduler = fabric, fabric.scheduler
+    def __init__(self, simulation: SimulationState) -> None:
+        self.simulation, self.scheduler = simulation, simulation.scheduler
         self.count = 0
         self._changed = SimEvent("anything to become ready")
 
@@ -34,7 +34,7 @@ class ReadyNotifier:
 
     def wait(self, deadline: float | None, reason: str) -> bool:
         """Block until `notify` is called. Return False if `deadline` passes first."""
-        return self.fabric.wait(self._changed, None, reason, deadline)
+        return self.simulation.wait(self._changed, None, reason, deadline)
 
     def wait_any(self, pending: Sequence[Waitable], deadline: float | None = None) -> int | None:
         """Block until an item of `pending` is ready and return its index, or None if `deadline` passes first."""
@@ -56,7 +56,7 @@ class ReadyNotifier:
 class SimulatedQueue(Queue):
     """A `Queue` that blocks in virtual time."""
 
-    def __init__(self, notifier: ReadyNotifier) -> None:
+    def __init__(self, notifier: TaskReadyNotifier) -> None:
         self._notifier = notifier
         self._items: deque[Any] = deque()
 
@@ -89,12 +89,14 @@ class SimulatedBackgroundTask(BackgroundTask):
         start: Starts the thread. It receives a callback to invoke when the task ends.
     """
 
-    def __init__(self, notifier: ReadyNotifier, name: str, start: Callable[[Callable[[], None]], SimThread]) -> None:
+    def __init__(
+        self, notifier: TaskReadyNotifier, name: str, start: Callable[[Callable[[], None]], SimThread]
+    ) -> None:
         self._notifier, self.name = notifier, name
         self._thread = start(notifier.notify)
 
     def join(self) -> None:
-        self._notifier.fabric.wait(self._thread.ended, None, f"background task {self.name}")
+        self._notifier.simulation.wait(self._thread.ended, None, f"background task {self.name}")
 
     def ready(self) -> bool:
         scheduler = self._notifier.scheduler

@@ -29,7 +29,7 @@ SUPPORTED_REDUCE_OPS = frozenset(_REDUCE_FNS)
 """Names of the supported reductions, which are the same as gloo's."""
 
 
-def apply_collective(calls: Sequence[CollectiveCall]) -> None:
+def write_collective_outputs(calls: Sequence[CollectiveCall]) -> None:
     """Write the outputs of one collective. `calls` must be in group-rank order."""
     compute_outputs = _OUTPUT_FN_BY_COLLECTIVE.get(calls[0].kind)
     if compute_outputs is None or all(map(_uses_meta_tensors, calls)):
@@ -89,7 +89,7 @@ def _reduce_inputs(calls: Sequence[CollectiveCall], position: int, shard: int = 
     return reduce_tensors(tensors, calls[0].op, in_place=calls[0].deliver_outputs is not None)
 
 
-def _outputs_for_single_rank(
+def _outputs_for_root_only(
     calls: Sequence[CollectiveCall], rank: int, sources: Sequence[Tensor]
 ) -> list[Sequence[Tensor]]:
     return [sources if group_rank == rank else () for group_rank in range(len(calls))]
@@ -106,7 +106,7 @@ def _broadcast(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[
 
 
 def _reduce(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
-    return _outputs_for_single_rank(calls, calls[0].root, (_reduce_inputs(calls, position),))
+    return _outputs_for_root_only(calls, calls[0].root, (_reduce_inputs(calls, position),))
 
 
 def _all_gather(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
@@ -114,7 +114,7 @@ def _all_gather(calls: Sequence[CollectiveCall], position: int) -> list[Sequence
 
 
 def _gather(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:
-    return _outputs_for_single_rank(calls, calls[0].root, [call.items[position].inputs[0] for call in calls])
+    return _outputs_for_root_only(calls, calls[0].root, [call.items[position].inputs[0] for call in calls])
 
 
 def _scatter(calls: Sequence[CollectiveCall], position: int) -> list[Sequence[Tensor]]:

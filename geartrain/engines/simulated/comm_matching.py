@@ -20,7 +20,7 @@ from geartrain.common.torch_compat import CollectiveCall, IdenticalMetaTensorLis
 from geartrain.common.units import format_size
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent
-from geartrain.engines.simulated.simulation_state import CollectiveNetworkLoad, Fabric, format_ranks
+from geartrain.engines.simulated.simulation_state import CollectiveNetworkLoad, SimulationState, format_ranks
 from geartrain.perf.trace.rank_log import CommOp
 
 _EMPTY_TENSOR = torch.empty(0, device="meta")
@@ -136,7 +136,11 @@ class PendingCollective:
     def missing_ranks(self) -> list[int]:
         """Return the global ranks that have not entered the collective."""
         group = self.group_state
-        return [rank for index, rank in enumerate(group.ranks) if self.calls[index] is None and group.is_running(index)]
+        return [
+            rank
+            for index, rank in enumerate(group.ranks)
+            if self.calls[index] is None and group.is_member_simulated(index)
+        ]
 
     def _describe(self) -> str:
         text = (
@@ -177,7 +181,7 @@ class PendingMessage:
         action = "send to" if self.is_send else "recv from"
         peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
         state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
-        if not self.matched and self.group_state.holds_back_sends(self):
+        if not self.matched and self.group_state.has_deferred_sends(self):
             state += " (NCCL starts a send only after earlier receives from that rank; use batch_isend_irecv)"
         return (
             f"{action} {peer_name}, tag {self.tag}, "
@@ -188,8 +192,8 @@ class PendingMessage:
 class SimulatedGroupState:
     """State shared by the ranks of a process group: pending collectives and posted messages."""
 
-    def __init__(self, fabric: Fabric, name: str, ranks: tuple[int, ...]) -> None:
-        self.fabric, self.name, self.ranks, self.size = fabric, name, ranks, len(ranks)
+    def __init__(self, simulation: SimulationState, name: str, ranks: tuple[int, ...]) -> None:
+        self.simulation, self.name, self.ranks, self.size = simulation, name, ranks, len(ranks)
         self.num_running = self.size
         self.pending_collectives: dict[int, PendingCollective] = {}
         self.gpu_owners: dict[tuple[int, int, int], int] = {}  # rank by (NCCL communicator, node, GPU index)
@@ -203,14 +207,14 @@ class SimulatedGroupState:
         self._lost_ranks: set[int] = set()
         self.created = SimEvent(self._describe)
 
-    def is_running(self, group_rank: int) -> bool:
+    def is_member_simulated(self, group_rank: int) -> bool:
         """Return whether a member runs the program itself, rather than being represented by another rank."""
         return True
 
     def join(self, group_rank: int) -> SimEvent:
         """Record that a rank created the group. Return the event that fires once all ranks have."""
         self._joined.add(group_rank)
-        scheduler = self.fabric.scheduler
+        scheduler = self.simulation.scheduler
         if len(self._joined) == self.num_running:
             # deferred, so that ranks resume in rank order
             scheduler.call_at(scheduler.now, lambda: scheduler.fire_event(self.created))
@@ -244,27 +248,27 @@ class SimulatedGroupState:
         collective.ops.append(op)
         collective.entrants.append(group_rank)
         if self._lost_ranks:
-            self._fail_event(collective.done)
+            self._fail_with_peer_lost(collective.done)
         if len(collective.ops) == self.num_running:
             del self.pending_collectives[sequence]
-            self._on_last_entry(collective, group_rank)
+            self._finalize_network_load(collective, group_rank)
             last_entry_time = max(op.posted for op in collective.ops)
-            self.fabric.scheduler.call_at(last_entry_time, lambda: self._on_all_entered(collective))
+            self.simulation.scheduler.call_at(last_entry_time, lambda: self._enqueue_collective(collective))
         return collective
 
-    def _on_last_entry(self, collective: PendingCollective, group_rank: int) -> None:
+    def _finalize_network_load(self, collective: PendingCollective, group_rank: int) -> None:
         """Update a collective's network load, now that the sizes of all ranks are known."""
         call = collective.calls[group_rank]
         assert call is not None, "this rank has just entered"
         if call.kind == "all_to_all":
-            self._update_all_to_all_load(collective, group_rank)
+            self._recompute_all_to_all_traffic(collective, group_rank)
         elif call.kind == "all_gather" or any(item.inputs[0].is_sparse for item in call.items if item.inputs):
-            self._update_gather_load(collective)
+            self._recompute_gather_traffic(collective)
 
-    def _on_all_entered(self, collective: PendingCollective) -> None:
+    def _enqueue_collective(self, collective: PendingCollective) -> None:
         """Queue a collective at the virtual time at which its last rank entered."""
         if self._lost_ranks:
-            self._fail_event(collective.done)
+            self._fail_with_peer_lost(collective.done)
             return
         self._running.append(collective)
         if len(self._running) == 1:
@@ -277,12 +281,14 @@ class SimulatedGroupState:
         if load is None:
             kind, _, root, items = call_sig
             dtype = (items[0][1] if isinstance(items[0], tuple) else items[0]) if items else None
-            load = self.fabric.collective_link_load(kind, self.ranks, size, dtype.itemsize if dtype else 1, root or 0)
+            load = self.simulation.collective_link_load(
+                kind, self.ranks, size, dtype.itemsize if dtype else 1, root or 0
+            )
             self._load_cache[key] = load
         return load
 
     def _begin_collective(self, collective: PendingCollective) -> None:
-        scheduler, load = self.fabric.scheduler, collective.load
+        scheduler, load = self.simulation.scheduler, collective.load
 
         def transfer() -> None:
             if load.max_link_bytes > 0.0:
@@ -291,18 +297,18 @@ class SimulatedGroupState:
                 self._end_collective(collective)
 
         if load.latency > 0.0:
-            scheduler.call_at(scheduler.now + load.latency / self.fabric.collective_efficiency, transfer)
+            scheduler.call_at(scheduler.now + load.latency / self.simulation.collective_efficiency, transfer)
         else:
             transfer()
 
     def _start_collective_flow(self, collective: PendingCollective, on_done: Callable[[float], None]) -> None:
-        self.fabric.network.start(self.fabric.scheduler.now, 1.0, collective.load.bytes_by_link, on_done)
+        self.simulation.network.start(self.simulation.scheduler.now, 1.0, collective.load.bytes_by_link, on_done)
 
     def _write_outputs(self, collective: PendingCollective, calls: Sequence[CollectiveCall]) -> None:
-        collective_results.apply_collective(calls)
+        collective_results.write_collective_outputs(calls)
 
     def _end_collective(self, collective: PendingCollective) -> None:
-        scheduler = self.fabric.scheduler
+        scheduler = self.simulation.scheduler
         if collective.done.error is not None:
             self._running.popleft()
             return
@@ -313,35 +319,35 @@ class SimulatedGroupState:
                 call.items = []  # release the borrowed tensors; the collective may outlive them
         for op in collective.ops:
             op.done = scheduler.now
-        self._record_transfer(self.ranks, collective.ops)
+        self._record_comm_interval(self.ranks, collective.ops)
         scheduler.fire_event(collective.done)
         self._running.popleft()
         if self._running:
             self._begin_collective(self._running[0])
 
-    def _record_transfer(self, ranks: Sequence[int], ops: Sequence[CommOp]) -> None:
+    def _record_comm_interval(self, ranks: Sequence[int], ops: Sequence[CommOp]) -> None:
         """Record that global `ranks` have been communicating since the last of `ops` was posted."""
         begin = max(op.posted for op in ops)
         for rank in ranks:
-            self.fabric.ranks[rank].overlap.record_transfer(begin, self.fabric.scheduler.now)
+            self.simulation.ranks[rank].overlap.record_transfer(begin, self.simulation.scheduler.now)
 
-    def _update_gather_load(self, collective: PendingCollective) -> None:
+    def _recompute_gather_traffic(self, collective: PendingCollective) -> None:
         """Recompute a collective's network load for uneven or sparse inputs, once all ranks' sizes are known."""
         split_bytes = [
             sum(nbytes(item.inputs[0]) for item in call.items) for call in collective.calls if call is not None
         ]
         if len(set(split_bytes)) > 1 or collective.signature[0] == "all_reduce":
-            collective.load = self.fabric.collective_link_load("all_gather", self.ranks, sum(split_bytes), 1, 0)
+            collective.load = self.simulation.collective_link_load("all_gather", self.ranks, sum(split_bytes), 1, 0)
             for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
                 op.nbytes, op.messages = collective.load.traffic_by_rank[group_rank]
 
-    def _update_all_to_all_load(self, collective: PendingCollective, last_rank: int) -> None:
+    def _recompute_all_to_all_traffic(self, collective: PendingCollective, last_rank: int) -> None:
         """Validate the split sizes of an all-to-all, and recompute its bytes per network link if they are uneven."""
         calls = [call for call in collective.calls if call is not None]
         self._check_split_sizes(collective, calls, last_rank)
         split_bytes = self._all_to_all_split_bytes(calls)
         if len({split for row in split_bytes for split in row}) > 1:
-            collective.load = self.fabric.uneven_all_to_all_load(self.ranks, split_bytes)
+            collective.load = self.simulation.uneven_all_to_all_load(self.ranks, split_bytes)
             for op, group_rank in zip(collective.ops, collective.entrants, strict=True):
                 op.nbytes, op.messages = collective.load.traffic_by_rank[group_rank]
 
@@ -379,20 +385,20 @@ class SimulatedGroupState:
     def post_message(self, message: PendingMessage) -> None:
         """Post a send or receive, and start the transfer if it has a match. Matching is FIFO."""
         if message.peer in self._lost_ranks:
-            self._fail_event(message.done)
+            self._fail_with_peer_lost(message.done)
             return
         own_side, other_side = (self._sends, self._recvs) if message.is_send else (self._recvs, self._sends)
         match_key = (message.peer if message.is_send and message.peer is not None else message.group_rank, message.tag)
         waiting = other_side.get(match_key)
         for position, other in enumerate(waiting or ()):
-            if _peers_match(message, other):
+            if _send_matches_recv(message, other):
                 assert waiting is not None
                 del waiting[position]
                 self._match_send_recv(*((message, other) if message.is_send else (other, message)))
                 return
         own_side.setdefault(match_key, []).append(message)
 
-    def post_in_order(self, message: PendingMessage) -> None:
+    def post_message_in_order(self, message: PendingMessage) -> None:
         """Post a message, but hold back a send until the rank's earlier receives from that peer have completed.
 
         NCCL runs a pair's unbatched operations on one stream. Sends hold nothing back here, as if they were buffered.
@@ -403,11 +409,11 @@ class SimulatedGroupState:
         if not (queue and message.is_send):
             self.post_message(message)
 
-    def holds_back_sends(self, message: PendingMessage) -> bool:
+    def has_deferred_sends(self, message: PendingMessage) -> bool:
         """Return whether the rank that posted `message` has a send to the same peer that waits for a receive."""
         return any(queued.is_send for queued in self._ordered_messages.get((message.group_rank, message.peer), ()))
 
-    def _release_sends_after(self, recv: PendingMessage) -> None:
+    def _post_deferred_sends(self, recv: PendingMessage) -> None:
         queue = self._ordered_messages.get((recv.group_rank, recv.peer))
         if queue and recv in queue:
             queue.remove(recv)
@@ -424,11 +430,11 @@ class SimulatedGroupState:
                 "  expected: the same type at both ends, and a buffer that the whole message fits into",
                 rank=self.ranks[recv.group_rank],
             )
-        fabric = self.fabric
-        fabric.num_messages += 1
+        simulation = self.simulation
+        simulation.num_messages += 1
         send.matched = recv.matched = True
         recv.peer = send.group_rank
-        key = (self.name, "p", fabric.num_messages)
+        key = (self.name, "p", simulation.num_messages)
         peers = (self.ranks[send.group_rank], self.ranks[recv.group_rank])
         for message in (send, recv):
             message.op.key, message.op.peers = key, peers
@@ -439,14 +445,14 @@ class SimulatedGroupState:
 
     def _transfer_next_message(self, queue: deque[tuple[PendingMessage, PendingMessage]]) -> None:
         send, recv = queue[0]
-        scheduler = self.fabric.scheduler
-        route = self.fabric.placement.route(self.ranks[send.group_rank], self.ranks[recv.group_rank])
+        scheduler = self.simulation.scheduler
+        route = self.simulation.placement.route(self.ranks[send.group_rank], self.ranks[recv.group_rank])
 
         def on_sent(now: float) -> None:
             if send.done.error is not None:
                 return
             send.op.done = scheduler.now
-            self._record_transfer([self.ranks[send.group_rank]], [send.op, recv.op])
+            self._record_comm_interval([self.ranks[send.group_rank]], [send.op, recv.op])
             scheduler.fire_event(send.done)
             data = (
                 send.tensor if route.latency <= 0.0 or send.on_receive is not None else _clone_sent_tensor(send.tensor)
@@ -467,8 +473,8 @@ class SimulatedGroupState:
             start_flow()
 
     def _start_message_flow(self, source: int, target: int, size: int, on_done: Callable[[float], None]) -> None:
-        links = self.fabric.placement.route(source, target).links
-        self.fabric.network.start(self.fabric.scheduler.now, float(size), links, on_done)
+        links = self.simulation.placement.route(source, target).links
+        self.simulation.network.start(self.simulation.scheduler.now, float(size), links, on_done)
 
     # --- lost ranks -------------------------------------------------------------------------------------------------
 
@@ -479,37 +485,37 @@ class SimulatedGroupState:
         lost_rank = self.ranks.index(rank)
         self._lost_ranks.add(lost_rank)
         for collective in (*self.pending_collectives.values(), *self._running):
-            self._fail_event(collective.done)
+            self._fail_with_peer_lost(collective.done)
         for waiting in (*self._sends.values(), *self._recvs.values()):
             for message in [posted for posted in waiting if lost_rank in (posted.group_rank, posted.peer)]:
                 waiting.remove(message)
-                self._fail_event(message.done)
+                self._fail_with_peer_lost(message.done)
         for pair in [pair for pair in self._transfer_queues if lost_rank in pair]:
             for message in (end for matched in self._transfer_queues.pop(pair) for end in matched):
-                self._fail_event(message.done)
+                self._fail_with_peer_lost(message.done)
 
-    def _fail_event(self, event: SimEvent) -> None:
+    def _fail_with_peer_lost(self, event: SimEvent) -> None:
         """Fail `event` with `PeerLost`, waking its waiters once the loss is detected."""
         if event.error is None and not event.done:
             names = format_ranks([self.ranks[rank] for rank in self._lost_ranks])
             event.error = PeerLost(f"connection closed by peer: {names} of group {self.name} lost")
-            scheduler = self.fabric.scheduler
-            scheduler.call_at(max(scheduler.now, self.fabric.loss_detected_at), lambda: scheduler.fire_event(event))
+            scheduler = self.simulation.scheduler
+            scheduler.call_at(max(scheduler.now, self.simulation.loss_detected_at), lambda: scheduler.fire_event(event))
 
     def _deliver_message(self, send: PendingMessage, recv: PendingMessage, data: Tensor) -> None:
-        scheduler = self.fabric.scheduler
+        scheduler = self.simulation.scheduler
         if recv.on_receive is not None:
             recv.on_receive(data)
         else:
             with torch.no_grad(), without_dispatch_modes():
                 collective_results.copy_data(recv.tensor, data)
         recv.op.done = scheduler.now
-        self._record_transfer([self.ranks[recv.group_rank]], [send.op, recv.op])
+        self._record_comm_interval([self.ranks[recv.group_rank]], [send.op, recv.op])
         scheduler.fire_event(recv.done)
-        self._release_sends_after(recv)
+        self._post_deferred_sends(recv)
 
 
-def _peers_match(message: PendingMessage, other: PendingMessage) -> bool:
+def _send_matches_recv(message: PendingMessage, other: PendingMessage) -> bool:
     """Return whether a send and a receive with the same destination and tag match."""
     if message.is_send:
         return other.peer is None or other.peer == message.group_rank

@@ -10,7 +10,7 @@ import torch
 
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimEvent
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler
-from geartrain.engines.simulated.simulation_state import Fabric, RankState
+from geartrain.engines.simulated.simulation_state import RankState, SimulationState
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import WORKER_LOST, ControlPlane, CoordinationLog, CoordinationMessage
@@ -31,22 +31,22 @@ class SimulatedControlPlane(ControlPlane):
     def __init__(
         self,
         ctx: Context,
-        fabric: Fabric,
+        simulation: SimulationState,
         state: RankState,
         generators: dict[str, torch.Generator],
         speed_sampler: ComputeSpeedSampler,
     ) -> None:
-        self._ctx, self._fabric, self._state, self._generators, self._speed_sampler = (
+        self._ctx, self._simulation, self._state, self._generators, self._speed_sampler = (
             ctx,
-            fabric,
+            simulation,
             state,
             generators,
             speed_sampler,
         )
-        self.elastic = fabric.elastic
+        self.elastic = simulation.elastic
 
     def open_coordination_log(self, name: str) -> CoordinationLog:
-        return SimulatedCoordinationLog(self._fabric, name)
+        return SimulatedCoordinationLog(self._simulation, name)
 
     def random_state(self) -> dict[str, Any]:
         streams = {purpose: generator.get_state() for purpose, generator in self._generators.items()}
@@ -61,7 +61,7 @@ class SimulatedControlPlane(ControlPlane):
             self._state.step = state["step"]
 
     def resume_clock_at(self, timestamp: float) -> None:
-        scheduler = self._fabric.scheduler
+        scheduler = self._simulation.scheduler
         if timestamp > scheduler.current_thread().now:
             scheduler.wait(SimEvent("the moment at which the saved run continues"), timestamp)
 
@@ -69,7 +69,7 @@ class SimulatedControlPlane(ControlPlane):
         return self._state.log
 
     def link_bytes(self) -> dict[str, float]:
-        return self._fabric.link_bytes()
+        return self._simulation.link_bytes()
 
 
 def _new_append_event() -> SimEvent:
@@ -90,12 +90,12 @@ class CoordinationLogBuffer:
         scheduler.fire_event(event)
 
 
-def get_log_buffer(fabric: Fabric, name: str) -> CoordinationLogBuffer:
+def get_log_buffer(simulation: SimulationState, name: str) -> CoordinationLogBuffer:
     """Return the named list of coordination messages that all simulated ranks share, creating it on first use."""
-    if name not in fabric.control_logs:
-        detected_losses = fabric.lost_ranks if fabric.scheduler.now >= fabric.loss_detected_at else ()
-        fabric.control_logs[name] = CoordinationLogBuffer([[WORKER_LOST, rank] for rank in detected_losses])
-    buffer: CoordinationLogBuffer = fabric.control_logs[name]
+    if name not in simulation.control_logs:
+        detected_losses = simulation.lost_ranks if simulation.scheduler.now >= simulation.loss_detected_at else ()
+        simulation.control_logs[name] = CoordinationLogBuffer([[WORKER_LOST, rank] for rank in detected_losses])
+    buffer: CoordinationLogBuffer = simulation.control_logs[name]
     return buffer
 
 
@@ -105,22 +105,22 @@ class SimulatedCoordinationLog(CoordinationLog):
     Messages posted at the same virtual time are in scheduling order.
     """
 
-    def __init__(self, fabric: Fabric, name: str) -> None:
-        self._fabric, self._name, self._num_read = fabric, name, 0
-        self._buffer = get_log_buffer(fabric, name)
+    def __init__(self, simulation: SimulationState, name: str) -> None:
+        self._simulation, self._name, self._num_read = simulation, name, 0
+        self._buffer = get_log_buffer(simulation, name)
 
     def post(self, entry: CoordinationMessage) -> None:
-        scheduler = self._fabric.scheduler
+        scheduler = self._simulation.scheduler
         scheduler.run_earlier_events()
         self._buffer.add(scheduler, entry)
 
     def read(self) -> list[CoordinationMessage]:
-        self._fabric.scheduler.run_earlier_events()
+        self._simulation.scheduler.run_earlier_events()
         entries = self._buffer.entries[self._num_read :]
         self._num_read += len(entries)
         return entries
 
     def wait(self) -> list[CoordinationMessage]:
         while not (entries := self.read()):
-            self._fabric.wait(self._buffer.appended, None, self._name)
+            self._simulation.wait(self._buffer.appended, None, self._name)
         return entries

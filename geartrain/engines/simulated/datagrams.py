@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent
-from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.engines.simulated.simulation_state import SimulationState
 from geartrain.perf.trace.rank_log import CommOp
 from geartrain.training.core.datagrams import DatagramEndpoint, Packets
 
@@ -46,17 +46,17 @@ class SimulatedDatagrams(DatagramEndpoint):
     """A rank's datagram endpoint on the simulated network.
 
     Args:
-        fabric: Shared simulation state.
+        simulation: Shared simulation state.
         name: Unique name of the endpoint, the same on all ranks.
         rank: The rank that owns the endpoint.
     """
 
     receive_buffer_bytes = _INBOX_CAPACITY
 
-    def __init__(self, fabric: Fabric, name: str, rank: int) -> None:
-        self._fabric, self._name, self._rank = fabric, name, rank
-        self.reliable = not fabric.loses_datagrams
-        self._hub = fabric.shared_objects(DatagramHub).setdefault(name, DatagramHub())
+    def __init__(self, simulation: SimulationState, name: str, rank: int) -> None:
+        self._simulation, self._name, self._rank = simulation, name, rank
+        self.reliable = not simulation.loses_datagrams
+        self._hub = simulation.shared_objects_of_type(DatagramHub).setdefault(name, DatagramHub())
         self._hub.inboxes.setdefault(rank, deque())
         self._operation: CommOp | None = None
         self._num_operations = self._num_sends = 0
@@ -64,7 +64,7 @@ class SimulatedDatagrams(DatagramEndpoint):
     def send(self, targets: Sequence[int], packets: Packets) -> None:
         if not len(packets) or not targets:
             return
-        thread = self._fabric.scheduler.run_earlier_events()
+        thread = self._simulation.scheduler.run_earlier_events()
         op = self._operation
         if op is None:
             key = (self._name, "d", self._rank, self._num_sends)
@@ -81,15 +81,15 @@ class SimulatedDatagrams(DatagramEndpoint):
                 self._transfer(target, send_queue)
 
     def _transfer(self, target: int, send_queue: deque[_PacketBatch]) -> None:
-        fabric, scheduler, batch = self._fabric, self._fabric.scheduler, send_queue[0]
-        route = fabric.placement.route(self._rank, target)
+        simulation, scheduler, batch = self._simulation, self._simulation.scheduler, send_queue[0]
+        route = simulation.placement.route(self._rank, target)
 
         def on_sent(now: float) -> None:
             if batch.is_last:
                 batch.op.done = scheduler.now
             packets = batch.packets
-            if fabric.loses_datagrams:
-                packets = packets[[fabric.sample_delivery(route.links) for _ in packets]]
+            if simulation.loses_datagrams:
+                packets = packets[[simulation.sample_delivery(route.links) for _ in packets]]
             scheduler.call_at(scheduler.now + route.latency, lambda: self._deliver(target, packets))
             send_queue.popleft()
             if send_queue:
@@ -103,15 +103,15 @@ class SimulatedDatagrams(DatagramEndpoint):
         self._hub.inboxes.setdefault(target, deque()).append(packets)
         event = self._hub.arrival_events.pop(target, None)
         if event is not None:
-            self._fabric.scheduler.fire_event(event)
+            self._simulation.scheduler.fire_event(event)
 
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
-        fabric, inbox = self._fabric, self._hub.inboxes[self._rank]
-        fabric.scheduler.run_earlier_events()
+        simulation, inbox = self._simulation, self._hub.inboxes[self._rank]
+        simulation.scheduler.run_earlier_events()
         while not inbox:
             event = self._hub.arrival_events.setdefault(self._rank, SimEvent(f"packets of {self._name}"))
             key = self._operation.key if self._operation is not None else None
-            if not fabric.wait(event, key, "datagrams", deadline) and not inbox:
+            if not simulation.wait(event, key, "datagrams", deadline) and not inbox:
                 return []
         batches_by_size: dict[int, list[Packets]] = {}
         for packets in inbox:
@@ -121,7 +121,7 @@ class SimulatedDatagrams(DatagramEndpoint):
 
     @contextmanager
     def operation(self, kind: str, size: int, ranks: Sequence[int]) -> Iterator[None]:
-        thread = self._fabric.scheduler.run_earlier_events()
+        thread = self._simulation.scheduler.run_earlier_events()
         key = (self._name, "c", self._num_operations)
         self._num_operations += 1
         op = CommOp(key, kind, 0, 0, thread.now, thread.name, tuple(ranks), size)

@@ -27,7 +27,7 @@ CollectivePurpose = Literal["gradients", "reduction", "copy", "join", "other"]
 _REDUCTIONS = ("all_reduce", "reduce", "reduce_scatter")
 
 
-def classify_collective(kind: str, frame: FrameType) -> CollectivePurpose:
+def infer_collective_purpose(kind: str, frame: FrameType) -> CollectivePurpose:
     """Return the purpose of the collective that `frame` issues. A "copy" may distribute updated weights."""
     if is_called_from_file(frame, "distributed", "algorithms", "join.py"):
         return "join"
@@ -83,14 +83,14 @@ class DesyncDetector:
         sites[rank] = call_site
         if len(sites) == size:
             del self._pending[group, sequence]
-            if not self._findings and (positions := self._find_mismatch(group, sites)):
+            if not self._findings and (positions := self._find_step_mismatch(group, sites)):
                 self._findings.append(_describe_mismatch(description, sites, positions))
 
     def findings(self) -> list[Finding]:
         """Return the first desynchronization, if any. Later ones usually follow from it."""
         return list(self._findings)
 
-    def _find_mismatch(self, group: object, sites: CallSites) -> dict[int, str] | None:
+    def _find_step_mismatch(self, group: object, sites: CallSites) -> dict[int, str] | None:
         """Return a description of each rank's position if the ranks are out of step."""
         purposes = {site.purpose for site in sites.values()}
         if purposes & {"join", "copy"}:
@@ -104,13 +104,13 @@ class DesyncDetector:
         lines = {site.line for site in sites.values()}
         if len(lines) == 1:
             self._self_matched_lines |= lines
-            if name := self._find_skipped_counter(group, sites):
+            if name := self._find_diverged_loop_index(group, sites):
                 return {rank: f"at {name} = {site.int_variables[name]}" for rank, site in sites.items()}
-        elif lines <= self._self_matched_lines - {("", 0)} and not _are_alternatives(sites):
+        elif lines <= self._self_matched_lines - {("", 0)} and not _are_alternative_branches(sites):
             return {rank: f"at {format_file_and_line(site.stack[-1])}" for rank, site in sites.items()}
         return None
 
-    def _find_skipped_counter(self, group: object, sites: CallSites) -> str | None:
+    def _find_diverged_loop_index(self, group: object, sites: CallSites) -> str | None:
         """Return the name of a loop index that used to be equal on all ranks and has jumped ahead on some."""
         first = next(iter(sites.values()))
         for name, value in first.int_variables.items():
@@ -135,26 +135,26 @@ def _parse_source(file: str) -> list[ast.AST]:
         return []
 
 
-def _spans_line(statements: list[ast.stmt], line: int) -> bool:
+def _statements_contain_line(statements: list[ast.stmt], line: int) -> bool:
     return bool(statements) and statements[0].lineno <= line <= (statements[-1].end_lineno or 0)
 
 
 def _is_loop_index(name: str, file: str, line: int) -> bool:
     """Return whether `name` counts the iterations of a loop around `line`, as opposed to holding data."""
     for loop in _parse_source(file):
-        if isinstance(loop, ast.For) and _spans_line(loop.body, line):
+        if isinstance(loop, ast.For) and _statements_contain_line(loop.body, line):
             target = loop.target.elts[0] if isinstance(loop.target, ast.Tuple) else loop.target
             counts = any(call in ast.unparse(loop.iter) for call in ("range(", "enumerate(", "count("))
             if counts and ast.unparse(target) == name:
                 return True
-        elif isinstance(loop, ast.While) and _spans_line(loop.body, line):
+        elif isinstance(loop, ast.While) and _statements_contain_line(loop.body, line):
             statements = map(ast.unparse, loop.body)
             if f"{name} += 1" in statements:
                 return True
     return False
 
 
-def _are_alternatives(sites: CallSites) -> bool:
+def _are_alternative_branches(sites: CallSites) -> bool:
     """Return whether the ranks took different branches of one `if` or `try`, as for a dummy backward pass."""
     stacks = [{frame[:2] for frame in site.stack} for site in sites.values()]
     frames = set.union(*stacks) - set.intersection(*stacks)
@@ -162,9 +162,11 @@ def _are_alternatives(sites: CallSites) -> bool:
         lines = [line for other, line in frames if other == file]
         for node in _parse_source(file):
             if isinstance(node, ast.If | ast.ExceptHandler):
-                outside = [line for line in lines if not _spans_line(node.body, line)]
+                outside = [line for line in lines if not _statements_contain_line(node.body, line)]
                 leaves = isinstance(node, ast.ExceptHandler) or isinstance(node.body[-1], ast.Continue | ast.Return)
-                in_else = isinstance(node, ast.If) and any(_spans_line(node.orelse, line) for line in outside)
+                in_else = isinstance(node, ast.If) and any(
+                    _statements_contain_line(node.orelse, line) for line in outside
+                )
                 if 0 < len(outside) < len(lines) and (leaves or in_else):
                     return True
     return False
@@ -186,6 +188,6 @@ def _describe_mismatch(description: str, sites: CallSites, positions: Mapping[in
     )
 
 
-def format_findings(findings: Sequence[Finding]) -> str:
+def format_desync_warnings(findings: Sequence[Finding]) -> str:
     """Format findings as indented lines to append to an error message."""
     return "".join("\n  noticed before:  " + str(finding).replace("\n", "\n  ") for finding in findings)

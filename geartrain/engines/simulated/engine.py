@@ -16,26 +16,26 @@ from geartrain.common.torch_compat import add_group_to_world, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
 from geartrain.engines.base import Engine
 from geartrain.engines.elastic import ElasticRun, ElasticSegmentResult
-from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedBackgroundTask, SimulatedQueue
+from geartrain.engines.simulated.background_tasks import SimulatedBackgroundTask, SimulatedQueue, TaskReadyNotifier
 from geartrain.engines.simulated.control_plane import SimulatedControlPlane, get_log_buffer
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
-from geartrain.engines.simulated.diagnostics import FailureExplainer
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread, current_sim_thread
+from geartrain.engines.simulated.failure_reports import FailureExplainer
 from geartrain.engines.simulated.hang_detector import SimulatedHangDetector
 from geartrain.engines.simulated.node_faults import (
     abort_on_node_loss,
     kill_ranks,
     node_lost_error,
-    schedule_node_changes,
+    schedule_membership_changes,
 )
 from geartrain.engines.simulated.process_group import BACKEND, SimulatedGroup, make_group
 from geartrain.engines.simulated.rank_threads import (
-    HostRngState,
+    PythonNumpyRngState,
     RankThreads,
     configure_process_for_simulation,
     run_ranks,
 )
-from geartrain.engines.simulated.simulation_state import Fabric, RankState
+from geartrain.engines.simulated.simulation_state import RankState, SimulationState
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange
@@ -89,9 +89,11 @@ class SimulatedEngine(Engine):
         """Train until completion or until a node leaves or joins."""
         lost: list[MembershipChange] = []
 
-        def schedule_faults(fabric: Fabric) -> None:
-            fabric.elastic = True
-            schedule_node_changes(fabric, start_time, partial(_handle_membership_change, fabric, main, lost))
+        def schedule_faults(simulation: SimulationState) -> None:
+            simulation.elastic = True
+            schedule_membership_changes(
+                simulation, start_time, partial(_handle_membership_change, simulation, main, lost)
+            )
 
         try:
             return ElasticSegmentResult(self._run(main, placement, seed, False, schedule_faults))
@@ -107,20 +109,20 @@ class SimulatedEngine(Engine):
         placement: Placement,
         seed: int,
         meta: bool,
-        schedule_faults: Callable[[Fabric], None],
+        schedule_faults: Callable[[SimulationState], None],
     ) -> RunRecord:
         """Simulate `main` on all ranks of `placement`. `schedule_faults` sets up node departures and joins."""
         explain = FailureExplainer()
-        fabric = explain.fabric = Fabric(placement, self._algorithms, explain, self._compute)
-        compute = self._compute and with_contention(self._compute, fabric.placement)
-        ranks = RankThreads(fabric, seed, compute, () if meta else [HostRngState(seed)])
-        store = SimulatedStore(fabric)
-        fabric.scheduler.cpu_time = SimulatedHangDetector(fabric)
-        schedule_faults(fabric)
+        simulation = explain.simulation = SimulationState(placement, self._algorithms, explain, self._compute)
+        compute = self._compute and with_contention(self._compute, simulation.placement)
+        ranks = RankThreads(simulation, seed, compute, () if meta else [PythonNumpyRngState(seed)])
+        store = SimulatedStore(simulation)
+        simulation.scheduler.cpu_time = SimulatedHangDetector(simulation)
+        schedule_faults(simulation)
 
         def body(rank: int) -> Callable[[], Any]:
             def run_main() -> Any:
-                _init_default_group(fabric, store, rank)
+                _init_default_group(simulation, store, rank)
                 ctx = SimulatedContext(ranks, rank, seed, meta)
                 try:
                     return main(ctx)
@@ -130,43 +132,45 @@ class SimulatedEngine(Engine):
             return run_main
 
         with configure_process_for_simulation(), intercept_os_exit(lambda: current_sim_thread() is not None):
-            for rank in range(fabric.placement.num_ranks):
-                ranks.start(rank, fabric.placement.role(rank), body(rank))
+            for rank in range(simulation.placement.num_ranks):
+                ranks.start(rank, simulation.placement.role(rank), body(rank))
             return run_ranks(ranks)
 
 
 def _handle_membership_change(
-    fabric: Fabric, main: Trainer, lost: list[MembershipChange], change: MembershipChange
+    simulation: SimulationState, main: Trainer, lost: list[MembershipChange], change: MembershipChange
 ) -> None:
     """Handle a node that fails, leaves or joins during training. Ranks already lost stay lost."""
-    placement = fabric.placement
+    placement = simulation.placement
     ranks = [
         rank
         for rank in range(placement.num_ranks)
-        if placement.node(rank) == change.node and rank not in fabric.lost_ranks
+        if placement.node(rank) == change.node and rank not in simulation.lost_ranks
     ]
-    if change.kind == "dies" and _can_survive_loss(fabric, main, ranks):
-        kill_ranks(fabric, change, ranks, placement.cluster.recovery.detect / placement.cluster.event_time_scale)
+    if change.kind == "dies" and _can_survive_loss(simulation, main, ranks):
+        kill_ranks(simulation, change, ranks, placement.cluster.recovery.detect / placement.cluster.event_time_scale)
     elif change.kind == "dies" and ranks:
         lost.append(change)
-        fabric.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
+        simulation.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
     elif bool(ranks) == (change.kind == "leaves") and (ranks or main.strategy.on_resize != "refused"):
-        get_log_buffer(fabric, PROGRESS_LOG_NAME).add(fabric.scheduler, [MEMBERSHIP_CHANGE])
+        get_log_buffer(simulation, PROGRESS_LOG_NAME).add(simulation.scheduler, [MEMBERSHIP_CHANGE])
 
 
-def _can_survive_loss(fabric: Fabric, main: Trainer, ranks: Sequence[int]) -> bool:
+def _can_survive_loss(simulation: SimulationState, main: Trainer, ranks: Sequence[int]) -> bool:
     """Return whether training survives losing `ranks`, which must be workers and not the last ones."""
-    workers = fabric.placement.num_workers
+    workers = simulation.placement.num_workers
     return (
-        main.on_lost_worker == "survives" and bool(ranks) and max(ranks) < workers > len(fabric.lost_ranks) + len(ranks)
+        main.on_lost_worker == "survives"
+        and bool(ranks)
+        and max(ranks) < workers > len(simulation.lost_ranks) + len(ranks)
     )
 
 
-def _init_default_group(fabric: Fabric, store: SimulatedStore, rank: int) -> None:
+def _init_default_group(simulation: SimulationState, store: SimulatedStore, rank: int) -> None:
     """Initialize the default process group, which contains all workers."""
-    workers = tuple(range(fabric.placement.num_workers))
+    workers = tuple(range(simulation.placement.num_workers))
     if rank in workers:
-        set_default_group(make_group(fabric, "workers", workers, rank), "workers", BACKEND, workers, store)
+        set_default_group(make_group(simulation, "workers", workers, rank), "workers", BACKEND, workers, store)
 
 
 class SimulatedContext(Context):
@@ -181,9 +185,9 @@ class SimulatedContext(Context):
     """
 
     def __init__(self, ranks: RankThreads, rank: int, seed: int, meta: bool, scope: str = "") -> None:
-        self._ranks, self._fabric, self._scheduler = ranks, ranks.fabric, ranks.fabric.scheduler
-        placement = self._fabric.placement
-        self._state: RankState = self._fabric.ranks[rank]
+        self._ranks, self._simulation, self._scheduler = ranks, ranks.simulation, ranks.simulation.scheduler
+        placement = self._simulation.placement
+        self._state: RankState = self._simulation.ranks[rank]
         self.rank, self.world_size, self.num_workers = rank, placement.num_ranks, placement.num_workers
         self.role, self.seed, self.uses_meta_tensors = placement.role(rank), seed, meta
         self.nodes = placement.nodes
@@ -192,10 +196,10 @@ class SimulatedContext(Context):
         self.trace = _SimulatedTraceRecorder(self)
         self._generators: dict[str, torch.Generator] = {}
         self.control_plane = SimulatedControlPlane(
-            self, self._fabric, self._state, self._generators, ranks.speed_sampler(rank)
+            self, self._simulation, self._state, self._generators, ranks.speed_sampler(rank)
         )
         self._shared: dict[str, torch.Tensor] = {}
-        self._notifier = ReadyNotifier(self._fabric)
+        self._notifier = TaskReadyNotifier(self._simulation)
         self._num_groups = self._num_datagrams = self._num_memories = 0
         if rank < placement.num_workers:
             world = dist.group.WORLD
@@ -214,7 +218,7 @@ class SimulatedContext(Context):
         )
 
     def _register_group(self, name: str, ranks: tuple[int, ...]) -> SimulatedGroup:
-        group = make_group(self._fabric, self._scope + name, ranks, ranks.index(self.rank))
+        group = make_group(self._simulation, self._scope + name, ranks, ranks.index(self.rank))
         add_group_to_world(group, self._scope + name, BACKEND, ranks)
         return group
 
@@ -255,7 +259,7 @@ class SimulatedContext(Context):
 
     def datagrams(self, size: int) -> DatagramEndpoint:
         self._num_datagrams += 1
-        return SimulatedDatagrams(self._fabric, f"{self._scope}datagrams-{self._num_datagrams}", self.rank)
+        return SimulatedDatagrams(self._simulation, f"{self._scope}datagrams-{self._num_datagrams}", self.rank)
 
     def tensor_shared_across_threads(self, name: str, like: torch.Tensor) -> torch.Tensor:
         if name not in self._shared:
@@ -266,7 +270,7 @@ class SimulatedContext(Context):
         self._num_memories += 1
         key = (self._scope, self.nodes[self.rank], self._num_memories)
         with uncharged():
-            shared_tensor = self._fabric.shared_tensors.setdefault(key, torch.zeros_like(like))
+            shared_tensor = self._simulation.shared_tensors.setdefault(key, torch.zeros_like(like))
             # Each rank needs its own tensor object, because autograd keeps a version counter per tensor.
             alias = torch.empty_like(like)
             alias.set_(shared_tensor.untyped_storage(), 0, shared_tensor.shape, shared_tensor.stride())
@@ -276,11 +280,11 @@ class SimulatedContext(Context):
         thread = self._scheduler.current_thread()
         if phase == "end" and self._state.overlap.factor:
             self._scheduler.run_earlier_events()
-            thread.now += self._state.overlap.take_delay()
+            thread.now += self._state.overlap.pop_compute_delay()
         now = thread.now
         steps = self._state.log.steps
         if phase == "begin":
-            self._ranks.new_step(self.rank)
+            self._ranks.resample_compute_speed(self.rank)
             self._state.step = step
             if self.role == "worker":  # whose host does not run ahead during an evaluation or a checkpoint
                 thread.host_time = now
@@ -293,13 +297,13 @@ class SimulatedContext(Context):
 
 class _SimulatedClock:
     def __init__(self, ctx: SimulatedContext) -> None:
-        self._fabric = ctx._fabric
+        self._simulation = ctx._simulation
 
     def now(self) -> float:
-        return self._fabric.scheduler.thread_time()
+        return self._simulation.scheduler.thread_time()
 
     def sleep(self, seconds: float) -> None:
-        self._fabric.sleep(seconds)
+        self._simulation.sleep(seconds)
 
 
 class _SimulatedTraceRecorder:

@@ -9,7 +9,7 @@ from geartrain.common.errors import RankFailed
 from geartrain.common.usercode.stack_frames import innermost_user_location
 from geartrain.engines.launch.watchdog.liveness import LivenessProbe, is_polling_tensor_value
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread as Running
-from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.engines.simulated.simulation_state import SimulationState
 
 IDLE_TIMEOUT = 6.0
 """Wall-clock seconds without progress after which a simulated rank counts as hung (heuristic).
@@ -24,17 +24,17 @@ class SimulatedHangDetector:
     """Progress check that the scheduler calls once per second to detect a hung rank.
 
     Args:
-        fabric: State of a simulation whose ranks are threads of this process.
+        simulation: State of a simulation whose ranks are threads of this process.
     """
 
-    def __init__(self, fabric: Fabric) -> None:
-        self._fabric = fabric
+    def __init__(self, simulation: SimulationState) -> None:
+        self._simulation = simulation
         self._probe: LivenessProbe | None = None
         self._calls, self._last_call_time, self._now = (-1, -1), 0.0, 0.0
 
     def __call__(self) -> float:
         """Return when the running rank last made progress, in seconds on the monotonic clock."""
-        scheduler = self._fabric.scheduler
+        scheduler = self._simulation.scheduler
         running = scheduler.running
         if running is None:
             return time.monotonic()
@@ -48,7 +48,7 @@ class SimulatedHangDetector:
         if idle >= IDLE_TIMEOUT:
             symptom = "been in a loop without progress" if self._probe.spinning else "made no progress"
             location = innermost_user_location(sys._current_frames().get(running.os_thread.ident or 0))
-            role = self._fabric.placement.role(running.rank)
+            role = self._simulation.placement.role(running.rank)
             scheduler.stop(
                 RankFailed(
                     f"rank {running.rank} ({role}) has {symptom} for {idle:.0f} s of real time, "
@@ -62,7 +62,7 @@ class SimulatedHangDetector:
 
     def _is_progressing(self, running: Running) -> bool:
         """Return whether the rank called the simulator or computed, other than by busy-waiting."""
-        calls, now = (self._fabric.scheduler.switches, running.calls), running.now
+        calls, now = (self._simulation.scheduler.switches, running.calls), running.now
         if calls != self._calls:
             self._calls, self._last_call_time = calls, time.monotonic()
             self._now = now

@@ -35,7 +35,7 @@ def _host_has_gpu() -> bool:
         return torch.accelerator.device_count() > 0
 
 
-def can_fork() -> bool:
+def can_use_torch_after_fork() -> bool:
     """Return whether a fork of this process can use PyTorch."""
     return IS_LINUX and not _host_has_gpu()
 
@@ -61,7 +61,7 @@ def call_in_forkable_process(function: Callable[[], T]) -> T:
 
     Output, errors and Ctrl-C are forwarded between the two processes.
     """
-    if can_fork():
+    if can_use_torch_after_fork():
         return function()
     reader, writer = Pipe(duplex=False)
     with reader, writer:

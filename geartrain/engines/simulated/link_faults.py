@@ -17,7 +17,7 @@ import random
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.seeding import derive_seed
-from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.engines.simulated.simulation_state import SimulationState
 from geartrain.perf.cluster.fault_schedule import FaultOccurrence, FaultSchedule, link_state
 from geartrain.perf.cluster.spec import Matrix
 
@@ -29,27 +29,27 @@ class SimulatedLinkFaults:
     """Changes link capacities in the simulated network as scheduled faults start and end.
 
     Args:
-        fabric: The simulation to inject faults into. Its fault schedule is created here.
+        simulation: The simulation to inject faults into. Its fault schedule is created here.
         seed: Seed of the run.
     """
 
-    def __init__(self, fabric: Fabric, seed: int) -> None:
-        placement = fabric.placement
-        fabric.fault_schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
-        self._fabric, self._upcoming = fabric, fabric.fault_schedule.link_faults()
+    def __init__(self, simulation: SimulationState, seed: int) -> None:
+        placement = simulation.placement
+        simulation.fault_schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
+        self._simulation, self._upcoming = simulation, simulation.fault_schedule.link_faults()
         self._active: dict[int, list[FaultOccurrence]] = {}
         self._rng = random.Random(derive_seed(seed, 0, "lost datagrams"))
-        fabric.loses_datagrams = any(event.action.kind == "loses" for event in placement.cluster.events)
-        fabric.sample_delivery = self.sample_packet_delivery
+        simulation.loses_datagrams = any(event.action.kind == "loses" for event in placement.cluster.events)
+        simulation.sample_delivery = self.sample_packet_delivery
         self._schedule_next_fault()
 
     def _schedule_next_fault(self) -> None:
         fault = next(self._upcoming, None)
         if fault is not None:
-            self._fabric.scheduler.schedule_background_timer(fault.time, lambda: self._begin_fault(fault))
+            self._simulation.scheduler.schedule_background_timer(fault.time, lambda: self._begin_fault(fault))
 
     def _begin_fault(self, fault: FaultOccurrence) -> None:
-        scheduler, links = self._fabric.scheduler, list(self._affected_links(fault))
+        scheduler, links = self._simulation.scheduler, list(self._affected_links(fault))
         for link in links:
             self._active.setdefault(link, []).append(fault)
             self._update_capacity(link)
@@ -67,21 +67,21 @@ class SimulatedLinkFaults:
     def _affected_links(self, fault: FaultOccurrence) -> Iterator[int]:
         pattern = fault.target.links
         assert pattern is not None, "it happens to links"
-        return (i for i, link in enumerate(self._fabric.placement.links) if pattern.fullmatch(link.name))
+        return (i for i, link in enumerate(self._simulation.placement.links) if pattern.fullmatch(link.name))
 
     def _update_capacity(self, link: int) -> None:
-        link_spec, state = self._fabric.placement.links[link], link_state(self._active[link])
+        link_spec, state = self._simulation.placement.links[link], link_state(self._active[link])
         capacity = min(link_spec.capacity, state.bandwidth)
         if state.loss:
             capacity = (1 - state.loss) * min(capacity, self._tcp_throughput(link_spec.latency, state.loss))
         if state.down:
             capacity = 0.0
-        self._fabric.network.set_capacity(
-            self._fabric.scheduler.now, link, capacity * self._fabric.collective_efficiency
+        self._simulation.network.set_capacity(
+            self._simulation.scheduler.now, link, capacity * self._simulation.collective_efficiency
         )
 
     def _tcp_throughput(self, latency: float, loss: float) -> float:
-        topology = self._fabric.placement.cluster.topology
+        topology = self._simulation.placement.cluster.topology
         if isinstance(topology, Matrix):
             payload, round_trip = _DEFAULT_PAYLOAD_BYTES, 2 * latency
         else:

@@ -7,20 +7,22 @@ from collections.abc import Callable, Sequence
 from geartrain.common.errors import RankFailed
 from geartrain.common.units import format_time
 from geartrain.engines.simulated.comm_matching import SimulatedGroupState
-from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.engines.simulated.simulation_state import SimulationState
 from geartrain.perf.cluster.fault_schedule import MembershipChange
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.control_plane import WORKER_LOST
 
 
-def schedule_node_changes(fabric: Fabric, since: float, on_change: Callable[[MembershipChange], None]) -> None:
+def schedule_membership_changes(
+    simulation: SimulationState, since: float, on_change: Callable[[MembershipChange], None]
+) -> None:
     """Call `on_change` at the virtual time of each node failure, departure or join after `since`."""
-    upcoming = fabric.fault_schedule.membership_changes()
+    upcoming = simulation.fault_schedule.membership_changes()
 
     def schedule_next() -> None:
         change = next((candidate for candidate in upcoming if candidate.time > since), None)
         if change is not None:
-            fabric.scheduler.schedule_background_timer(change.time, lambda: apply_change(change))
+            simulation.scheduler.schedule_background_timer(change.time, lambda: apply_change(change))
 
     def apply_change(change: MembershipChange) -> None:
         schedule_next()
@@ -29,16 +31,16 @@ def schedule_node_changes(fabric: Fabric, since: float, on_change: Callable[[Mem
     schedule_next()
 
 
-def abort_on_node_loss(fabric: Fabric) -> None:
+def abort_on_node_loss(simulation: SimulationState) -> None:
     """Abort the run when one of its nodes is lost. For runs that cannot resume from a checkpoint."""
-    placement = fabric.placement
+    placement = simulation.placement
 
     def on_change(change: MembershipChange) -> None:
         ranks = [rank for rank in range(placement.num_ranks) if placement.node(rank) == change.node]
         if ranks and change.kind != "joins":
-            fabric.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
+            simulation.scheduler.stop(node_lost_error(placement.cluster.node_name(change.node), change, ranks[0]))
 
-    schedule_node_changes(fabric, 0.0, on_change)
+    schedule_membership_changes(simulation, 0.0, on_change)
 
 
 def node_lost_error(name: str, change: MembershipChange, rank: int) -> RankFailed:
@@ -51,23 +53,25 @@ def node_lost_error(name: str, change: MembershipChange, rank: int) -> RankFaile
     )
 
 
-def kill_ranks(fabric: Fabric, change: MembershipChange, ranks: Sequence[int], detection_delay: float) -> None:
+def kill_ranks(
+    simulation: SimulationState, change: MembershipChange, ranks: Sequence[int], detection_delay: float
+) -> None:
     """Kill the ranks of a failed node. The others continue and notice after `detection_delay` seconds."""
-    scheduler, name = fabric.scheduler, fabric.placement.cluster.node_name(change.node)
-    fabric.loss_detected_at = scheduler.now + detection_delay
+    scheduler, name = simulation.scheduler, simulation.placement.cluster.node_name(change.node)
+    simulation.loss_detected_at = scheduler.now + detection_delay
 
     def announce_loss() -> None:
-        for buffer in fabric.control_logs.values():
+        for buffer in simulation.control_logs.values():
             for rank in ranks:
                 buffer.add(scheduler, [WORKER_LOST, rank])
 
     # runs before operations fail, so that ranks know the cause
-    scheduler.call_at(fabric.loss_detected_at, announce_loss)
+    scheduler.call_at(simulation.loss_detected_at, announce_loss)
     for rank in ranks:
-        fabric.lost_ranks[rank] = f"was lost with {name} at t = {format_time(change.time)}"
+        simulation.lost_ranks[rank] = f"was lost with {name} at t = {format_time(change.time)}"
         scheduler.kill_rank(rank)
-        _truncate_log(fabric.ranks[rank].log, scheduler.now)
-        for channel in fabric.shared_objects(SimulatedGroupState).values():
+        _truncate_log(simulation.ranks[rank].log, scheduler.now)
+        for channel in simulation.shared_objects_of_type(SimulatedGroupState).values():
             channel.on_rank_lost(rank)
 
 

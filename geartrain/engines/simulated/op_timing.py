@@ -20,7 +20,7 @@ from torch.nn import Parameter
 
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimThread, SimulationStopped
-from geartrain.engines.simulated.repeated_op_cost_cache import RecordedRegionCache
+from geartrain.engines.simulated.repeated_op_cost_cache import RepeatedOpCostCache
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.compute_accounting import COLLECTIVE_LAUNCH, HOST_SYNC, OpCostSequence
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
@@ -120,7 +120,7 @@ class OpTimeCache:
         if entry is None:
             seconds = self._seconds_by_op.get(op_cost)
             if seconds is None:
-                known_seconds = self._known_seconds(op_cost)
+                known_seconds = self._explicit_or_host_op_seconds(op_cost)
                 seconds = self._compute_model.seconds(op_cost, self._device) if known_seconds is None else known_seconds
                 self._seconds_by_op[op_cost] = seconds
             if op_cost.key is None:
@@ -128,7 +128,7 @@ class OpTimeCache:
             entry = self._by_identity[id(op_cost)] = (op_cost, seconds)
         return entry[1]
 
-    def _known_seconds(self, op_cost: OpCost) -> float | None:
+    def _explicit_or_host_op_seconds(self, op_cost: OpCost) -> float | None:
         """Return the operator's time in seconds if it is given or the operator runs on the host, otherwise None."""
         if op_cost.fixed_seconds is not None:
             return op_cost.fixed_seconds
@@ -138,7 +138,7 @@ class OpTimeCache:
         """Return the kernel launches of an operator on a device with asynchronous launches."""
         launches = self._launches.get(op_cost)
         if launches is None:
-            known_seconds = self._known_seconds(op_cost)
+            known_seconds = self._explicit_or_host_op_seconds(op_cost)
             if known_seconds is None:
                 launches = self._compute_model.launches(op_cost, self._device)
             else:
@@ -146,7 +146,7 @@ class OpTimeCache:
             self._launches[op_cost] = launches
         return launches
 
-    def all_op_seconds(self, op_costs: OpCostSequence) -> tuple[float, ...]:
+    def sequence_op_seconds(self, op_costs: OpCostSequence) -> tuple[float, ...]:
         seconds = self._seconds_by_sequence.get(op_costs)
         if seconds is None:
             seconds = self._seconds_by_sequence[op_costs] = tuple(map(self.op_seconds, op_costs.items))
@@ -183,7 +183,7 @@ class OpTimingMode(DispatchMode):
         self.recorded_ops: list[OpCost] | None = None
         """Costs of the operators seen during a recording, or None when not recording."""
         self._explicit_calls = 0
-        self.repeats = RecordedRegionCache(self)
+        self.repeats = RepeatedOpCostCache(self)
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -253,7 +253,7 @@ class OpTimingMode(DispatchMode):
                 self._advance_clock(work)
             return
         now, slowdown = self._thread.now, self._speed_sampler.slowdown
-        for seconds in self._op_times.all_op_seconds(op_costs):
+        for seconds in self._op_times.sequence_op_seconds(op_costs):
             now += seconds * slowdown  # added one by one to stay bitwise equal to `charge`
         self._thread.now = now
         self._thread.polls = 0

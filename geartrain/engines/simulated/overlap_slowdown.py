@@ -34,7 +34,7 @@ class OverlapSlowdown:
         if self.factor:
             self._stalls.append((begin, end))
 
-    def take_delay(self) -> float:
+    def pop_compute_delay(self) -> float:
         """Return the compute seconds lost to overlapping communication since the last call."""
         if not self._transfers:
             return 0.0

@@ -27,7 +27,7 @@ from geartrain.common.torch_compat import (
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.comm_matching import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent, current_sim_thread
-from geartrain.engines.simulated.simulation_state import Fabric, SimThreadState
+from geartrain.engines.simulated.simulation_state import SimThreadState, SimulationState
 from geartrain.perf.trace.rank_log import CommOp
 
 BACKEND = "geartrain-simulated"
@@ -37,22 +37,27 @@ class SimulatedWork(dist.Work):
     """A rank's handle to an in-flight collective or point-to-point operation."""
 
     def __init__(
-        self, fabric: Fabric, done: SimEvent, op: CommOp, result: Sequence[Tensor], message: PendingMessage | None
+        self,
+        simulation: SimulationState,
+        done: SimEvent,
+        op: CommOp,
+        result: Sequence[Tensor],
+        message: PendingMessage | None,
     ) -> None:
         super().__init__()
-        self._fabric, self._done, self.op, self._result, self._message = fabric, done, op, result, message
+        self._simulation, self._done, self.op, self._result, self._message = simulation, done, op, result, message
         self._future: Any = None
 
     def wait(self, timeout: Any = None, log_blocked: bool = True) -> bool:
         """Block in virtual time until the operation completes. Log the wait if `log_blocked`."""
-        fabric = self._fabric
+        simulation = self._simulation
         if not self._done.done:
-            thread = fabric.scheduler.current_thread()
+            thread = simulation.scheduler.current_thread()
             begin = thread.now
             deadline = None if not timeout else begin + timeout.total_seconds()
-            completed = fabric.scheduler.wait(self._done, deadline)
+            completed = simulation.scheduler.wait(self._done, deadline)
             if log_blocked:
-                fabric.record_blocked(thread, begin, self.op.key, self.op.kind)
+                simulation.record_blocked(thread, begin, self.op.key, self.op.kind)
             if not completed:
                 raise TimeoutError(f"timed out after {timeout} of virtual time: {self._done}")
         if self._done.error is not None:
@@ -65,11 +70,11 @@ class SimulatedWork(dist.Work):
         return collective.missing_ranks() if isinstance(collective, PendingCollective) and not self._done.done else []
 
     def is_completed(self) -> bool:
-        return self._fabric.scheduler.poll(self._done)
+        return self._simulation.scheduler.poll(self._done)
 
     def is_success(self) -> bool:
         if not self._done.done:
-            self._fabric.scheduler.count_failed_poll(f"polling {self._done}")
+            self._simulation.scheduler.count_failed_poll(f"polling {self._done}")
         return self._done.done
 
     def exception(self) -> None:
@@ -130,13 +135,13 @@ class SimulatedGroup(PythonProcessGroup):
 
     def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> SimulatedWork:
         group_state = self.group_state
-        fabric = group_state.fabric
+        simulation = group_state.simulation
         if call.op is not None:
             call.op = reduce_op_name(call.op)
             if call.op not in collective_results.SUPPORTED_REDUCE_OPS:
                 raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not simulated, nor is it in gloo")
         thread = (
-            fabric.scheduler.current_thread()
+            simulation.scheduler.current_thread()
         )  # no sync needed: the collective starts at the latest entry time, in any arrival order
         size = _collective_bytes(call, group_state.size)
         sequence, self.sequence = self.sequence, self.sequence + 1
@@ -147,7 +152,7 @@ class SimulatedGroup(PythonProcessGroup):
         collective = group_state.enter_collective(self.group_rank, sequence, call, op)
         op.nbytes, op.messages = collective.load.traffic_by_rank[self.group_rank]
         outputs = call.items[0].outputs if len(call.items) == 1 else [t for item in call.items for t in item.outputs]
-        return SimulatedWork(fabric, collective.done, op, outputs, None)
+        return SimulatedWork(simulation, collective.done, op, outputs, None)
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
         return self.post_p2p(tensor, True, destination, tag)
@@ -168,7 +173,7 @@ class SimulatedGroup(PythonProcessGroup):
 
         Args:
             on_receive: Gets the data if the buffer is in another process.
-            in_order: Whether this is an unbatched NCCL operation; see `SimulatedGroupState.post_in_order`.
+            in_order: Whether this is an unbatched NCCL operation; see `SimulatedGroupState.post_message_in_order`.
         """
         group_state = self.group_state
         if peer is not None and not 0 <= peer < len(group_state.ranks):
@@ -177,8 +182,8 @@ class SimulatedGroup(PythonProcessGroup):
                 f"a group that has {len(group_state.ranks)} rank(s)\n"
                 "  a strategy with servers needs them: engine.run(..., services=strategy.roles(workers).services)"
             )
-        fabric = group_state.fabric
-        thread = fabric.scheduler.run_earlier_events()
+        simulation = group_state.simulation
+        thread = simulation.scheduler.run_earlier_events()
         global_rank = group_state.ranks[self.group_rank]
         size = tensor.numel() * tensor.element_size()
         sent = (size, 1) if is_send and (peer is None or peer != self.group_rank) else (0, 0)
@@ -187,8 +192,8 @@ class SimulatedGroup(PythonProcessGroup):
         op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
         thread.state.rank.log.ops.append(op)
         message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
-        (group_state.post_in_order if in_order else group_state.post_message)(message)
-        return SimulatedWork(fabric, message.done, op, [tensor], message)
+        (group_state.post_message_in_order if in_order else group_state.post_message)(message)
+        return SimulatedWork(simulation, message.done, op, [tensor], message)
 
 
 def _collective_bytes(call: CollectiveCall, group_size: int) -> int:
@@ -220,15 +225,17 @@ def create_group(request: ProcessGroupArgs) -> SimulatedGroup:
     if thread is None:
         raise RuntimeError(f"the {BACKEND} backend exists only inside a simulated run")
     state: SimThreadState = thread.state
-    return make_group(state.fabric, request.name, request.ranks, request.group_rank)
+    return make_group(state.simulation, request.name, request.ranks, request.group_rank)
 
 
-def make_group(fabric: Fabric, name: str, ranks: tuple[int, ...], group_rank: int) -> SimulatedGroup:
+def make_group(simulation: SimulationState, name: str, ranks: tuple[int, ...], group_rank: int) -> SimulatedGroup:
     """Return one rank's handle to the group with this name and these global ranks."""
-    group_state = fabric.shared_objects(SimulatedGroupState).get((name, ranks))
+    group_state = simulation.shared_objects_of_type(SimulatedGroupState).get((name, ranks))
     if group_state is None:
-        make_state = fabric.make_group_state or SimulatedGroupState
-        group_state = fabric.shared_objects(SimulatedGroupState)[name, ranks] = make_state(fabric, name, ranks)
+        make_state = simulation.make_group_state or SimulatedGroupState
+        group_state = simulation.shared_objects_of_type(SimulatedGroupState)[name, ranks] = make_state(
+            simulation, name, ranks
+        )
     return SimulatedGroup(group_state, group_rank)
 
 

@@ -25,7 +25,7 @@ from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.hide_host_gpus import host_gpus_hidden
 from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
-from geartrain.engines.simulated.simulation_state import Fabric, RankState, SimThreadState
+from geartrain.engines.simulated.simulation_state import RankState, SimThreadState, SimulationState
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.cluster.fault_schedule import list_fault_events
@@ -41,7 +41,7 @@ takes a third of the run time (measured).
 """
 
 
-class SwappableState(Protocol):
+class PerThreadGlobalState(Protocol):
     """Process-wide state of which each simulated thread has its own copy.
 
     It is saved when the thread is suspended and restored when it resumes.
@@ -76,7 +76,7 @@ class TorchRngState:
         return torch.Generator().manual_seed(derive_seed(self._seed, rank, f"lane {task_name}")).get_state()
 
 
-class HostRngState:
+class PythonNumpyRngState:
     """Per-thread state of the global generators of Python and NumPy.
 
     NumPy's generator is swapped rather than copied, which would take longer than the rest of a thread switch.
@@ -103,33 +103,37 @@ class RankThreads:
     """Starts the threads of simulated ranks and their background tasks.
 
     Args:
-        fabric: Shared simulation state.
+        simulation: Shared simulation state.
         seed: Seed of the run.
         compute: Estimates operator times. With None, computation takes no time.
         swappables: Per-thread state in addition to PyTorch's RNG state.
     """
 
     def __init__(
-        self, fabric: Fabric, seed: int, compute: ComputeModel | None, swappables: Sequence[SwappableState] = ()
+        self,
+        simulation: SimulationState,
+        seed: int,
+        compute: ComputeModel | None,
+        swappables: Sequence[PerThreadGlobalState] = (),
     ) -> None:
-        self.fabric, self.seed = fabric, seed
+        self.simulation, self.seed = simulation, seed
         self._compute = compute
-        self._swappables: list[SwappableState] = [TorchRngState(seed), *swappables]
+        self._swappables: list[PerThreadGlobalState] = [TorchRngState(seed), *swappables]
         self._costs = OpCostCache()
         self._op_times: dict[Any, OpTimeCache] = {}
         self._speed_samplers: dict[int, ComputeSpeedSampler] = {}
         self._running: SimThread | None = None
-        SimulatedLinkFaults(fabric, seed)
-        fabric.scheduler.listener = self
+        SimulatedLinkFaults(simulation, seed)
+        simulation.scheduler.listener = self
 
     def start(self, rank: int, role: str, body: Callable[[], Any]) -> RankState:
         """Add a rank whose `body` runs once the scheduler starts."""
         state = RankState(rank, RankLog(rank, role))
         if role == "worker":
-            state.overlap.factor = self.fabric.overlap_slowdown
-        self.fabric.ranks.append(state)
-        placement = self.fabric.placement
-        slowdowns = self.fabric.fault_schedule.slowdowns(placement.node(rank))
+            state.overlap.factor = self.simulation.overlap_slowdown
+        self.simulation.ranks.append(state)
+        placement = self.simulation.placement
+        slowdowns = self.simulation.fault_schedule.slowdowns(placement.node(rank))
         sampler = self._speed_samplers[rank] = ComputeSpeedSampler(
             placement.device_speed(rank), derive_seed(self.seed, rank, "pace"), slowdowns
         )
@@ -156,10 +160,12 @@ class RankThreads:
         return self._add_thread(rank, name, inherit, daemon, now)
 
     def _add_thread(self, rank: RankState, name: str, body: Callable[[], Any], daemon: bool, now: float) -> SimThread:
-        thread = self.fabric.scheduler.add_thread(
+        thread = self.simulation.scheduler.add_thread(
             rank.rank, name, lambda: self._run_thread(thread, body), daemon=daemon, now=now
         )
-        thread.state = SimThreadState(rank, self.fabric, [s.initial_state(rank.rank, name) for s in self._swappables])
+        thread.state = SimThreadState(
+            rank, self.simulation, [s.initial_state(rank.rank, name) for s in self._swappables]
+        )
         return thread
 
     def _run_thread(self, thread: SimThread, body: Callable[[], Any]) -> Any:
@@ -181,20 +187,20 @@ class RankThreads:
                 clear_thread_group_table()
 
     def _make_timing_mode(self, thread: SimThread) -> OpTimingMode | None:
-        placement, rank = self.fabric.placement, thread.rank
+        placement, rank = self.simulation.placement, thread.rank
         if self._compute is None or placement.node(rank) < 0:
             return None
         device_key = placement.device(rank), host_resources_per_rank(placement, rank)
         op_times = self._op_times.get(device_key)
         if op_times is None:
             op_times = self._op_times[device_key] = OpTimeCache(self._compute, *device_key)
-        return OpTimingMode(self.fabric.scheduler, thread, self._costs, op_times, self._speed_samplers[rank])
+        return OpTimingMode(self.simulation.scheduler, thread, self._costs, op_times, self._speed_samplers[rank])
 
     def speed_sampler(self, rank: int) -> ComputeSpeedSampler:
         """Return the object that draws the random per-step compute speed of the simulated `rank`."""
         return self._speed_samplers[rank]
 
-    def new_step(self, rank: int) -> None:
+    def resample_compute_speed(self, rank: int) -> None:
         """Draw the random variation of a rank's compute speed for the next training step."""
         self._speed_samplers[rank].resample()
 
@@ -216,7 +222,7 @@ class RankThreads:
         """Run all ranks to completion, then restore the calling thread's state."""
         saved = [s.save() for s in self._swappables]
         try:
-            self.fabric.scheduler.run()
+            self.simulation.scheduler.run()
         finally:
             for swappable, state in zip(self._swappables, saved, strict=True):
                 swappable.restore(state)
@@ -239,10 +245,10 @@ def configure_process_for_simulation() -> Iterator[None]:
 
 def run_ranks(ranks: RankThreads) -> RunRecord:
     """Run the started ranks and return their logs and results."""
-    return run_and_collect_logs(ranks.fabric, ranks.run)
+    return run_and_collect_logs(ranks.simulation, ranks.run)
 
 
-def run_and_collect_logs(fabric: Fabric, run: Callable[[], None]) -> RunRecord:
+def run_and_collect_logs(simulation: SimulationState, run: Callable[[], None]) -> RunRecord:
     """Call `run` and collect the ranks' logs. On Ctrl-C, return a record marked as interrupted."""
     start_time = time.perf_counter()
     interrupted = None
@@ -251,29 +257,29 @@ def run_and_collect_logs(fabric: Fabric, run: Callable[[], None]) -> RunRecord:
     except KeyboardInterrupt:
         interrupted = "interrupted from the keyboard"
     except RunError as error:
-        error.record = _build_run_record(fabric, time.perf_counter() - start_time, type(error).__name__)
+        error.record = _build_run_record(simulation, time.perf_counter() - start_time, type(error).__name__)
         raise
-    return _build_run_record(fabric, time.perf_counter() - start_time, interrupted)
+    return _build_run_record(simulation, time.perf_counter() - start_time, interrupted)
 
 
-def _build_run_record(fabric: Fabric, wall: float, interrupted: str | None) -> RunRecord:
-    main_threads = {thread.rank: thread for thread in fabric.scheduler.threads if not thread.name}
+def _build_run_record(simulation: SimulationState, wall: float, interrupted: str | None) -> RunRecord:
+    main_threads = {thread.rank: thread for thread in simulation.scheduler.threads if not thread.name}
     for rank, main in main_threads.items():
-        fabric.ranks[rank].log.end = main.now
+        simulation.ranks[rank].log.end = main.now
     return RunRecord(
         engine="simulated",
-        logs=[state.log for state in fabric.ranks if state.rank in fabric.running_ranks],
-        results=[main_threads[state.rank].result if state.rank in main_threads else None for state in fabric.ranks],
+        logs=[state.log for state in simulation.ranks if state.rank in simulation.running_ranks],
+        results=[main_threads[state.rank].result if state.rank in main_threads else None for state in simulation.ranks],
         wall=wall,
         virtual=True,
         interrupted=interrupted,
-        link_bytes=fabric.link_bytes(),
-        findings=list(fabric.findings()),
-        gpu_memory=dict(sorted(fabric.gpu_memory.items())),
-        placeholder_uses=list(dict.fromkeys(fabric.placeholder_uses)),
-        lost=dict(fabric.lost_ranks),
+        link_bytes=simulation.link_bytes(),
+        findings=list(simulation.findings()),
+        gpu_memory=dict(sorted(simulation.gpu_memory.items())),
+        placeholder_uses=list(dict.fromkeys(simulation.placeholder_uses)),
+        lost=dict(simulation.lost_ranks),
         incidents=list_fault_events(
-            fabric.fault_schedule, fabric.placement, max(state.log.end for state in fabric.ranks)
+            simulation.fault_schedule, simulation.placement, max(state.log.end for state in simulation.ranks)
         ),
-        notes=list(fabric.notes),
+        notes=list(simulation.notes),
     )

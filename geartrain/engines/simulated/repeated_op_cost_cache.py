@@ -33,7 +33,7 @@ class OpInterceptor(Protocol):
     def show(self) -> None: ...
 
 
-class RecordedRegionCache:
+class RepeatedOpCostCache:
     """Caches the operator costs of code that repeats every step, so that its operators are intercepted only once.
 
     Args:
@@ -45,7 +45,7 @@ class RecordedRegionCache:
         self._records: dict[Hashable, RegionRecording | None] = {}
         self.active_region: compute_accounting.RepeatedRegion | None = None
 
-    def begin_region(self, key: Hashable) -> CachedRegionBase | None:
+    def begin_region(self, key: Hashable) -> OpCostCacheContext | None:
         """Return a context manager that records the enclosed code's operator costs or reuses those cached under `key`.
 
         Return None if the code is inside another such context or cannot be cached.
@@ -54,18 +54,18 @@ class RecordedRegionCache:
             return None
         if key in self._records:
             record = self._records[key]
-            return None if record is None else _ReplayedRegion(self._mode, self, record)
-        return _RecordingRegion(self._mode, self, key) if len(self._records) < MAX_CACHED_REGIONS else None
+            return None if record is None else _ReplayOpCostsContext(self._mode, self, record)
+        return _RecordOpCostsContext(self._mode, self, key) if len(self._records) < MAX_CACHED_REGIONS else None
 
     def store(self, key: Hashable, record: RegionRecording | None) -> None:
         """Cache the operator costs recorded for a repeated piece of code. None means that they cannot be reused."""
         self._records[key] = record
 
 
-class CachedRegionBase:
+class OpCostCacheContext:
     """Base class for context managers that record, or reuse, the operator costs of code that repeats every step."""
 
-    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache) -> None:
+    def __init__(self, mode: OpInterceptor, cache: RepeatedOpCostCache) -> None:
         self._mode, self._cache = mode, cache
 
     def __enter__(self) -> None:
@@ -88,10 +88,10 @@ class CachedRegionBase:
         """Finish recording or reusing operator costs, after the `with` block has exited without an error."""
 
 
-class _RecordingRegion(CachedRegionBase):
+class _RecordOpCostsContext(OpCostCacheContext):
     """Context manager that records operator costs the first time that a repeated piece of code runs."""
 
-    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, key: Hashable) -> None:
+    def __init__(self, mode: OpInterceptor, cache: RepeatedOpCostCache, key: Hashable) -> None:
         super().__init__(mode, cache)
         self._key, self._segments, self._replayable = key, list[OpCostSequence](), True
 
@@ -110,10 +110,10 @@ class _RecordingRegion(CachedRegionBase):
         self._cache.store(self._key, tuple(self._segments) if self._replayable else None)
 
 
-class _ReplayedRegion(CachedRegionBase):
+class _ReplayOpCostsContext(OpCostCacheContext):
     """Context manager that advances the simulated clock by cached operator costs instead of intercepting operators."""
 
-    def __init__(self, mode: OpInterceptor, cache: RecordedRegionCache, record: RegionRecording) -> None:
+    def __init__(self, mode: OpInterceptor, cache: RepeatedOpCostCache, record: RegionRecording) -> None:
         super().__init__(mode, cache)
         self._segments = iter(record)
 

@@ -1,4 +1,4 @@
-"""Simulation state: `Fabric` is shared by all ranks of a run, and `RankState` is per rank."""
+"""State of a simulated run: `SimulationState` is shared by all ranks, and `RankState` is per rank."""
 
 from __future__ import annotations
 
@@ -75,12 +75,12 @@ class SimThreadState:
     """
 
     rank: RankState
-    fabric: Fabric
+    simulation: SimulationState
     random: Any = None
     group_table_version: int = -1
 
 
-class Fabric:
+class SimulationState:
     """Simulation state shared by all ranks: the scheduler, the network and the process groups.
 
     Args:
@@ -103,7 +103,8 @@ class Fabric:
         self.scheduler = Scheduler(self.network, explain)
         self.ranks: list[RankState] = []
         self.running_ranks: Sequence[int] = range(placement.num_ranks)  # fewer if equivalent ranks share a process
-        self.make_group_state: Callable[[Fabric, str, tuple[int, ...]], Any] | None = None  # replaces the default
+        # Replaces the default group state.
+        self.make_group_state: Callable[[SimulationState, str, tuple[int, ...]], Any] | None = None
         self.gpu_memory: dict[int, PeakGpuMemory] = {}
         self.placeholder_uses: list[PlaceholderUse] = []
         self.num_messages = 0
@@ -120,7 +121,7 @@ class Fabric:
         self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
         self._registries: dict[type, dict[Hashable, Any]] = {}
 
-    def shared_objects(self, cls: type[_T]) -> dict[Hashable, _T]:
+    def shared_objects_of_type(self, cls: type[_T]) -> dict[Hashable, _T]:
         """Return the mutable table of `cls` instances that all ranks share, such as process group states."""
         return self._registries.setdefault(cls, {})
 
@@ -191,7 +192,7 @@ class Fabric:
             if not thread.name:
                 rank.overlap.record_stall(begin, thread.now)
                 if not rank.has_pending_communication():  # which would hide the delay
-                    thread.now += rank.overlap.take_delay()
+                    thread.now += rank.overlap.pop_compute_delay()
 
 
 def format_ranks(ranks: Sequence[int], max_ranges: int = 8) -> str:

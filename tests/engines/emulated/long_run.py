@@ -6,14 +6,14 @@ from functools import partial
 from pathlib import Path
 from pickle import dumps
 
-from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_client import NetworkSupervisorClient
 from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from tests.engines.emulated import programs
 from tests.engines.launch.test_cleanup import PLAN
 
 
 def main(folder: Path, orphan: bool) -> None:
-    station = SupervisorClient()
+    station = NetworkSupervisorClient()
     network = station.get_network(PLAN)
     print(json.dumps({"run": station.run_id, "station": station._process.pid}), flush=True)
     children = [ChildProcessSpec(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]

@@ -7,7 +7,7 @@ from pathlib import Path
 from pickle import dumps
 
 from geartrain.engines.emulated.network_plan import make_network_plan
-from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_client import NetworkSupervisorClient
 from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.perf.cluster import LinkSpec, Placement, Star
 from tests.engines.emulated import programs
@@ -16,7 +16,7 @@ from tests.engines.emulated.test_network import measure_stream
 
 
 def main(folder: Path) -> None:
-    station = SupervisorClient()
+    station = NetworkSupervisorClient()
     plan = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="2 ms"))), 2))
     network = station.get_network(plan)
     rate, _ = measure_stream(station, network, 0, 1, 8_000_000, folder, 12.5e6)

@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from geartrain.engines.emulated.network_plan import make_network_plan
-from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_client import NetworkSupervisorClient
 from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.perf.cluster import LinkOverride, LinkSpec, Matrix, Placement, ServicePlacement, Star, TwoLevelTopology
 from geartrain.perf.cluster.overrides import Overrides
@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def station():
-    made = SupervisorClient()
+    made = NetworkSupervisorClient()
     yield made
     made.close()
 
@@ -148,7 +148,7 @@ def test_concurrent_supervisors_are_isolated(monkeypatch, tmp_path):
     """Both use the same addresses and device names at once, with different bandwidths."""
     runs = iter(["abcd0001", "abcd0002"])
     monkeypatch.setattr("geartrain.engines.emulated.supervisor_client.secrets.token_hex", lambda num_bytes: next(runs))
-    stations, got, interfaces = [SupervisorClient(), SupervisorClient()], {}, []
+    stations, got, interfaces = [NetworkSupervisorClient(), NetworkSupervisorClient()], {}, []
 
     def measure(where, rate):
         network = build(where, Star(link=LinkSpec(bandwidth=rate, latency="0 s")), 2)

@@ -146,4 +146,4 @@ def test_unsupported_topology_raises(topology, says):
 def test_burst_fits_gso_frame_with_headers(rate, mtu):
     piece = traffic_shaping.gso_frame_bytes(rate, mtu)
     assert min(2 * mtu, 65_536) <= piece <= 65_536
-    assert traffic_shaping.burst_bytes(rate, mtu) >= piece + -(-piece // (mtu - 52)) * 66
+    assert traffic_shaping.token_bucket_bytes(rate, mtu) >= piece + -(-piece // (mtu - 52)) * 66

@@ -13,7 +13,13 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.engines.launch.authentication import SECRET_ENV_VAR, SignedConnection, accept_ranks, connect, load_secret
+from geartrain.engines.launch.authentication import (
+    SECRET_ENV_VAR,
+    SignedConnection,
+    accept_rank_connections,
+    connect,
+    load_secret,
+)
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
 from geartrain.engines.launch.host_discovery import HostInfo, read_store_value
 from geartrain.engines.launch.multinode.run_command import run_multinode_command
@@ -58,7 +64,7 @@ def test_secret_file_is_created_once_and_must_be_private(tmp_path, monkeypatch):
 
 def test_wrong_secret_fails_on_both_sides_with_advice(server):
     with ThreadPoolExecutor() as pool, socket.create_connection(server.getsockname()):
-        accepted = pool.submit(accept_ranks, server, SECRET, range(1, 2), 0.5)
+        accepted = pool.submit(accept_rank_connections, server, SECRET, range(1, 2), 0.5)
         with pytest.raises(ConfigurationError, match=SECRET_ENV_VAR):
             connect(server.getsockname(), b"another secret", 1, 2)
         with pytest.raises(ConfigurationError, match="process 1 of the launch did not authenticate"):

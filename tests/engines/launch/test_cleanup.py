@@ -14,7 +14,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated.network_plan import make_network_plan
-from geartrain.engines.emulated.supervisor_client import SupervisorClient
+from geartrain.engines.emulated.supervisor_client import NetworkSupervisorClient
 from geartrain.engines.emulated.supervisor_messages import ChildProcessSpec
 from geartrain.engines.launch.cleanup import ProcessIdentity, find_run_processes, remove_stale_runs, run_registry_dir
 from geartrain.perf.cluster import LinkSpec, Placement, Star
@@ -40,7 +40,7 @@ def child(host, function, *args):
 
 def test_closing_supervisor_restores_host_state(tmp_path):
     before = live_resources()
-    station = SupervisorClient()
+    station = NetworkSupervisorClient()
     network = station.get_network(PLAN)
     ended, _ = station.run_children(network, [child(0, programs.spawn_orphan, str(tmp_path / "pid"))], [1, 2], 5)
     assert ended.failed == {}
@@ -56,7 +56,7 @@ def test_closing_supervisor_restores_host_state(tmp_path):
 
 
 def test_child_failure_stops_other_children(tmp_path):
-    station = SupervisorClient()
+    station = NetworkSupervisorClient()
     ready = str(tmp_path / "ready")
     failer = child(1, programs.exit_with, 3, 0.2)
     children = [child(0, programs.sleep, 60.0, ready), failer, child(2, programs.sleep, 60.0, ready)]

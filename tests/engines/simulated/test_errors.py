@@ -171,7 +171,7 @@ else:
 @pytest.fixture
 def long_look(monkeypatch):
     """Make measuring CPU time exceed the busy threshold, as on a host with many processes."""
-    look = rank_processes.group_cpu_time
+    look = rank_processes.os_process_group_cpu_time
 
     def long_look(groups):
         until = time.thread_time() + 2 * scheduler.MIN_BUSY_CPU_SECONDS
@@ -179,7 +179,7 @@ def long_look(monkeypatch):
             pass
         return look(groups)
 
-    monkeypatch.setattr(rank_processes, "group_cpu_time", long_look)
+    monkeypatch.setattr(rank_processes, "os_process_group_cpu_time", long_look)
 
 
 def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look):

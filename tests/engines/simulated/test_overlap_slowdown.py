@@ -33,10 +33,10 @@ def test_stalls_are_free_and_concurrent_transfers_count_once():
     slowdown = OverlapSlowdown(0.5)
     slowdown.record_stall(3, 5)
     slowdown.record_transfer(1, 4)
-    assert slowdown.take_delay() == 0.5 * 2
-    assert slowdown.take_delay() == 0
+    assert slowdown.pop_compute_delay() == 0.5 * 2
+    assert slowdown.pop_compute_delay() == 0
     slowdown.record_transfer(0, 8)
-    assert slowdown.take_delay() == 0.5 * (1 + 3)
+    assert slowdown.pop_compute_delay() == 0.5 * (1 + 3)
 
 
 @pytest.mark.multi

@@ -56,7 +56,7 @@ class RankSpawner:
         self._signing_key = signing_key
         self._connection, self._machine, self._environ = connection, machine, environ
         self._send_lock = threading.Lock()
-        self._ranks: dict[int, _HostedRankProcess] = {}
+        self._ranks: dict[int, _SpawnedRankProcess] = {}
 
     def serve(self) -> CommandResult:
         """Start and signal ranks on request until the job's first process finishes its command. Return the result."""
@@ -80,7 +80,7 @@ class RankSpawner:
                 self.send_message(ClockReply(time.monotonic()))
             case StartRankRequest():
                 job = replace(request.job, environ=self._environ, signing_key=self._signing_key)
-                self._ranks[request.process] = _HostedRankProcess(self, replace(request, job=job), self._machine)
+                self._ranks[request.process] = _SpawnedRankProcess(self, replace(request, job=job), self._machine)
             case SignalRankRequest():
                 self._ranks[request.process].process.send_signal(request.signum)
 
@@ -90,7 +90,7 @@ class RankSpawner:
             self._connection.send(message)
 
 
-class _HostedRankProcess:
+class _SpawnedRankProcess:
     """A rank's process, with threads that forward its output and local run folder to the job's first process."""
 
     def __init__(self, slot: RankSpawner, request: StartRankRequest, machine: str) -> None:
@@ -127,14 +127,14 @@ class _HostedRankProcess:
 
     def _monitor(self) -> None:
         while (status := self.process.wait(HEARTBEAT_INTERVAL)) is None:
-            self._send_update()
+            self._send_rank_status()
         for thread in self._output_threads:
             thread.join(HEARTBEAT_INTERVAL)  # a process in a session of its own may hold them open
-        self._send_update()
+        self._send_rank_status()
         shutil.rmtree(self._folder, ignore_errors=True)
         self._slot.send_message(RankExited(self._process_id, status))
 
-    def _send_update(self) -> None:
+    def _send_rank_status(self) -> None:
         """Send the rank's step, heartbeat and changed files to the job's first process."""
         files = {}
         for path in Path(self._folder).iterdir():

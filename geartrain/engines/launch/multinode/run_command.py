@@ -21,7 +21,7 @@ from geartrain.common.platforms import require_posix
 from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.authentication import (
     SignedConnection,
-    accept_ranks,
+    accept_rank_connections,
     connect,
     connection_pair,
     derive_key,
@@ -49,11 +49,11 @@ _command_ids = itertools.count()  # all processes give the same commands in the 
 
 
 @dataclass
-class _CommandState:
+class _ActiveCoordinator:
     coordinator: Coordinator | None = None
 
 
-_command_state = _CommandState()
+_command_state = _ActiveCoordinator()
 
 
 def current_coordinator() -> Coordinator | None:
@@ -84,7 +84,7 @@ def run_multinode_command(command: Callable[[], T]) -> T:
     configure_network_interfaces(topology)
     key = f"{_STORE_KEY_PREFIX}/{next(_command_ids)}"
     if launch_env.rank:
-        result = _serve_coordinator(topology, secret, *read_store_value(store, key, tuple[_Port, str]))
+        result = _spawn_ranks_for_coordinator(topology, secret, *read_store_value(store, key, tuple[_Port, str]))
         if result.error is not None:
             raise RunError(result.error)
         value: T = result.value
@@ -102,7 +102,7 @@ def run_multinode_command(command: Callable[[], T]) -> T:
         return value
 
 
-def _serve_coordinator(topology: LaunchTopology, secret: bytes, port: int, salt: str) -> CommandResult:
+def _spawn_ranks_for_coordinator(topology: LaunchTopology, secret: bytes, port: int, salt: str) -> CommandResult:
     """Connect to the job's first process and start ranks at its request until the command ends."""
     launch_key = derive_key(secret, "launch", salt.encode())
     address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
@@ -131,7 +131,7 @@ def _start_coordinator(
     address = LOOPBACK_ADDRESS if topology.num_machines == 1 else ""
     with socket.create_server((address, 0), backlog=socket.SOMAXCONN) as server:
         publish(server.getsockname()[1], salt)
-        connections = accept_ranks(server, launch_key, range(1, topology.env.size), _CONNECT_TIMEOUT)
+        connections = accept_rank_connections(server, launch_key, range(1, topology.env.size), _CONNECT_TIMEOUT)
     coordinator_end, slot_end = connection_pair()
     thread = threading.Thread(target=_make_rank_spawner(topology, slot_end, launch_key).serve, name="slot", daemon=True)
     thread.start()

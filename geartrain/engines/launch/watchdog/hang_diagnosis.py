@@ -62,7 +62,7 @@ def diagnose_hang(observations: Sequence[RankHeartbeatStatus], roles: Sequence[s
         advice = f"find out what stopped {process}" if fault == STOPPED_BY_SIGNAL_MESSAGE else _TIMEOUT_ADVICE
     lines = [head]
     for number, observation in enumerate(observations):
-        lines.append(f"  rank {number} ({roles[number]})  {_describe_state(observation)}")
+        lines.append(f"  rank {number} ({roles[number]})  {_describe_rank_state(observation)}")
         if observation.heartbeat.source_location and observation.condition != "stopped":
             lines.append(f"      {truncate_source_line(observation.heartbeat.source_location)}")
     return HangDiagnosis(rank, fault, "\n".join([*lines, f"  likely:  {advice}"]))
@@ -105,7 +105,7 @@ def _root_cause_rank(observations: Sequence[RankHeartbeatStatus]) -> int | None:
     return None
 
 
-def _describe_state(observation: RankHeartbeatStatus) -> str:
+def _describe_rank_state(observation: RankHeartbeatStatus) -> str:
     match observation.condition:
         case "waits":
             return f"waits in {observation.heartbeat.operation}"

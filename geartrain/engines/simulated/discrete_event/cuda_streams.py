@@ -25,7 +25,7 @@ _MAX_BUSY_INTERVALS = 64  # above this count, past intervals are dropped
 
 
 @dataclass(slots=True)
-class _GpuEngine:
+class _GpuExecutionUnit:
     """The busy time of one GPU execution unit, such as compute or copy, as sorted, disjoint (start, end) intervals.
 
     `preempted_seconds` is time lost to high-priority work, which is added to the next reservation.
@@ -44,7 +44,7 @@ class _GpuEngine:
             return ready
         seconds, self.preempted_seconds = seconds + self.preempted_seconds, 0.0
         if intervals and intervals[-1][1] > ready:
-            return self._fill_idle_gaps(ready, seconds)
+            return self._schedule_in_idle_intervals(ready, seconds)
         end = ready + seconds
         if intervals and intervals[-1][1] == ready:
             intervals[-1] = (intervals[-1][0], end)
@@ -54,7 +54,7 @@ class _GpuEngine:
                 del intervals[: bisect.bisect_right(intervals, now, key=lambda interval: interval[1])]
         return end
 
-    def _fill_idle_gaps(self, ready: float, seconds: float) -> float:
+    def _schedule_in_idle_intervals(self, ready: float, seconds: float) -> float:
         intervals, time, remaining, begin = self.busy_intervals, ready, seconds, ready
         first = last = bisect.bisect_left(intervals, ready, key=lambda interval: interval[1])
         while last < len(intervals) and intervals[last][0] - time < remaining:
@@ -110,7 +110,7 @@ class GpuTimeline:
         self.wait_causes: dict[StreamKey, Any] = {}
         self.high_priority: set[StreamKey] = set()
         self._end_times: dict[StreamKey, float] = {}
-        self._engines: dict[tuple[int, str], _GpuEngine] = {}
+        self._engines: dict[tuple[int, str], _GpuExecutionUnit] = {}
 
     def launch(self, host_seconds: float, device_seconds: float, *, engine: str = GPU_COMPUTE_ENGINE) -> float:
         """Launch work on the current stream and return its completion time.
@@ -123,11 +123,11 @@ class GpuTimeline:
         self.host.now += host_seconds
         ready = max(self.host.now, self._end_times.get(self.current, 0.0))
         if engine == GPU_COMPUTE_ENGINE:
-            self._report_idle(ready, self.wait_causes.get(self.current))
+            self._report_gpu_idle_time(ready, self.wait_causes.get(self.current))
         key = (self.current[0], engine)
         gpu_engine = self._engines.get(key)
         if gpu_engine is None:
-            gpu_engine = self._engines[key] = _GpuEngine()
+            gpu_engine = self._engines[key] = _GpuExecutionUnit()
         if self.current in self.high_priority:
             end = gpu_engine.preempt(ready, device_seconds)
         else:
@@ -158,12 +158,12 @@ class GpuTimeline:
 
     def block_until(self, until: float, stream: StreamKey | None = None) -> float:
         """Block the host until virtual time `until`. Return the time blocked, in seconds."""
-        self._report_idle(until, self.wait_causes.get(self.current if stream is None else stream))
+        self._report_gpu_idle_time(until, self.wait_causes.get(self.current if stream is None else stream))
         blocked_seconds = max(0.0, until - self.host.now)
         self.host.now += blocked_seconds
         return blocked_seconds
 
-    def _report_idle(self, until: float, cause: Any) -> None:
+    def _report_gpu_idle_time(self, until: float, cause: Any) -> None:
         begin = max(self._busy_until, self.host.now)
         if until > begin and cause is not None and self._on_idle is not None:
             self._busy_until = until

@@ -118,7 +118,7 @@ class FluidNetwork:
         self._dirty_links: dict[int, None] = {}  # links whose flows must be solved again, in order of first touch
         self._new_flows: list[Flow] = []  # started since the last solution, on links that were in use
         self._min_ended_rate = math.inf  # the lowest rate of a flow that ended since the last solution
-        self._table = _FlowTable(self._capacities)
+        self._table = _VectorizedFlowTable(self._capacities)
         self._now = -math.inf
         self._sequence = 0
 
@@ -143,7 +143,7 @@ class FluidNetwork:
             The flow. Without links or bytes it completes at `now`.
         """
         self._advance_clock(now)
-        flow = Flow(self._sequence, now, *_link_loads(size, usage), done)
+        flow = Flow(self._sequence, now, *_nonzero_bytes_per_link(size, usage), done)
         self._sequence += 1
         self._active[flow.sequence] = flow
         if not flow.links:
@@ -226,11 +226,11 @@ class FluidNetwork:
 
     def _recompute_flow_rates(self) -> None:
         """Recompute the bandwidth shares of all transfers affected by links whose traffic or capacity changed."""
-        groups = self._affected_flow_components()
+        groups = self._group_affected_flows()
         if groups is None:
             # Solve all flows: finding a large component costs more than the vectorized solve.
-            self._table.sync_flows(self._active)
-            changes = self._table.changed_rates(self._stable_rate_threshold())
+            self._table.update_active_flows(self._active)
+            changes = self._table.recompute_rates(self._unaffected_rate_threshold())
         else:
             changes = [
                 pair for group in groups for pair in zip(group, fair_rates(group, self._capacities), strict=True)
@@ -241,7 +241,7 @@ class FluidNetwork:
         for flow, rate in changes:
             self._set_flow_rate(flow, rate)
 
-    def _affected_flow_components(self) -> list[list[Flow]] | None:
+    def _group_affected_flows(self) -> list[list[Flow]] | None:
         """Group the transfers whose bandwidth may have changed into sets that are connected by shared links.
 
         Return None if a set is too large to solve in pure Python.
@@ -256,7 +256,7 @@ class FluidNetwork:
                 groups.append(group)
         return groups
 
-    def _stable_rate_threshold(self) -> float:
+    def _unaffected_rate_threshold(self) -> float:
         """Return the rate in bytes/s below which transfers are unaffected by those that just started or ended.
 
         Progressive filling proceeds identically before and after the change up to the rate of the slowest flow that
@@ -266,9 +266,9 @@ class FluidNetwork:
         links = dict.fromkeys(link for flow in self._new_flows for link in flow.links)
         if len(links) > _MAX_LINKS_FOR_PARTIAL_SOLVE:
             return 0.0
-        return min(self._min_ended_rate, min(map(self._saturation_rate, links), default=math.inf))
+        return min(self._min_ended_rate, min(map(self._new_flow_fair_share, links), default=math.inf))
 
-    def _saturation_rate(self, link: int) -> float:
+    def _new_flow_fair_share(self, link: int) -> float:
         """Return the bytes/s that a new transfer can get on `link` if no existing transfer exceeds its current rate."""
         link_flows = sorted((flow.rate or math.inf, weight) for flow, weight in self._flows_by_link[link].values())
         demand = sum(weight for _, weight in link_flows)
@@ -323,7 +323,7 @@ class FluidNetwork:
             heapq.heapify(self._heap)
 
 
-class _FlowTable:
+class _VectorizedFlowTable:
     """Stores the active network transfers (flows) in NumPy arrays, to compute their bandwidth shares together.
 
     Flow i, in start order, has `counts[i]` consecutive (link, weight) pairs.
@@ -349,10 +349,10 @@ class _FlowTable:
             self._alive[flow.slot] = False
             self._num_dead += 1
 
-    def sync_flows(self, active: dict[int, Flow]) -> None:
+    def update_active_flows(self, active: dict[int, Flow]) -> None:
         """Add newly started transfers to the arrays, and drop finished ones once they exceed a quarter of all."""
         if 4 * self._num_dead > len(self._flows):
-            self._compact()
+            self._drop_finished_flows()
         new_flows = []
         for sequence in reversed(active):
             if sequence <= self._newest:
@@ -360,14 +360,14 @@ class _FlowTable:
             if active[sequence].links:
                 new_flows.append(active[sequence])
         if new_flows:
-            self._append(new_flows[::-1])
+            self._append_flows(new_flows[::-1])
 
-    def changed_rates(self, stable_threshold: float) -> list[tuple[Flow, float]]:
+    def recompute_rates(self, unaffected_threshold: float) -> list[tuple[Flow, float]]:
         """Recompute bandwidth shares and return (flow, new bytes/s) for each transfer whose rate changed.
 
-        Rates below `stable_threshold` are known to be unaffected and are not recomputed.
+        Rates below `unaffected_threshold` are known to be unaffected and are not recomputed.
         """
-        stable = self._alive & (self.rates > 0) & (self.rates < stable_threshold * (1 - _PARTIAL_SOLVE_RTOL))
+        stable = self._alive & (self.rates > 0) & (self.rates < unaffected_threshold * (1 - _PARTIAL_SOLVE_RTOL))
         rows = np.flatnonzero(self._alive & ~stable)
         capacities = self._capacities
         if len(rows) < np.count_nonzero(self._alive):
@@ -381,7 +381,7 @@ class _FlowTable:
         flows = self._flows
         return [(flows[row], rate) for row, rate in zip(rows[changed].tolist(), rates[changed].tolist(), strict=True)]
 
-    def _append(self, new_flows: list[Flow]) -> None:
+    def _append_flows(self, new_flows: list[Flow]) -> None:
         for slot, flow in enumerate(new_flows, start=len(self._flows)):
             flow.slot = slot
         self._flows += new_flows
@@ -394,7 +394,7 @@ class _FlowTable:
         self._alive = np.concatenate((self._alive, np.ones(len(new_flows), dtype=np.bool_)))
         self.rates = np.concatenate((self.rates, [flow.rate for flow in new_flows]))
 
-    def _compact(self) -> None:
+    def _drop_finished_flows(self) -> None:
         pairs = np.repeat(self._alive, self._counts)
         self._links, self._weights = self._links[pairs], self._weights[pairs]
         self._counts, self.rates = self._counts[self._alive], self.rates[self._alive]
@@ -409,7 +409,7 @@ def _flow_start_order(flow: Flow) -> int:
     return flow.sequence
 
 
-def _link_loads(size: float, usage: Sequence[int] | Mapping[int, float]) -> tuple[list[int], list[float]]:
+def _nonzero_bytes_per_link(size: float, usage: Sequence[int] | Mapping[int, float]) -> tuple[list[int], list[float]]:
     """Return the links with a nonzero load and the bytes on each."""
     assert 0 <= size < math.inf, f"a flow of {size!r} bytes"
     if not size:

@@ -220,18 +220,18 @@ class Scheduler:
         thread.lock.acquire()
         try:
             if not self.stopping:
-                self._notify_switch(thread)
+                self._notify_thread_switch(thread)
                 thread.result = body()
         except SimulationStopped:
             pass
         except BaseException as error:
             thread.error = error
-            self._fail(error, thread)
+            self._abort_with_error(error, thread)
         try:
             self._exit_thread(thread)
         except BaseException as error:  # no other thread would release the scheduler lock
             thread.error = error
-            self._fail(error, thread)
+            self._abort_with_error(error, thread)
 
     def _exit_thread(self, thread: SimThread) -> None:
         if self.stopping:
@@ -281,7 +281,7 @@ class Scheduler:
             )
             last_progress = now
             if idle_seconds >= HANG_TIMEOUT:
-                self._fail(None, self.running)
+                self._abort_with_error(None, self.running)
 
     def _join_thread(self, thread: SimThread) -> None:
         """Unwind and join a blocked thread. A running thread stops when it next advances its clock."""
@@ -294,7 +294,7 @@ class Scheduler:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(SimulationStopped))
             thread.os_thread.join(timeout=9.0)
 
-    def _fail(self, error: BaseException | None, thread: SimThread | None) -> None:
+    def _abort_with_error(self, error: BaseException | None, thread: SimThread | None) -> None:
         if self.stopping:
             return
         try:
@@ -428,7 +428,7 @@ class Scheduler:
         thread = self.current_thread()
         thread.polls += 1
         thread.polls_at_last_read = thread.polls
-        thread.now += _clock_read_seconds(thread.polls)
+        thread.now += _clock_read_cost(thread.polls)
         return thread.now
 
     def thread_time(self) -> float:
@@ -443,7 +443,7 @@ class Scheduler:
         thread.reads += 1
         thread.polls_at_last_read = thread.polls
         if thread.reads > MAX_ZERO_COST_CLOCK_READS:
-            thread.now += _clock_read_seconds(thread.reads - MAX_ZERO_COST_CLOCK_READS)
+            thread.now += _clock_read_cost(thread.reads - MAX_ZERO_COST_CLOCK_READS)
             thread.read_time = thread.now
             self.run_earlier_events()
         return thread.now
@@ -465,13 +465,13 @@ class Scheduler:
         thread.polls += 1
         num_polls = thread.polls
         if num_polls > POLLS_BEFORE_CLOCK_SKIP:
-            next_time, pollers = self._next_non_poll_event()
-            has_timeout = any(_polls_with_timeout(other) for other in (thread, *pollers))
+            next_time, pollers = self._next_event_time_ignoring_polls()
+            has_timeout = any(_is_polling_with_timeout(other) for other in (thread, *pollers))
             if next_time < inf:
                 thread.now = max(thread.now, next_time)
             elif num_polls > (MAX_POLLS_WITH_TIMEOUT if has_timeout else MAX_POLLS_BEFORE_DEADLOCK):
                 self.wait(SimEvent(f"{description}, though nothing else can happen"))
-            elif _polls_with_timeout(thread):
+            elif _is_polling_with_timeout(thread):
                 thread.now += FAILED_POLL_SECONDS * 2 ** min((num_polls - POLLS_BEFORE_CLOCK_SKIP) // 16, 20)
             else:
                 thread.now = max([thread.now, *(other.now for other in pollers)])
@@ -479,7 +479,7 @@ class Scheduler:
         self.run_earlier_events()
         thread.polls = num_polls
 
-    def _next_non_poll_event(self) -> tuple[float, list[SimThread]]:
+    def _next_event_time_ignoring_polls(self) -> tuple[float, list[SimThread]]:
         """Return the time of the next event other than a poll, and the threads that are busy-polling."""
         next_time, pollers = self.network.next_event(), []
         for when, _, _, item, token in self._queue:
@@ -494,7 +494,7 @@ class Scheduler:
 
     # --- external events ---
 
-    def wait_for_real_world_event(self, is_ready: Callable[[], bool]) -> None:
+    def wait_for_external_event(self, is_ready: Callable[[], bool]) -> None:
         """Block the calling thread on a condition outside the simulation while other threads run."""
         thread = self.current_thread()
         self._external_waiters.append((thread, is_ready))
@@ -545,7 +545,7 @@ class Scheduler:
                 and self._next_passive_time <= network.next_event()
                 and self._has_pending_events()
             ):
-                self._run_rank_independent_timer()
+                self._fire_background_timer()
                 continue
             if when > self.now:
                 transfer = network.next_event()
@@ -556,7 +556,7 @@ class Scheduler:
             if not queue:
                 if self._wait_for_external_input():
                     continue
-                self._fail(None, None)
+                self._abort_with_error(None, None)
                 return None
             when, _, _, item, token = heapq.heappop(queue)
             if isinstance(item, SimThread):
@@ -572,7 +572,7 @@ class Scheduler:
         """Return whether any simulation event is pending, ignoring rank-independent timers such as injected faults."""
         return bool(self._queue) or self.network.next_event() < inf
 
-    def _run_rank_independent_timer(self) -> None:
+    def _fire_background_timer(self) -> None:
         when, _, callback = heapq.heappop(self._passive_timers)
         self._next_passive_time = self._passive_timers[0][0] if self._passive_timers else inf
         self.now = max(self.now, when)
@@ -588,7 +588,7 @@ class Scheduler:
         current.lock.acquire()
         if self.stopping:
             raise SimulationStopped
-        self._notify_switch(current)
+        self._notify_thread_switch(current)
 
     def _resume_thread(self, thread: SimThread) -> None:
         self.switches += 1
@@ -596,16 +596,16 @@ class Scheduler:
         thread.wake_token += 1
         thread.lock.release()
 
-    def _notify_switch(self, thread: SimThread) -> None:
+    def _notify_thread_switch(self, thread: SimThread) -> None:
         if self.listener is not None:
             self.listener.on_thread_switch(thread)
 
 
-def _clock_read_seconds(reads: int) -> float:
+def _clock_read_cost(reads: int) -> float:
     """Return the virtual seconds that reading the clock takes. This grows with `reads`, so that busy-waits end soon."""
     return FAILED_POLL_SECONDS / 10 * 2.0 ** min(max(0, reads - POLLS_BEFORE_CLOCK_SKIP), 14)
 
 
-def _polls_with_timeout(thread: SimThread) -> bool:
+def _is_polling_with_timeout(thread: SimThread) -> bool:
     """Return whether a polling thread also reads the clock, so that its loop may time out."""
     return 0 <= thread.polls - thread.polls_at_last_read <= POLLS_BEFORE_CLOCK_SKIP

@@ -41,8 +41,8 @@ class _AttentionCall:
             )
             return out, logsumexp
         scores = self._masked_scores()
-        weights = _aten._safe_softmax(scores, -1) * self._dropout_factors(scores)
-        out = (weights @ self._per_query_head(self.v)).to(self.q.dtype)
+        weights = _aten._safe_softmax(scores, -1) * self._scaled_dropout_mask(scores)
+        out = (weights @ self._repeat_kv_heads(self.v)).to(self.q.dtype)
         return out.transpose(1, 2).contiguous().transpose(1, 2), scores.logsumexp(-1)
 
     def backward(self, grad: Tensor, out: Tensor, logsumexp: Tensor, bias_grad: bool = False) -> tuple[Any, ...]:
@@ -54,9 +54,9 @@ class _AttentionCall:
             return (*gradients, None)
         grad, scores, dtype = grad.float(), self._masked_scores(), self.q.dtype
         weights = (scores - logsumexp[..., None]).exp().masked_fill_(scores == -inf, 0.0)
-        kept_weights = weights * self._dropout_factors(scores)
-        grad_scores = kept_weights * (grad @ self._per_query_head(self.v).mT) - weights * (grad * out).sum(-1, True)
-        grad_q = grad_scores @ self._per_query_head(self.k) * self._score_scale()
+        kept_weights = weights * self._scaled_dropout_mask(scores)
+        grad_scores = kept_weights * (grad @ self._repeat_kv_heads(self.v).mT) - weights * (grad * out).sum(-1, True)
+        grad_q = grad_scores @ self._repeat_kv_heads(self.k) * self._score_scale()
         grad_k, grad_v = (
             per_head.unflatten(1, (self.k.shape[1], -1)).sum(2).to(dtype)
             for per_head in (grad_scores.mT @ self.q.float() * self._score_scale(), kept_weights.mT @ grad)
@@ -69,16 +69,16 @@ class _AttentionCall:
     def _score_scale(self) -> float:
         return float(self.q.shape[-1] ** -0.5) if self.scale is None else self.scale
 
-    def _per_query_head(self, tensor: Tensor) -> Tensor:
+    def _repeat_kv_heads(self, tensor: Tensor) -> Tensor:
         return tensor.float().repeat_interleave(self.q.shape[1] // tensor.shape[1], 1)
 
     def _masked_scores(self) -> Tensor:
-        scores = self.q.float() @ self._per_query_head(self.k).mT * self._score_scale()
+        scores = self.q.float() @ self._repeat_kv_heads(self.k).mT * self._score_scale()
         if self.causal:
             scores += scores.new_full(scores.shape[-2:], -inf).triu_(1)
         return scores if self.bias is None else scores.add_(self.bias)
 
-    def _dropout_factors(self, scores: Tensor) -> Tensor | float:
+    def _scaled_dropout_mask(self, scores: Tensor) -> Tensor | float:
         if self.dropout in (0.0, 1.0):
             return 1.0 - self.dropout
         generator, keep = torch.Generator().manual_seed(int(self.seed)), 1.0 - self.dropout
@@ -124,7 +124,7 @@ def _split_sequences(tensor: Tensor, boundaries: Tensor | None) -> list[Tensor]:
     return [sequence.transpose(0, 1)[None] for sequence in sequences]
 
 
-def _window_bias(q: Tensor, k: Tensor, left: int | None, right: int | None) -> Tensor:
+def _sliding_window_mask(q: Tensor, k: Tensor, left: int | None, right: int | None) -> Tensor:
     """Return a sliding window mask that aligns the last query with the last key. None or -1 leaves a side open."""
     masked, shift = q.new_full((q.shape[2], k.shape[2]), -inf), k.shape[2] - q.shape[2]
     bias = torch.zeros_like(masked)
@@ -135,7 +135,7 @@ def _window_bias(q: Tensor, k: Tensor, left: int | None, right: int | None) -> T
     return bias
 
 
-def _calls_per_sequence(args: tuple[Any, ...], seed: Tensor, options: dict[str, Any]) -> Iterator[_AttentionCall]:
+def _split_varlen_call(args: tuple[Any, ...], seed: Tensor, options: dict[str, Any]) -> Iterator[_AttentionCall]:
     """Split the arguments of `_flash_attention_forward` into one call per sequence."""
     for name in ("seqused_k", "alibi_slopes", "block_table"):
         if options.get(name) is not None:
@@ -145,7 +145,7 @@ def _calls_per_sequence(args: tuple[Any, ...], seed: Tensor, options: dict[str, 
     sequences = map(_split_sequences, (queries, keys, values), (q_bounds, k_bounds, k_bounds))
     for index, (q, k, v) in enumerate(zip(*sequences, strict=True)):
         yield _AttentionCall(
-            q, k, v, _window_bias(q, k, left, right), dropout, False, options.get("scale"), seed + index
+            q, k, v, _sliding_window_mask(q, k, left, right), dropout, False, options.get("scale"), seed + index
         )
 
 
@@ -154,14 +154,14 @@ def _varlen_forward(*args: Any, **options: Any) -> tuple[Tensor, ...]:
     seed = _draw_dropout_seed(q, dropout)
     out, logsumexp = torch.zeros_like(q), q.new_zeros(q[..., 0].mT.shape, dtype=torch.float32)
     targets = _split_sequences(out, q_bounds), _split_sequences(logsumexp.mT, q_bounds)
-    for call, *views in zip(_calls_per_sequence(args, seed, options), *targets, strict=True):
+    for call, *views in zip(_split_varlen_call(args, seed, options), *targets, strict=True):
         torch._foreach_copy_(views, call.forward())
     return out, logsumexp, seed, torch.zeros_like(seed), q.new_empty(0)
 
 
 def _varlen_backward(*args: Any, **options: Any) -> tuple[Tensor, ...]:
     grad, q, k, v, out, logsumexp, q_bounds, k_bounds, *settings, seed, _ = args
-    calls = _calls_per_sequence((q, k, v, q_bounds, k_bounds, *settings), seed.view(torch.int64), options)
+    calls = _split_varlen_call((q, k, v, q_bounds, k_bounds, *settings), seed.view(torch.int64), options)
     gradients = tuple(torch.zeros_like(tensor) for tensor in (q, k, v))
     saved = [_split_sequences(tensor, q_bounds) for tensor in (grad, out, logsumexp.mT)]
     targets = map(_split_sequences, gradients, (q_bounds, k_bounds, k_bounds))
@@ -184,7 +184,7 @@ KERNELS: dict[str, Callable[..., Any]] = {
 # --- kernel selection ---
 
 
-def _select_backend(q: Tensor, k: Tensor, v: Tensor, masked: bool, causal: bool, enable_gqa: bool) -> str:
+def _select_sdpa_backend(q: Tensor, k: Tensor, v: Tensor, masked: bool, causal: bool, enable_gqa: bool) -> str:
     """Return the first enabled SDPA backend that supports the inputs on this GPU."""
     major = torch.cuda.get_device_capability()[0]
     fusable = all(t.dim() == 4 and t.numel() and t.stride(-1) == 1 and t.shape[0] == q.shape[0] for t in (q, k, v))
@@ -219,7 +219,7 @@ def scaled_dot_product_attention(
         raise RuntimeError(
             f"Expected query, key, and value to have the same dtype, but got {q.dtype}, {k.dtype} and {v.dtype}"
         )
-    backend = _select_backend(q, k, v, mask is not None, causal, enable_gqa)
+    backend = _select_sdpa_backend(q, k, v, mask is not None, causal, enable_gqa)
     if backend == "flash":
         return _aten._scaled_dot_product_flash_attention(q, k, v, dropout, causal, scale=scale)[0]
     if mask is not None and mask.dtype is torch.bool:

@@ -1,8 +1,8 @@
 """Registers the fake CUDA device as PyTorch's "PrivateUse1" backend.
 
 PyTorch reserves this device type for out-of-tree accelerators and lets Python answer autograd's queries about
-availability and the current stream. Tensors that a script puts on "cuda" have this type internally, and `device_names`
-reports them as "cuda".
+availability and the current stream. Tensors that a script puts on "cuda" have this type internally, and
+`device_translation` reports them as "cuda".
 """
 
 from __future__ import annotations

@@ -135,25 +135,27 @@ _CUDA_ONLY_IN_HALF = (
 )
 
 
-def _with_half_support(kernel: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_with_fp32_upcast(kernel: Callable[..., Any]) -> Callable[..., Any]:
     """Compute in fp32 if the first argument is in half precision."""
 
     def run(*args: Any, **kwargs: Any) -> Any:
         dtype = args[0].dtype
         if dtype not in _HALF_DTYPES:
             return kernel(*args, **kwargs)
-        return _convert(kernel(*_convert(args, dtype, torch.float32), **kwargs), torch.float32, dtype)
+        return _cast_matching_tensors(
+            kernel(*_cast_matching_tensors(args, dtype, torch.float32), **kwargs), torch.float32, dtype
+        )
 
     return run
 
 
-def _convert(value: Any, source: torch.dtype, target: torch.dtype) -> Any:
+def _cast_matching_tensors(value: Any, source: torch.dtype, target: torch.dtype) -> Any:
     if isinstance(value, tuple):
-        return tuple(_convert(item, source, target) for item in value)
+        return tuple(_cast_matching_tensors(item, source, target) for item in value)
     return value.to(target) if isinstance(value, Tensor) and value.dtype is source else value
 
 
-def _with_out_dtype(matmul: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _wrap_matmul_with_out_dtype(matmul: Callable[..., Tensor]) -> Callable[..., Tensor]:
     def run(*args: Any, **kwargs: Any) -> Tensor:
         *tensors, dtype = args
         return matmul(*(tensor.to(dtype) for tensor in tensors), **kwargs)
@@ -175,11 +177,11 @@ KERNELS: dict[str, Callable[..., Any]] = {
     "aten::batch_norm_backward_reduce": batch_norm_backward_reduce,
     "aten::batch_norm_backward_elemt": batch_norm_backward_elemt,
     **{
-        f"aten::{name}.{overload}": _with_out_dtype(getattr(torch, name))
+        f"aten::{name}.{overload}": _wrap_matmul_with_out_dtype(getattr(torch, name))
         for name in ("mm", "bmm", "addmm", "baddbmm")
         for overload in ("dtype", "dtype_out")
     },
-    **{f"aten::{name}": _with_half_support(getattr(torch.ops.aten, name).default) for name in _CUDA_ONLY_IN_HALF},
+    **{f"aten::{name}": _wrap_with_fp32_upcast(getattr(torch.ops.aten, name).default) for name in _CUDA_ONLY_IN_HALF},
     "aten::record_stream": lambda tensor, stream: None,
 }
 """CPU implementations of CUDA-only kernels, keyed by operator name and overload."""

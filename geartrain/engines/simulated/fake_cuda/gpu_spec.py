@@ -56,6 +56,6 @@ class FakeGpuSpec:
         )
 
 
-def allocate_node_usage(count: int) -> memoryview:
+def allocate_gpu_memory_counters(count: int) -> memoryview:
     """Return a zeroed `FakeGpuSpec.node_usage` table for `count` GPUs, shared with processes that are forked later."""
     return memoryview(mmap.mmap(-1, 8 * count * count)).cast("q")

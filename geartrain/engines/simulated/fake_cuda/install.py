@@ -24,7 +24,7 @@ from geartrain.engines.simulated.fake_cuda import (
     storages,
 )
 from geartrain.engines.simulated.fake_cuda.autocast import FakeCudaAutocast
-from geartrain.engines.simulated.fake_cuda.device_names import (
+from geartrain.engines.simulated.fake_cuda.device_translation import (
     FACTORIES_FROM_DATA,
     DeviceTranslator,
     TorchDevicePatch,
@@ -98,7 +98,7 @@ def install(
     _device_constructors()  # remembers the factories as they are, before they are wrapped
 
     def restore_for_compiler() -> None:
-        pinning.restore_factories()
+        pinning.restore_tensor_factories()
         patches.register_torchscript_builtins(pinned_memory.TENSOR_FACTORIES)
 
     device_class = TorchDevicePatch(restore_for_compiler)
@@ -121,7 +121,7 @@ def install(
         patches.disable_multithreaded_backward()
         patch_on_import(
             {
-                "torch._dynamo": patches.force_eager,
+                "torch._dynamo": patches.force_eager_compile,
                 "torch.distributed": patches.patch_ddp,
                 "torch.nn.attention.flex_attention": patch_flex_attention,
             }
@@ -134,15 +134,17 @@ def install(
     generators.install()
     install_legacy_tensor_types()
     storages.patch_storage_creation(memory.track_storage)
-    pinning.activate_on_first_pin()
+    pinning.init_cuda_on_first_pin()
     device_class.install()
     patches.register_torchscript_builtins(["device", *pinned_memory.TENSOR_FACTORIES])
     install_cuda_graphs(timeline, relabeler)
     install_library_fallbacks()
-    patches.limit_data_parallel()
+    patches.reject_multi_gpu_data_parallel()
     patches.reject_strided_nested_creation()
     patches.allow_cpu_synchronize()
     patches.patch_profiler()
     patches.patch_cudnn()
-    patches.answer_nvidia_smi(lambda: "\n".join(f"GPU {i}: {devices.name} (simulated)" for i in range(devices.count)))
+    patches.fake_nvidia_smi_output(
+        lambda: "\n".join(f"GPU {i}: {devices.name} (simulated)" for i in range(devices.count))
+    )
     return FakeCudaReport(driver, memory, wrappers)

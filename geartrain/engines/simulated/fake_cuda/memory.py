@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
-from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_node_usage
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_gpu_memory_counters
 from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     graph_state,
 )
@@ -38,7 +38,7 @@ class _StorageRef(weakref.ref[Any]):
 class AllocationObserver(Protocol):
     """Follows the GPU storages of a rank, and explains what they hold when memory runs out."""
 
-    def on_storage_size(self, storage_id: int, nbytes: int, resized: bool) -> None: ...
+    def on_storage_size_change(self, storage_id: int, nbytes: int, resized: bool) -> None: ...
 
     def describe_allocations(self) -> str: ...
 
@@ -52,7 +52,7 @@ class FakeCudaMemory:
 
     def __init__(self, devices: FakeGpuSpec) -> None:
         self._spec, self._total = devices, devices.memory
-        self._node_usage = devices.node_usage or allocate_node_usage(devices.count)
+        self._node_usage = devices.node_usage or allocate_gpu_memory_counters(devices.count)
         self._live_storages: dict[int, _StorageRef] = {}  # by `id` of the storage
         self._devices: dict[int, _DeviceMemoryStats] = {}
         self._tracks_results = True
@@ -110,7 +110,7 @@ class FakeCudaMemory:
             stats.free(ref.nbytes)
         ref.nbytes = nbytes
         if self.observer is not None:
-            self.observer.on_storage_size(ref.storage_id, nbytes, resized)
+            self.observer.on_storage_size_change(ref.storage_id, nbytes, resized)
 
     def check_failed_host_allocation(self, error: RuntimeError, index: int) -> None:
         """Raise `torch.OutOfMemoryError` if `error` is about an allocation that is too large for the GPU as well."""
@@ -144,7 +144,7 @@ class FakeCudaMemory:
         if ref.nbytes:
             self._devices[ref.device_index].free(ref.nbytes)
             if self.observer is not None:
-                self.observer.on_storage_size(ref.storage_id, 0, False)
+                self.observer.on_storage_size_change(ref.storage_id, 0, False)
 
 
 def _format_bytes(nbytes: int) -> str:

@@ -15,7 +15,7 @@ from geartrain.engines.simulated.fake_cuda.pinned_memory import TENSOR_FACTORIES
 PATCHED_ATTRIBUTES = {
     "autocast": {"torch": "set_autocast_enabled set_autocast_dtype clear_autocast_cache"},
     "backend": {"torch": "simulated_cuda", "torch.utils.backend_registration": "_privateuse1_backend_name"},
-    "device_names": {
+    "device_translation": {
         "torch": "device as_tensor asarray sparse_coo_tensor compile _has_compatible_shallow_copy_type",
         "torch._C": "_dispatch_key_for_device _group_tensors_by_device_and_dtype _set_default_tensor_type",
         "torch.cuda": "*Tensor",

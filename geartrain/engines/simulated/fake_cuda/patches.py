@@ -13,10 +13,10 @@ import torch
 from geartrain.common.errors import ScriptError
 from geartrain.engines.simulated.fake_cuda import pinned_memory, unsupported
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
 
 
-def limit_data_parallel() -> None:
+def reject_multi_gpu_data_parallel() -> None:
     """Let `torch.nn.DataParallel` run on one GPU. It raises on several, for which it would need a thread each."""
     core: Any = torch._C
 
@@ -83,7 +83,7 @@ def disable_multithreaded_backward() -> None:
     graph._engine_run_backward = autograd._engine_run_backward = run_single_threaded
 
 
-def force_eager(dynamo: Any) -> None:
+def force_eager_compile(dynamo: Any) -> None:
     """Make `torch.compile` run eagerly, since it would otherwise generate GPU kernels."""
     dynamo.set_stance("force_eager")
 
@@ -144,8 +144,8 @@ def patch_cudnn() -> None:
     cudnn.is_acceptable = is_acceptable
 
 
-def answer_nvidia_smi(describe_gpus: Callable[[], str]) -> None:
-    """Let a script log the output of `nvidia-smi`. Only a call without options, or with `-L`, gets an answer."""
+def fake_nvidia_smi_output(describe_gpus: Callable[[], str]) -> None:
+    """Make `nvidia-smi` subprocess calls list the fake GPUs. Only calls without options, or with `-L`, work."""
     popen: Any = subprocess.Popen
     original = popen.__init__
 

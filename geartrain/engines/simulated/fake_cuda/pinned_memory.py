@@ -61,7 +61,7 @@ class PinnedMemoryPatches:
             Tensor: {name: getattr(Tensor, name) for name in TENSOR_FACTORY_METHODS},
         }
 
-    def activate_on_first_pin(self) -> None:
+    def init_cuda_on_first_pin(self) -> None:
         """Make the first pinned tensor activate the fake GPUs, just as it would initialize real CUDA."""
         tensor: Any = Tensor
 
@@ -70,24 +70,24 @@ class PinnedMemoryPatches:
             return unpinned.pin_memory()
 
         tensor.pin_memory = pin
-        self._wrap_factories(self._wrap_factory_to_activate_gpu)
+        self._wrap_tensor_factories(self._wrap_factory_to_init_cuda)
 
-    def restore_factories(self) -> None:
+    def restore_tensor_factories(self) -> None:
         """Undo the pinned memory patches of `torch.empty` etc. if a script calls `torch.compile` before using a GPU."""
-        self._wrap_factories(lambda owner, name, factory: factory)
+        self._wrap_tensor_factories(lambda owner, name, factory: factory)
 
     def install(self) -> None:
         """Install the fake pinning functions once the script has used a GPU."""
         tensor: Any = Tensor
         tensor.pin_memory, tensor.is_pinned = _pin_memory, _is_pinned
-        self._wrap_factories(lambda owner, name, factory: _wrap_factory_to_pin(factory))
+        self._wrap_tensor_factories(lambda owner, name, factory: _wrap_factory_to_pin(factory))
 
-    def _wrap_factories(self, wrap: Callable[[Any, str, Callable[..., Tensor]], Callable[..., Tensor]]) -> None:
+    def _wrap_tensor_factories(self, wrap: Callable[[Any, str, Callable[..., Tensor]], Callable[..., Tensor]]) -> None:
         for owner, factories in self._originals.items():
             for name, factory in factories.items():
                 setattr(owner, name, wrap(owner, name, factory))
 
-    def _wrap_factory_to_activate_gpu(
+    def _wrap_factory_to_init_cuda(
         self, owner: Any, name: str, factory: Callable[..., Tensor]
     ) -> Callable[..., Tensor]:
         @functools.wraps(factory)

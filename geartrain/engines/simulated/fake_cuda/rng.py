@@ -83,7 +83,7 @@ class Generator(torch_c.Generator):  # type: ignore[misc]
     def _packed_state(self) -> bytes:
         return _STATE_LAYOUT.pack(self.initial_seed(), self._offset)
 
-    def run_kernel(self, kernel: Callable[[], Any]) -> Any:
+    def run_random_kernel(self, kernel: Callable[[], Any]) -> Any:
         """Run a CPU kernel with this generator's next random values, and leave the CPU generator unchanged."""
         cpu_state = _cpu_generator.get_state()
         seed = int.from_bytes(hashlib.blake2b(self._packed_state(), digest_size=8).digest())
@@ -130,7 +130,7 @@ class FakeCudaGenerators:
                 raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
             cpu_args = [None if arg is passed else arg for arg in args]
             cpu_kwargs = {name: None if arg is passed else arg for name, arg in kwargs.items()}
-            return generator.run_kernel(lambda: kernel(*cpu_args, **cpu_kwargs))
+            return generator.run_random_kernel(lambda: kernel(*cpu_args, **cpu_kwargs))
 
         return run
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 
-def _with_bias(gates: Tensor, bias: Tensor | None) -> Tensor:
+def _add_optional_bias(gates: Tensor, bias: Tensor | None) -> Tensor:
     return gates if bias is None else gates + bias
 
 
@@ -20,7 +20,7 @@ def lstm_cell(
     input_gates: Tensor, hidden_gates: Tensor, cell: Tensor, input_bias: Tensor | None, state_bias: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the new hidden state, the new cell state, and the gates saved for backward."""
-    gates = _with_bias(hidden_gates, state_bias) + _with_bias(input_gates, input_bias)
+    gates = _add_optional_bias(hidden_gates, state_bias) + _add_optional_bias(input_gates, input_bias)
     i, f, g, o = gates.chunk(4, 1)
     i, f, g, o = i.sigmoid(), f.sigmoid(), g.tanh(), o.sigmoid()
     new_cell = f * cell + i * g
@@ -51,8 +51,8 @@ def gru_cell(
     input_gates: Tensor, hidden_gates: Tensor, state: Tensor, input_bias: Tensor | None, state_bias: Tensor | None
 ) -> tuple[Tensor, Tensor]:
     """Run a GRU cell and return the new hidden state and the workspace saved for backward."""
-    x_r, x_z, x_n = _with_bias(input_gates, input_bias).chunk(3, 1)
-    h_r, h_z, h_n = _with_bias(hidden_gates, state_bias).chunk(3, 1)
+    x_r, x_z, x_n = _add_optional_bias(input_gates, input_bias).chunk(3, 1)
+    h_r, h_z, h_n = _add_optional_bias(hidden_gates, state_bias).chunk(3, 1)
     r, z = (x_r + h_r).sigmoid(), (x_z + h_z).sigmoid()
     n = (x_n + r * h_n).tanh()
     return n + z * (state - n), torch.cat([r, z, n, state, h_n], 1)

@@ -34,8 +34,8 @@ class TooManyGpusError(ScriptError):
     """Raised when a script uses every GPU of its node, but fewer ranks are simulated there."""
 
 
-def expects_a_rank_per_gpu(error: Exception) -> bool:
-    """Return whether a script failed because it, FSDP's hybrid sharding or Lightning counted on all visible GPUs."""
+def is_too_few_ranks_error(error: Exception) -> bool:
+    """Return whether a script failed because it, FSDP's hybrid sharding or Lightning needs a rank per visible GPU."""
     pattern = r"'group_size' \(\d+\) must not exceed the world size|You set `devices=\d+` and `num_nodes"
     return isinstance(error, TooManyGpusError) or bool(re.search(pattern, str(error)))
 
@@ -48,7 +48,7 @@ def suggest_workaround(message: str) -> str:
     return ""
 
 
-def unsupported_class(name: str, action: str, suggestion: str) -> type:
+def make_unsupported_class(name: str, action: str, suggestion: str) -> type:
     """Return a class that raises when instantiated but can still be used in annotations."""
 
     def raise_unsupported(cls: type, *args: Any, **kwargs: Any) -> None:
@@ -57,7 +57,7 @@ def unsupported_class(name: str, action: str, suggestion: str) -> type:
     return type(name, (), {"__new__": raise_unsupported})
 
 
-def reject_options(function: str, options: dict[str, Any]) -> None:
+def reject_unsupported_options(function: str, options: dict[str, Any]) -> None:
     """Raise `ScriptError` if any of the `options`, which the fallback for `function` lacks, is turned on."""
     for name, value in options.items():
         if value is not None and (not isinstance(value, int | float) or value):

@@ -1,4 +1,4 @@
-"""Gives checkpoint writes virtual time: their bytes divided by the host's storage bandwidth.
+"""Adds the time of checkpoint writes to the virtual clock: their bytes divided by the host's storage bandwidth.
 
 This covers `torch.save`, `torch.distributed.checkpoint.save`, which calls it, and safetensors. A write in a background
 thread, as with `async_save`, does not delay training.
@@ -20,7 +20,7 @@ from geartrain.perf.trace.script_timing_events import TimeCategory
 
 
 def time_checkpoint_writes(host: SimulatedHost, shapes_only: bool) -> None:
-    """Charge `host` whenever the script saves tensors to a file."""
+    """Advance the simulated host's clock by the write time whenever the script saves tensors to a file."""
 
     def patch_safetensors(module: Any) -> None:
         module.save_file = _timed_save(host, module.save_file, ("tensors", "filename"))
@@ -46,15 +46,16 @@ def _timed_save(host: SimulatedHost, save: Callable[..., Any], arg_names: tuple[
     @functools.wraps(save)
     def timed_save(*args: Any, **kwargs: Any) -> Any:
         state, target = map((dict(zip(arg_names, args, strict=False)) | kwargs).get, arg_names)
-        if isinstance(target, io.BytesIO) or not host.is_timed_thread():  # pickling a tensor saves it to memory
+        # Pickling a tensor saves it to memory.
+        if isinstance(target, io.BytesIO) or not host.is_timing_current_thread():
             return save(*args, **kwargs)
-        with host.charging_as(TimeCategory.CHECKPOINT):
+        with host.attribute_time_to(TimeCategory.CHECKPOINT):
             if host.gpu_ops:
                 torch.cuda.current_stream().synchronize()  # the weights have to be final
             result = save(*args, **kwargs)
             is_file = isinstance(target, str | os.PathLike) and os.path.isfile(target)
             nbytes = _tensor_bytes(state, set()) or (os.path.getsize(str(target)) if is_file else 0)
-            host.spend_time(nbytes / host.resources.storage_bandwidth, TimeCategory.CHECKPOINT)
+            host.add_host_time(nbytes / host.resources.storage_bandwidth, TimeCategory.CHECKPOINT)
         return result
 
     return timed_save

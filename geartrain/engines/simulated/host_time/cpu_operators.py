@@ -28,7 +28,7 @@ _RANDOM_NUMBERS_PER_SECOND = 200e6
 
 
 class ScriptOpTimingMode(OpTimingMode):
-    """The dispatch mode of a script's main thread.
+    """Dispatch mode that adds the estimated time of each operator in a script's main thread to the virtual clock.
 
     Args:
         host: The rank's host.
@@ -43,7 +43,7 @@ class ScriptOpTimingMode(OpTimingMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         host = self._host
-        was_running, gpu_ops = host.pause_meter(), host.gpu_ops
+        was_running, gpu_ops = host.pause_python_profiler(), host.gpu_ops
         try:
             result = super().__torch_dispatch__(func, types, args, kwargs)
             if (
@@ -51,14 +51,14 @@ class ScriptOpTimingMode(OpTimingMode):
                 and host.gpu_ops == gpu_ops
                 and _is_nonscalar_cpu_op(args if result is None else result, args)
             ):
-                self._charge_host(func, args, kwargs, result)
+                self._add_cpu_op_time(func, args, kwargs, result)
             return result
         finally:
             if was_running:
-                host.meter.begin_gap()
+                host.profiler.begin_interval()
 
-    def _charge_host(self, func: Any, args: Any, kwargs: Any, result: Any) -> None:
-        if not isinstance(func, OpOverload) or not self._host.is_timed_thread():
+    def _add_cpu_op_time(self, func: Any, args: Any, kwargs: Any, result: Any) -> None:
+        if not isinstance(func, OpOverload) or not self._host.is_timing_current_thread():
             return
         cost = self._cost(func, args, kwargs, result)
         if not cost.num_kernels or self._host.category is TimeCategory.CHECKPOINT:  # its bandwidth includes copying
@@ -68,7 +68,7 @@ class ScriptOpTimingMode(OpTimingMode):
         rate = (_RANDOM_NUMBERS_PER_SECOND if is_random else _CORE_FLOPS) * resources.core_fraction
         seconds = _DISPATCH_SECONDS + max(cost.nbytes / resources.optimizer_bandwidth, cost.flop / rate)
         category = TimeCategory.CPU_OPTIMIZER if self._in_optimizer_step() else TimeCategory.CPU_OPERATORS
-        self._host.spend_time(seconds * self._speed_sampler.slowdown, category)
+        self._host.add_host_time(seconds * self._speed_sampler.slowdown, category)
 
     def _advance_clock(self, op_cost: OpCost) -> None:
         host, thread = self._host, self._thread
@@ -77,7 +77,7 @@ class ScriptOpTimingMode(OpTimingMode):
             host.record_event(ActivityEvent("drain"))
         super()._advance_clock(op_cost)
         self._launch_clock = thread.host_time
-        category, line = host.category or TimeCategory.COMPUTE, host.kernel_line()
+        category, line = host.category or TimeCategory.COMPUTE, host.kernel_launch_source_line()
         slowdown = self._speed_sampler.slowdown
         if self._op_times.queued:
             times = [(launch.host, launch.device) for launch in self._op_times.kernel_launches(op_cost)]

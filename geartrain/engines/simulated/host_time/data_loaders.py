@@ -1,4 +1,4 @@
-"""Gives data loaders virtual time.
+"""Adds the time that a simulated script waits for its data loaders to the virtual clock.
 
 A batch costs the CPU time of loading and collating it, plus the time that this code sleeps. Worker processes attach
 both to the batch, and `PrefetchQueue` works out when it would have arrived if each worker had its own core.
@@ -43,20 +43,20 @@ class _TimedBatch(NamedTuple):
     sleep_seconds: float
 
 
-class _WorkerState:
+class _LoaderWorkerState:
     fetch_is_timed = False
     sleep_seconds = 0.0
 
 
-def count_real_sleep(sleep: Callable[[float], None], seconds: float) -> None:
+def sleep_and_count_loader_time(sleep: Callable[[float], None], seconds: float) -> None:
     """Call `sleep`. In a loader's worker, the requested time is added to the cost of the current batch."""
     sleep(seconds)
-    _WorkerState.sleep_seconds += seconds
+    _LoaderWorkerState.sleep_seconds += seconds
 
 
 @dataclass
 class _TimedCollate:
-    """Marks the workers of a timed loader. Unpickling it sets up workers that are spawned instead of forked."""
+    """A `collate_fn` wrapper that makes loader workers time their batches. Unpickling it patches spawned workers."""
 
     collate_fn: Callable[[Any], Any]
 
@@ -65,9 +65,9 @@ class _TimedCollate:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        if not _WorkerState.fetch_is_timed:
+        if not _LoaderWorkerState.fetch_is_timed:
             _time_fetches_in_workers()
-            setattr(time, "sleep", functools.partial(count_real_sleep, time.sleep))  # noqa: B010
+            setattr(time, "sleep", functools.partial(sleep_and_count_loader_time, time.sleep))  # noqa: B010
 
 
 def _time_fetches_in_workers() -> None:
@@ -75,16 +75,16 @@ def _time_fetches_in_workers() -> None:
         worker = get_worker_info()
         if worker is None or not isinstance(fetcher.collate_fn, _TimedCollate):
             return fetch()
-        _WorkerState.sleep_seconds = 0.0
+        _LoaderWorkerState.sleep_seconds = 0.0
         data, cpu_seconds = _measure_cpu_time(fetch)
-        return _TimedBatch(data, worker.id, cpu_seconds, _WorkerState.sleep_seconds)
+        return _TimedBatch(data, worker.id, cpu_seconds, _LoaderWorkerState.sleep_seconds)
 
-    _WorkerState.fetch_is_timed = True
+    _LoaderWorkerState.fetch_is_timed = True
     wrap_batch_fetch(timed_fetch)
 
 
-class _ModeledOperatorTimes(DispatchMode):
-    """Sums the `correction` that replaces the measured CPU time of operators with a modeled one."""
+class _OpTimeCorrectionMode(DispatchMode):
+    """Dispatch mode that sums, in `correction`, the modeled minus the measured CPU seconds of each operator."""
 
     _costs = OpCostCache()
     correction = 0.0
@@ -99,14 +99,14 @@ class _ModeledOperatorTimes(DispatchMode):
 
 def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
     """Return the result and the CPU seconds of `load`, whose operators bypass the simulator's timing."""
-    modeled = _ModeledOperatorTimes()
+    modeled = _OpTimeCorrectionMode()
     # Shapes-only mode has to stay active. It slows small operators down and skips large ones, so they are not measured.
     with without_modes_of_type(OpTimingMode) as other_modes, modeled if other_modes else nullcontext():
         start = thread_time()
         return load(), thread_time() - start + modeled.correction
 
 
-class _LoaderEpoch(NamedTuple):
+class _EpochTimingState(NamedTuple):
     loader_id: int
     queue: PrefetchQueue
     workers_per_core: float
@@ -117,7 +117,7 @@ class DataLoaderTiming:
 
     def __init__(self, host: SimulatedHost, steady_state: bool) -> None:
         self._host, self._steady_state, self._loader_ids = host, steady_state, count()
-        self._epochs: weakref.WeakKeyDictionary[Any, _LoaderEpoch] = weakref.WeakKeyDictionary()
+        self._epochs: weakref.WeakKeyDictionary[Any, _EpochTimingState] = weakref.WeakKeyDictionary()
 
     def install(self) -> None:
         """Patch all data loaders of this process."""
@@ -129,20 +129,22 @@ class DataLoaderTiming:
 
     def _start_epoch(self, iterator: Any, loader: Any, new_workers: bool) -> None:
         host, workers = self._host, loader.num_workers
-        if not host.is_timed_thread():
+        if not host.is_timing_current_thread():
             return
         host.update_clock()
         if new_workers:
-            host.spend_time(workers * WORKER_STARTUP_SECONDS, TimeCategory.WORKER_STARTUP)
+            host.add_host_time(workers * WORKER_STARTUP_SECONDS, TimeCategory.WORKER_STARTUP)
         loader_id, depth = next(self._loader_ids), workers * loader.prefetch_factor
         workers_per_core = max(1.0, workers / (host.resources.cores or workers))
         options = depth, workers, self._steady_state
-        self._epochs[iterator] = _LoaderEpoch(loader_id, PrefetchQueue(host.thread.now, *options), workers_per_core)
+        self._epochs[iterator] = _EpochTimingState(
+            loader_id, PrefetchQueue(host.thread.now, *options), workers_per_core
+        )
         host.record_event(ActivityEvent("start_epoch", ref=(loader_id, *options)))
 
     def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
         host = self._host
-        if not host.is_timed_thread():
+        if not host.is_timing_current_thread():
             host.notes.add("A data loader that is read outside the main thread takes no time.")
             batch = load()
         elif host.category is TimeCategory.DATA_LOADER:  # nested in another loader, whose time includes this one
@@ -150,12 +152,14 @@ class DataLoaderTiming:
         else:
             if not host.measures:
                 host.notes.add("The CPU time of data loaders is left out, to make the run repeatable.")
-            with host.charging_as(TimeCategory.DATA_LOADER):
+            with host.attribute_time_to(TimeCategory.DATA_LOADER):
                 epoch = self._epochs.get(iterator)
-                batch = self._load_in_process(load) if epoch is None else self._wait_for_worker(epoch, load)
+                batch = (
+                    self._time_main_process_batch(load) if epoch is None else self._wait_for_worker_batch(epoch, load)
+                )
         return batch.data if isinstance(batch, _TimedBatch) else batch
 
-    def _load_in_process(self, load: Callable[[], Any]) -> Any:
+    def _time_main_process_batch(self, load: Callable[[], Any]) -> Any:
         host, gpu_ops = self._host, self._host.gpu_ops
         if not host.measures:
             return load()
@@ -165,15 +169,15 @@ class DataLoaderTiming:
             host.notes.add("A data loader that uses the GPU is charged only for its kernels and copies.")
         else:
             seconds = max(0.0, seconds - (host.sleep_overhead - overhead))
-            host.count_as_measured(TimeCategory.DATA_LOADER, seconds)
-            host.spend_time(seconds, TimeCategory.DATA_LOADER)
+            host.record_measured_time(TimeCategory.DATA_LOADER, seconds)
+            host.add_host_time(seconds, TimeCategory.DATA_LOADER)
         return batch
 
-    def _wait_for_worker(self, epoch: _LoaderEpoch, load: Callable[[], Any]) -> Any:
+    def _wait_for_worker_batch(self, epoch: _EpochTimingState, load: Callable[[], Any]) -> Any:
         host, batch = self._host, load()
         if isinstance(batch, _TimedBatch):
             cpu_seconds = batch.cpu_seconds if host.measures else 0.0
-            host.count_as_measured(TimeCategory.DATA_LOADER, cpu_seconds)
+            host.record_measured_time(TimeCategory.DATA_LOADER, cpu_seconds)
             seconds = cpu_seconds * epoch.workers_per_core + batch.sleep_seconds
             ref = epoch.loader_id, batch.worker, epoch.queue.num_workers
             event = ActivityEvent("batch", TimeCategory.DATA_LOADER, current_script_line(), seconds, ref=ref)

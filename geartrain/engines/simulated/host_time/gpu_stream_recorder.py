@@ -14,12 +14,12 @@ from geartrain.perf.trace.script_timing_events import ActivityEvent, EventAction
 
 
 class CompletionTime(float):
-    """A virtual time that remembers what completes at it, so that waiting for it is recorded as a dependency."""
+    """The virtual time at which a GPU operation ends, tagged with that operation so that waits can be traced to it."""
 
     dependency: tuple[EventAction, int]
 
     @classmethod
-    def of_dependency(cls, time: float, wait_action: EventAction, ref: int) -> CompletionTime:
+    def with_dependency(cls, time: float, wait_action: EventAction, ref: int) -> CompletionTime:
         result = cls(time)
         result.dependency = wait_action, ref
         return result
@@ -52,7 +52,7 @@ class RecordedGpuTimeline(GpuTimeline):
             category, line = recorder.category, current_script_line()
         else:
             category = TimeCategory.COMPUTE if tensor_core_seconds is None else TimeCategory.FP32_MATMUL
-            line = recorder.kernel_line()
+            line = recorder.kernel_launch_source_line()
         event = ActivityEvent(
             "kernel",
             category,
@@ -75,7 +75,7 @@ class RecordedGpuTimeline(GpuTimeline):
         self._recorder.update_clock()
         mark = next(self._mark_ids)
         self._recorder.record_event(ActivityEvent("mark", stream=stream or self.current, ref=mark))
-        return CompletionTime.of_dependency(super().end_time(stream), "wait_mark", mark)
+        return CompletionTime.with_dependency(super().end_time(stream), "wait_mark", mark)
 
     def wait(self, time: float, stream: StreamKey | None = None, cause: Any = None) -> None:
         super().wait(float(time), stream, cause)

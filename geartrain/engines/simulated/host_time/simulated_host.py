@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.host_time.python_time_sampler import PythonTimeMeter
+from geartrain.engines.simulated.host_time.python_time_profiler import PythonTimeProfiler
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.call_sites import current_comm_call_site, current_script_line
 from geartrain.perf.compute.offload import HostResourcesPerRank
@@ -25,7 +25,7 @@ _ENOUGH_EVENTS, _ENOUGH_STEPS, _MAX_EVENTS = 100_000, 5, 2_000_000
 
 
 class SimulatedHost:
-    """Charges host work to the main thread of a rank. Other threads and child processes are not charged.
+    """Advances a rank's virtual clock for CPU work in its main thread. Other threads and processes take no time.
 
     Args:
         thread: Holds the main thread's virtual clock.
@@ -42,7 +42,7 @@ class SimulatedHost:
 
     def __init__(self, thread: SimThread, resources: HostResourcesPerRank, measures: bool) -> None:
         self.thread, self.resources, self.measures = thread, resources, measures
-        self.activity, self.meter = ScriptActivity(), PythonTimeMeter()
+        self.activity, self.profiler = ScriptActivity(), PythonTimeProfiler()
         self.category: TimeCategory | None = None
         self.gpu_ops = 0
         self.sleep_overhead = 0.0
@@ -51,51 +51,51 @@ class SimulatedHost:
         self._recorded_until, self._recording = 0.0, True
         self._interned_events: dict[ActivityEvent, ActivityEvent] = {}
         self._thread_id: int | None = threading.get_ident()
-        os.register_at_fork(after_in_child=self._detach_from_rank)
+        os.register_at_fork(after_in_child=self._disable_timing_after_fork)
 
-    def _detach_from_rank(self) -> None:
+    def _disable_timing_after_fork(self) -> None:
         self._thread_id, self._recording = None, False
 
-    def is_timed_thread(self) -> bool:
+    def is_timing_current_thread(self) -> bool:
         """Return whether the caller is the rank's main thread, outside code that takes no virtual time."""
         return threading.get_ident() == self._thread_id and not compute_accounting.is_op_timing_paused()
 
-    def pause_meter(self) -> bool:
-        """Charge the Python code that ran since the last operator. Return whether to call `meter.begin_gap` later."""
-        if not self.meter.running or threading.get_ident() != self._thread_id:
+    def pause_python_profiler(self) -> bool:
+        """Add the Python time since the last operator to the clock. Return whether the profiler was running."""
+        if not self.profiler.running or threading.get_ident() != self._thread_id:
             return False
-        seconds, line = self.meter.end_gap()
+        seconds, line = self.profiler.end_interval()
         if seconds:
-            self.count_as_measured(TimeCategory.PYTHON, seconds)
-            self.spend_time(seconds, TimeCategory.PYTHON, line)
+            self.record_measured_time(TimeCategory.PYTHON, seconds)
+            self.add_host_time(seconds, TimeCategory.PYTHON, line)
         return True
 
     def update_clock(self) -> None:
-        """Charge the Python code that has run so far, before the clock is read."""
-        if self.pause_meter():
-            self.meter.begin_gap()
+        """Add the time of the script's Python code so far to the virtual clock, before the clock is read."""
+        if self.pause_python_profiler():
+            self.profiler.begin_interval()
 
     @contextmanager
-    def charging_as(self, category: TimeCategory) -> Iterator[None]:
-        """Give all enclosed work one category, and do not measure it as Python code. The outermost category wins."""
+    def attribute_time_to(self, category: TimeCategory) -> Iterator[None]:
+        """Report all host time in this context under `category`, not as Python code. The outermost context wins."""
         if threading.get_ident() != self._thread_id:
             yield
             return
-        was_running, previous = self.pause_meter(), self.category
+        was_running, previous = self.pause_python_profiler(), self.category
         self.category = previous or category
         try:
             yield
         finally:
             self.category = previous
             if was_running:
-                self.meter.begin_gap()
+                self.profiler.begin_interval()
 
-    def count_as_measured(self, category: TimeCategory, seconds: float) -> None:
+    def record_measured_time(self, category: TimeCategory, seconds: float) -> None:
         """Note for the summary that `seconds` of this category were measured on this machine."""
         if seconds:
             self.activity.measured[category] = self.activity.measured.get(category, 0.0) + seconds
 
-    def spend_time(self, seconds: float, category: TimeCategory, line: SourceLine | None = None) -> None:
+    def add_host_time(self, seconds: float, category: TimeCategory, line: SourceLine | None = None) -> None:
         """Keep the host busy for `seconds`. `line` defaults to the script's current line."""
         if seconds:
             event = ActivityEvent("host", self.category or category, line or current_script_line(), seconds)
@@ -123,11 +123,11 @@ class SimulatedHost:
         events.append(self._interned_events.setdefault(event, event) if event.device else event)
         self._recorded_until, self._recording = now, len(events) < _MAX_EVENTS
 
-    def kernel_line(self) -> SourceLine | None:
+    def kernel_launch_source_line(self) -> SourceLine | None:
         """Return the line of the training loop that is launching a kernel."""
         return current_script_line(outside_model=True) if self._recording else None
 
-    def post_communication(self, work_id: int, stream: tuple[int, int] | None, launch_seconds: float) -> None:
+    def record_comm_launch(self, work_id: int, stream: tuple[int, int] | None, launch_seconds: float) -> None:
         """Charge the launch of a communication operation on `stream`, or on the host if that is None."""
         if threading.get_ident() != self._thread_id:
             return

@@ -68,9 +68,9 @@ class GpuMemoryProfile:
         for register in (register_parameter_hook, register_module_module_registration_hook):
             register(lambda module, *_: self._modules.__setitem__(id(module), module))
         self._steps.before_update.append(self._categorize_optimizer)
-        self._steps.on_step_end.append(lambda *_: self._process_events())
+        self._steps.on_step_end.append(lambda *_: self._update_peak_memory())
 
-    def on_storage_size(self, storage_id: int, nbytes: int, resized: bool) -> None:
+    def on_storage_size_change(self, storage_id: int, nbytes: int, resized: bool) -> None:
         """Record that a storage now takes `nbytes`, which is 0 if it was freed."""
         previous = self._live.pop(storage_id, None)
         if nbytes:
@@ -85,10 +85,10 @@ class GpuMemoryProfile:
             self._events.append((previous, False))
             self._made_by_backward.discard(previous)
         elif len(self._events) > _MAX_LOGGED_EVENTS:
-            self._process_events()
+            self._update_peak_memory()
 
     def on_collective(self, buffers: Iterable[Tensor]) -> None:
-        """Count the buffers of a collective as such, unless a `forward` method made them or their purpose is known."""
+        """Categorize a collective's tensors as communication buffers, unless `forward` made them or they are known."""
         if not torch.is_grad_enabled():
             for allocation in self._allocations_of(buffers):
                 if allocation.category in ("activations", "temporaries") and allocation.location[2] != "forward":
@@ -113,7 +113,7 @@ class GpuMemoryProfile:
 
     def peak_memory(self) -> PeakGpuMemory:
         """Return the peak so far, with the overheads that `predict` adds to it."""
-        self._process_events()
+        self._update_peak_memory()
         kinds = {category: nbytes for category, nbytes in self._at_peak.most_common() if nbytes}
         overhead = gpu_memory_overhead(self._device, self._at_peak["activations"], len(self.nccl_groups))
         cached = allocator_cache_bytes(self._category_peaks, kinds) if overhead else 0
@@ -157,7 +157,7 @@ class GpuMemoryProfile:
                 self._set_category("parameters", vars(module).get("_parameters", {}).values())
                 self._set_category("buffers", vars(module).get("_buffers", {}).values())
 
-    def _process_events(self) -> None:
+    def _update_peak_memory(self) -> None:
         events, self._events = self._events, []
         self._categorize_live_tensors()
         current, peaks = self._current, self._category_peaks

@@ -21,7 +21,7 @@ from torch import Tensor
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.shapes_only import storage
 from geartrain.engines.simulated.shapes_only.operators import MAX_CPU_FLOAT_BYTES
-from geartrain.engines.simulated.shapes_only.placeholder_values import note_placeholder_use
+from geartrain.engines.simulated.shapes_only.placeholder_values import record_placeholder_use
 
 _SAFETENSORS_FLOAT_DTYPES = {
     "F64": torch.float64,
@@ -36,20 +36,20 @@ _unwritten_files: dict[str, bytes | None] = {}
 """By absolute path, the files that were not written: their `torch.save` bytes, or None for other formats."""
 
 
-class _SaveState(threading.local):
+class _TorchSaveState(threading.local):
     has_placeholder: bool | None = None  # None outside `torch.save` to a file
 
 
-_current_save = _SaveState()
+_current_save = _TorchSaveState()
 
 
 def install_checkpoint_hooks() -> None:
     """Permanently patch the saving, loading and pickling of tensors to work with those that hold no data."""
     tensor: Any = Tensor
     tensor.__reduce_ex__ = _pickle_without_data(tensor.__reduce_ex__)
-    torch.serialization.add_safe_globals([_rebuild_dataless])
-    torch.save, torch.load = _save_placeholders_in_memory(torch.save), _load_unwritten_files(torch.load)
-    os.rename, os.replace = _move_unwritten_files(os.rename), _move_unwritten_files(os.replace)
+    torch.serialization.add_safe_globals([_unpickle_placeholder_tensor])
+    torch.save, torch.load = _wrap_save_to_memory(torch.save), _wrap_load_from_memory(torch.load)
+    os.rename, os.replace = _wrap_rename_in_memory(os.rename), _wrap_rename_in_memory(os.replace)
     patch_on_import(
         {
             "safetensors": _patch_safe_open,
@@ -73,22 +73,27 @@ def _pickle_without_data(reduce: Callable[..., Any]) -> Callable[..., Any]:
         if _current_save.has_placeholder is not None:
             _current_save.has_placeholder = True
         elif storage.is_dataless(tensor):
-            note_placeholder_use("pickle")
+            record_placeholder_use("pickle")
         if not storage.is_dataless(tensor):
             return reduce(tensor, protocol)
         like = torch.empty(0, dtype=tensor.dtype, device=tensor.device)  # `map_location` applies to this tensor
-        return _rebuild_dataless, (like, tuple(tensor.shape), storage.constant_fill_value(tensor), tensor.requires_grad)
+        return _unpickle_placeholder_tensor, (
+            like,
+            tuple(tensor.shape),
+            storage.constant_fill_value(tensor),
+            tensor.requires_grad,
+        )
 
     return reduce_without_data
 
 
-def _rebuild_dataless(like: Tensor, shape: tuple[int, ...], value: Any, requires_grad: bool) -> Tensor:
+def _unpickle_placeholder_tensor(like: Tensor, shape: tuple[int, ...], value: Any, requires_grad: bool) -> Tensor:
     tensor = like.new_full(shape, value)
     storage.mark_placeholder(tensor)
     return tensor.requires_grad_(requires_grad)
 
 
-def _save_placeholders_in_memory(save: Callable[..., None]) -> Callable[..., None]:
+def _wrap_save_to_memory(save: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(save)
     def save_unless_placeholder(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         if isinstance(f, io.BytesIO):  # part of a message, or of an enclosing save
@@ -97,7 +102,7 @@ def _save_placeholders_in_memory(save: Callable[..., None]) -> Callable[..., Non
         try:
             save(obj, buffer, *args, **kwargs)
             if _current_save.has_placeholder:
-                note_placeholder_use("checkpoint")
+                record_placeholder_use("checkpoint")
                 _unwritten_files[path] = buffer.getvalue() if path else None
             else:
                 _unwritten_files.pop(path, None)
@@ -108,7 +113,7 @@ def _save_placeholders_in_memory(save: Callable[..., None]) -> Callable[..., Non
     return save_unless_placeholder
 
 
-def _load_unwritten_files(load: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_load_from_memory(load: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(load)
     def load_from_memory_or_disk(f: Any, *args: Any, **kwargs: Any) -> Any:
         content = _unwritten_files.get(_absolute_path(f))
@@ -119,7 +124,7 @@ def _load_unwritten_files(load: Callable[..., Any]) -> Callable[..., Any]:
     return load_from_memory_or_disk
 
 
-def _move_unwritten_files(rename: Callable[..., None]) -> Callable[..., None]:
+def _wrap_rename_in_memory(rename: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(rename)
     def rename_in_memory_or_on_disk(src: Any, dst: Any, **kwargs: Any) -> None:
         if _absolute_path(src) in _unwritten_files:
@@ -190,7 +195,7 @@ def _patch_safetensors_torch(module: Any) -> None:
     @functools.wraps(save_file)
     def save_unless_placeholder(tensors: Mapping[str, Tensor], filename: Any, *args: Any, **kwargs: Any) -> None:
         if any(type(tensor.data) is not Tensor or storage.is_placeholder(tensor) for tensor in tensors.values()):
-            note_placeholder_use("checkpoint")
+            record_placeholder_use("checkpoint")
             _unwritten_files[_absolute_path(filename)] = None
         else:
             _unwritten_files.pop(_absolute_path(filename), None)
@@ -201,7 +206,7 @@ def _patch_safetensors_torch(module: Any) -> None:
 
 def _patch_distributed_checkpoint(module: Any) -> None:
     def skip_save(*args: Any, **kwargs: Any) -> None:
-        note_placeholder_use("checkpoint")
+        record_placeholder_use("checkpoint")
 
     def skip_async_save(*args: Any, **kwargs: Any) -> Future[None]:
         skip_save()

@@ -18,7 +18,7 @@ def strip_collective_data(call: CollectiveCall, group_rank: int) -> None:
     with without_dispatch_modes():
         for item in call.items:
             # The buffers of a gather or scatter are usually chunks of one tensor.
-            inputs, outputs = _one_per_storage(item.inputs), _one_per_storage(item.outputs)
+            inputs, outputs = _deduplicate_by_storage(item.inputs), _deduplicate_by_storage(item.outputs)
             if any(map(storage.is_dataless, (*inputs, *outputs))):
                 for output in outputs if all(map(storage.is_large, outputs)) else item.outputs:
                     storage.write_placeholder(output)
@@ -35,7 +35,7 @@ def strip_message_data(tensor: Tensor, is_send: bool) -> Tensor:
     return _meta_tensor(tensor.shape, tensor.dtype) if storage.is_dataless(tensor) else tensor
 
 
-def _one_per_storage(tensors: Sequence[Tensor]) -> list[Tensor]:
+def _deduplicate_by_storage(tensors: Sequence[Tensor]) -> list[Tensor]:
     return list({id(storage.storage_of(tensor)): tensor for tensor in tensors if not tensor.is_sparse}.values())
 
 

@@ -16,10 +16,10 @@ from geartrain.engines.simulated.fake_cuda.backend import torch_c
 from geartrain.engines.simulated.shapes_only import storage
 from geartrain.engines.simulated.shapes_only.placeholder_values import (
     RANKING_OPS,
+    fill_balanced_ranking_indices,
     fill_value,
-    note_placeholder_indices_read,
-    note_placeholder_use,
-    write_balanced_indices,
+    record_placeholder_index_use,
+    record_placeholder_use,
 )
 from geartrain.engines.simulated.shapes_only.storage import is_dataless, is_floating, is_placeholder, storage_of
 
@@ -44,12 +44,12 @@ def shapes_only_kernel(op: Any, kernel: Callable[..., Any], *, on_gpu: bool = Tr
     if is_view or name in _METADATA_OPS or "c10d" in op.namespace or op.namespace in ("profiler", "prim", "_dtensor"):
         return kernel
     if name == "all_gather_copy_in":
-        return functools.partial(_copy_into_gather_buffer, kernel)
+        return functools.partial(_wrap_all_gather_copy_in, kernel)
     return ShapesOnlyOperator(op, kernel, on_gpu)
 
 
 class ShapesOnlyOperator:
-    """One operator in shapes-only mode.
+    """Runs one PyTorch operator on small tensors, and only infers its output shapes for large ones.
 
     Args:
         op: The operator, whose meta kernel gives the output shapes.
@@ -81,92 +81,92 @@ class ShapesOnlyOperator:
             if any(tensor.layout is not torch.strided or tensor.is_meta for tensor in tensors):
                 return self._kernel(*args, **kwargs)
             if self._is_custom:
-                note_placeholder_use("custom_op")
+                record_placeholder_use("custom_op")
             inputs = [] if self._is_factory else tensors
             placeholders = [tensor for tensor in inputs if is_placeholder(tensor)]
             if inputs and not placeholders and not self._on_gpu:
                 return self._kernel(*args, **kwargs)
             for tensor in placeholders:
                 if not is_floating(tensor):
-                    note_placeholder_indices_read(self._name, tensor)
+                    record_placeholder_index_use(self._name, tensor)
             if self._name == "index":
                 args = args[0], _masks_to_indices(args[1])
             elif self._returns_number or self._has_dynamic_shape:
-                return self._run_value_dependent(args, kwargs, placeholders)
+                return self._run_data_dependent_op(args, kwargs, placeholders)
             if self._only_mutates:
-                return self._run_mutating(args, kwargs, placeholders)
-            return self._run_functional(args, kwargs, inputs, placeholders)
+                return self._run_inplace_op(args, kwargs, placeholders)
+            return self._run_out_of_place_op(args, kwargs, inputs, placeholders)
 
-    def _name_arguments(self, args: _Arguments, kwargs: dict[str, Any]) -> dict[str, Any]:
+    def _bind_argument_names(self, args: _Arguments, kwargs: dict[str, Any]) -> dict[str, Any]:
         return dict(zip(self._argument_names, args, strict=False), **kwargs)
 
-    def _compute_values(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
+    def _run_real_kernel(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
         """Run the real kernel. Its outputs are placeholders if an input is one."""
         result = self._kernel(*args, **kwargs)
         if placeholders:
-            named = self._name_arguments(args, kwargs)
+            named = self._bind_argument_names(args, kwargs)
             for output in _collect_tensors((result, *map(named.get, self._written_names))):
                 storage.mark_placeholder(output)
                 if output.is_floating_point() and output.element_size() > 1 and output.is_contiguous():
                     output.data.nan_to_num_(1.0, torch.inf, -torch.inf)  # equal values often lead to 0 / 0
         return result
 
-    def _run_value_dependent(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
+    def _run_data_dependent_op(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
         """Run an operator such as `item` or `nonzero`, whose result no meta kernel can give."""
         if not placeholders:
             return self._kernel(*args, **kwargs)
         if self._name == "nonzero" and not kwargs and is_dataless(args[0]):
             result: Any = _nonzero_indices(args[0])
         else:
-            result = self._compute_values(_map_tensors(_expand_uniform_value, args), kwargs, placeholders)
-        note_placeholder_use("shape" if self._has_dynamic_shape else "branch" if type(result) is bool else "read")
+            result = self._run_real_kernel(_map_tensors(_expand_placeholder_value, args), kwargs, placeholders)
+        record_placeholder_use("shape" if self._has_dynamic_shape else "branch" if type(result) is bool else "read")
         return result
 
-    def _run_mutating(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
+    def _run_inplace_op(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
         if placeholders and self._name.startswith(("_assert", "_linalg_check")):
             return None
-        named = self._name_arguments(args, kwargs)
+        named = self._bind_argument_names(args, kwargs)
         targets = _collect_tensors(map(named.get, self._written_names))
-        if not any(map(is_dataless, placeholders)) and not any(map(_is_large_float, targets)):
-            return self._compute_values(args, kwargs, placeholders)
+        if not any(map(is_dataless, placeholders)) and not any(map(_is_large_float_tensor, targets)):
+            return self._run_real_kernel(args, kwargs, placeholders)
         if self._has_out and self._num_returns:
             for target, like in zip(targets, _collect_tensors([self._infer_outputs(args, kwargs)]), strict=False):
                 if target.shape != like.shape:
                     _grow_storage(target, like).resize_(like.shape)
         elif self._is_elementwise or self._name == "copy_":
             self._infer_outputs(args, kwargs)  # raises if the shapes do not match
-        self._skip_writes(named)
+        self._mark_mutated_as_placeholders(named)
         return targets[0] if self._num_returns == 1 else tuple(targets[: self._num_returns]) or None
 
-    def _skip_writes(self, named: dict[str, Any]) -> None:
+    def _mark_mutated_as_placeholders(self, named: dict[str, Any]) -> None:
         """Turn the mutated arguments into placeholders. Small ones keep their values unless they are overwritten."""
         value, overwrites = fill_value(self._name, named), self._has_out or "copy" in self._name
         for target in _collect_tensors(map(named.get, self._written_names)):
-            if overwrites or is_dataless(target) or _is_large_float(target):
+            if overwrites or is_dataless(target) or _is_large_float_tensor(target):
                 storage.write_placeholder(target, value)
             else:
                 storage.mark_placeholder(target)
 
-    def _run_functional(
+    def _run_out_of_place_op(
         self, args: _Arguments, kwargs: dict[str, Any], inputs: Sequence[Tensor], placeholders: Sequence[Tensor]
     ) -> Any:
         has_data = not any(map(is_dataless, placeholders))
         result = self._infer_outputs(args, kwargs)
         if result is None:
-            return self._compute_values(_map_tensors(_expand_uniform_value, args), kwargs, placeholders)
+            return self._run_real_kernel(_map_tensors(_expand_placeholder_value, args), kwargs, placeholders)
         ranks_placeholders = self._name in RANKING_OPS and any(map(is_floating, placeholders))
-        if has_data and all(self._keeps_values(like, inputs) for like in _collect_tensors([result])):
-            result = self._compute_values(args, kwargs, placeholders)
+        if has_data and all(self._should_compute_output(like, inputs) for like in _collect_tensors([result])):
+            result = self._run_real_kernel(args, kwargs, placeholders)
         else:
-            result = _map_tensors(lambda like: self._make_output(like, args, kwargs), result)
+            result = _map_tensors(lambda like: self._make_placeholder_output(like, args, kwargs), result)
             if self._written_names:
-                self._skip_writes(self._name_arguments(args, kwargs))
+                self._mark_mutated_as_placeholders(self._bind_argument_names(args, kwargs))
         for output in _collect_tensors([result]) if ranks_placeholders else ():
             if output.dtype is torch.int64 and not is_dataless(output):
-                write_balanced_indices(self._name, self._name_arguments(args, kwargs), output)
+                fill_balanced_ranking_indices(self._name, self._bind_argument_names(args, kwargs), output)
         return result
 
-    def _keeps_values(self, output: Tensor, inputs: Sequence[Tensor]) -> bool:
+    def _should_compute_output(self, output: Tensor, inputs: Sequence[Tensor]) -> bool:
         """Return whether an output of inputs that all hold values is small enough to compute."""
         nbytes: int = storage_of(output).nbytes()
         if not self._on_gpu:
@@ -175,8 +175,8 @@ class ShapesOnlyOperator:
             return nbytes <= storage.MAX_INTEGER_BYTES  # routers count tokens with `histc(indices.float())`
         return not storage.is_large(output)
 
-    def _make_output(self, like: Tensor, args: _Arguments, kwargs: dict[str, Any]) -> Tensor:
-        value = fill_value(self._name, self._name_arguments(args, kwargs))
+    def _make_placeholder_output(self, like: Tensor, args: _Arguments, kwargs: dict[str, Any]) -> Tensor:
+        value = fill_value(self._name, self._bind_argument_names(args, kwargs))
         is_index_or_mask = like.dtype in (torch.bool, torch.int32, torch.int64)
         if is_index_or_mask and self._is_elementwise:  # so that checks such as `isfinite(x).all()` pass
             with contextlib.suppress(RuntimeError):
@@ -218,7 +218,7 @@ class ShapesOnlyOperator:
         return result
 
 
-def _copy_into_gather_buffer(kernel: Callable[..., Any], *args: Any) -> Any:
+def _wrap_all_gather_copy_in(kernel: Callable[..., Any], *args: Any) -> Any:
     """Run FSDP's `all_gather_copy_in`, whose schema does not declare that it returns views of its output buffer."""
     shards, buffer, _, shard_numel, rank = args
     if not any(map(is_placeholder, (buffer, *shards))):
@@ -227,7 +227,7 @@ def _copy_into_gather_buffer(kernel: Callable[..., Any], *args: Any) -> Any:
     return buffer.narrow(0, shard_numel * rank, shard_numel), buffer
 
 
-def _is_large_float(tensor: Tensor) -> bool:
+def _is_large_float_tensor(tensor: Tensor) -> bool:
     return is_floating(tensor) and storage.is_large(tensor)
 
 
@@ -258,7 +258,7 @@ def _to_meta(tensor: Tensor) -> Tensor:
     return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=_META)
 
 
-def _expand_uniform_value(tensor: Tensor) -> Tensor:
+def _expand_placeholder_value(tensor: Tensor) -> Tensor:
     """Return a tensor that a real kernel can read in place of a dataless one."""
     if not is_dataless(tensor):
         return tensor
@@ -266,7 +266,7 @@ def _expand_uniform_value(tensor: Tensor) -> Tensor:
 
 
 def _first_element(tensor: Tensor) -> Tensor:
-    return _expand_uniform_value(tensor)[(slice(1),) * tensor.dim()]
+    return _expand_placeholder_value(tensor)[(slice(1),) * tensor.dim()]
 
 
 def _nonzero_indices(mask: Tensor) -> Tensor:
@@ -286,7 +286,7 @@ def _masks_to_indices(indices: Sequence[Tensor | None]) -> list[Tensor | None]:
             converted.append(index)
             continue
         if is_placeholder(index):
-            note_placeholder_use("shape")
+            record_placeholder_use("shape")
         converted += _nonzero_indices(index).unbind(1)
     return converted
 
@@ -296,5 +296,5 @@ def _grow_storage(tensor: Tensor, size: Tensor | Sequence[int]) -> Tensor:
     numel = (size.shape if isinstance(size, Tensor) else torch.Size(size)).numel()
     nbytes = (int(tensor.storage_offset()) + numel) * tensor.element_size()
     if is_dataless(tensor) and nbytes > storage_of(tensor).nbytes():
-        storage.resize_if_unbacked(storage_of(tensor), nbytes)
+        storage.resize_if_dataless(storage_of(tensor), nbytes)
     return tensor

@@ -23,21 +23,21 @@ placeholder_uses: dict[PlaceholderUse, None] = {}
 """The source lines at which placeholders have affected this rank's script, in order of first occurrence."""
 
 
-def note_placeholder_use(effect: PlaceholderEffect) -> None:
+def record_placeholder_use(effect: PlaceholderEffect) -> None:
     """Record that a placeholder has `effect` at the calling line of the script or its framework."""
     if not is_called_from_file(sys._getframe(), "torch", "nn", "init.py"):  # rejection sampling affects no step
-        placeholder_uses[_use_at_current_line(effect)] = None
+        placeholder_uses[_locate_placeholder_use(effect)] = None
 
 
-def note_placeholder_indices_read(op_name: str, indices: Tensor) -> None:
+def record_placeholder_index_use(op_name: str, indices: Tensor) -> None:
     """Record that an operator reads integer placeholders, if they route tokens or set the cost of attention."""
     if (routing := getattr(storage_of(indices), "routing", None)) is not None:
         placeholder_uses[routing] = None
     if op_name in ("flex_attention", "_flash_attention_forward"):
-        note_placeholder_use("mask")
+        record_placeholder_use("mask")
 
 
-def _use_at_current_line(effect: PlaceholderEffect) -> PlaceholderUse:
+def _locate_placeholder_use(effect: PlaceholderEffect) -> PlaceholderUse:
     filename, line, _ = innermost_model_location(sys._getframe())
     return PlaceholderUse(effect, os.path.abspath(filename), line)
 
@@ -56,7 +56,7 @@ def fill_value(op_name: str, arguments: Mapping[str, Any]) -> Any:
     return _FILL_VALUES.get(name)
 
 
-def write_balanced_indices(op_name: str, arguments: Mapping[str, Any], indices: Tensor) -> None:
+def fill_balanced_ranking_indices(op_name: str, arguments: Mapping[str, Any], indices: Tensor) -> None:
     """Fill the `indices` output of a ranking operator so that every candidate is chosen equally often.
 
     Ranking equal placeholders would send every token to the first expert.
@@ -66,7 +66,7 @@ def write_balanced_indices(op_name: str, arguments: Mapping[str, Any], indices: 
     dim = arguments.get("dim", -1 if keeps_dim else None)
     if dim is None or not scores.dim() or not indices.numel():
         return
-    storage_of(indices).routing = _use_at_current_line("routing")  # noted on use, since `max` often discards them
+    storage_of(indices).routing = _locate_placeholder_use("routing")  # noted on use, since `max` often discards them
     rows = indices.movedim(dim, -1) if keeps_dim else indices
     choices = torch.arange(rows.numel(), device="cpu").view(rows.shape)
     if op_name == "sort":  # each row starts one candidate later, which balances every prefix

@@ -29,15 +29,15 @@ class RankSymmetry:
     message_axes: tuple[tuple[int, int], ...] = ()
     required_ranks: frozenset[int] = frozenset({0})
 
-    def position_of(self, rank: int) -> int:
-        """Return the lowest rank that has the same coordinates as `rank` along the message axes."""
+    def pipeline_position_of(self, rank: int) -> int:
+        """Return the lowest rank with the same coordinates as `rank` along the mesh axes that use send and receive."""
         return sum(rank % span - rank % stride for stride, span in self.message_axes)
 
     @cached_property
     def representatives(self) -> tuple[int, ...]:
         """For each rank, the running rank that stands for it."""
-        offsets = {rank - self.position_of(rank) for rank in self.required_ranks}
-        positions = map(self.position_of, range(self.world_size))
+        offsets = {rank - self.pipeline_position_of(rank) for rank in self.required_ranks}
+        positions = map(self.pipeline_position_of, range(self.world_size))
         return tuple(rank if rank - position in offsets else position for rank, position in enumerate(positions))
 
     @cached_property
@@ -48,9 +48,9 @@ class RankSymmetry:
             classes.setdefault(representative, []).append(rank)
         return classes
 
-    def sibling_groups(self, ranks: Sequence[int]) -> list[tuple[int, ...]]:
-        """Return the shifted copies of a group that have no running rank, and communicate whenever the group does."""
-        if not any(self.position_of(rank) == rank for rank in ranks):
+    def equivalent_groups(self, ranks: Sequence[int]) -> list[tuple[int, ...]]:
+        """Return the process groups that have no running rank and are assumed to communicate whenever `ranks` do."""
+        if not any(self.pipeline_position_of(rank) == rank for rank in ranks):
             return []
         covered, siblings = {*ranks, *self.classes}, []
         for offset in self.classes[0]:
@@ -65,7 +65,7 @@ class RankSymmetry:
         """Return a partition in which `rank` runs too."""
         return replace(self, required_ranks=self.required_ranks | {rank})
 
-    def with_source(self, rank: int, group: Sequence[int]) -> RankSymmetry:
+    def with_broadcast_source(self, rank: int, group: Sequence[int]) -> RankSymmetry:
         """Return a partition in which `rank`, the source of a broadcast or scatter in `group`, runs too.
 
         If the group's first two ranks were sources already, its ranks take turns. Then all of them run, instead of
@@ -74,14 +74,14 @@ class RankSymmetry:
         takes_turns = len(group) > 2 and rank == group[2] and self.classes.keys() >= set(group[:2])
         return replace(self, required_ranks=self.required_ranks.union(group if takes_turns else [rank]))
 
-    def with_message(self, rank: int, peer: int, groups: Iterable[Sequence[int]]) -> RankSymmetry:
+    def with_p2p_peer(self, rank: int, peer: int, groups: Iterable[Sequence[int]]) -> RankSymmetry:
         """Return a partition in which `peer` runs too, along with the rest of its pipeline.
 
         Args:
             rank, peer: A running rank, and the rank with which it exchanges a message.
             groups: The script's process groups, which reveal the axes of its mesh.
         """
-        stride, span = self._guess_axis(rank, peer, groups)
+        stride, span = self._guess_mesh_axis(rank, peer, groups)
         others = list(self.message_axes)
         while overlapping := next((axis for axis in others if stride % axis[1] and axis[0] % span), None):
             others.remove(overlapping)
@@ -89,7 +89,7 @@ class RankSymmetry:
         refined = replace(self, message_axes=(*others, (stride, span)))
         return refined if peer in refined.classes else refined.with_running_rank(peer)
 
-    def _guess_axis(self, rank: int, peer: int, groups: Iterable[Sequence[int]]) -> tuple[int, int]:
+    def _guess_mesh_axis(self, rank: int, peer: int, groups: Iterable[Sequence[int]]) -> tuple[int, int]:
         """Return the mesh axis that connects two ranks. A wrong guess costs processes or a restart, not accuracy."""
         axes = []
         for group in map(sorted, groups):

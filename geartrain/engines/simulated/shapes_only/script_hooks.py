@@ -17,7 +17,7 @@ from geartrain.engines.simulated.fake_cuda.kernels import KernelWrappers
 from geartrain.engines.simulated.shapes_only import storage
 from geartrain.engines.simulated.shapes_only.checkpoints import install_checkpoint_hooks
 from geartrain.engines.simulated.shapes_only.operators import shapes_only_kernel
-from geartrain.engines.simulated.shapes_only.placeholder_values import note_placeholder_use
+from geartrain.engines.simulated.shapes_only.placeholder_values import record_placeholder_use
 
 _PLAIN_TYPES = (Tensor, nn.Parameter)
 
@@ -58,7 +58,7 @@ def _is_on_cpu(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     return kwargs.get("device") is None or kwargs["device"].type == "cpu"
 
 
-def install_script_hooks(gpu_kernels: KernelWrappers | None) -> None:
+def install_shapes_only_hooks(gpu_kernels: KernelWrappers | None) -> None:
     """Permanently patch the GPU's kernels, and the functions that touch tensor memory without an operator."""
     if gpu_kernels is not None:
         gpu_kernels.on_cpu = shapes_only_kernel
@@ -66,15 +66,20 @@ def install_script_hooks(gpu_kernels: KernelWrappers | None) -> None:
     untyped_storage: Any = torch.UntypedStorage
     resize, clone = storages.resize_host_storage, untyped_storage.clone
     untyped_storage.resize_ = storages.resize_host_storage = lambda self, nbytes: (
-        self if storage.resize_if_unbacked(self, nbytes) else resize(self, nbytes)
+        self if storage.resize_if_dataless(self, nbytes) else resize(self, nbytes)
     )
-    untyped_storage.clone = lambda self: _clone_dataless(self) if hasattr(self, "constant_fill_value") else clone(self)
-    tensor.tolist, tensor.numpy = _note_reads(tensor.tolist), _note_reads(tensor.numpy)
+    untyped_storage.clone = lambda self: (
+        _clone_dataless_storage(self) if hasattr(self, "constant_fill_value") else clone(self)
+    )
+    tensor.tolist, tensor.numpy = (
+        _wrap_to_record_placeholder_reads(tensor.tolist),
+        _wrap_to_record_placeholder_reads(tensor.numpy),
+    )
     install_checkpoint_hooks()
     _apply_mode_to_new_threads()
 
 
-def _clone_dataless(original: Any) -> Any:
+def _clone_dataless_storage(original: Any) -> Any:
     """Clone a dataless storage, as `copy.deepcopy` does for the layers of a model."""
     like = torch.empty(original.nbytes(), dtype=torch.uint8, device="meta")
     clone = storage.storage_of(storage.new_placeholder(like, original.constant_fill_value, dataless=True))
@@ -83,11 +88,11 @@ def _clone_dataless(original: Any) -> Any:
     return clone
 
 
-def _note_reads(read: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_to_record_placeholder_reads(read: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(read)
     def read_and_note(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
         if type(tensor) in _PLAIN_TYPES and storage.is_placeholder(tensor):
-            note_placeholder_use("read")
+            record_placeholder_use("read")
         return read(tensor, *args, **kwargs)
 
     return read_and_note

@@ -35,8 +35,8 @@ _empty, _storage_from_pointer = torch.empty, torch_c._construct_storage_from_dat
 storage_of = torch_c.TensorBase.untyped_storage
 
 
-class _ReservedAddresses:
-    """Hands out the addresses of an untouched mapping in a cycle. Ranges may overlap, since nothing is stored."""
+class _FakeAddressAllocator:
+    """Provides data pointers for storages that hold no data. Their ranges may overlap, since nothing is stored."""
 
     def __init__(self, mapping: mmap.mmap) -> None:
         self._mapping, self._offset = mapping, 0
@@ -54,31 +54,33 @@ class _ReservedAddresses:
 
 
 @functools.cache
-def _virtual_address_space() -> _ReservedAddresses:
+def _get_fake_address_allocator() -> _FakeAddressAllocator:
     for size in _ADDRESS_SPACE_SIZES:
         try:
-            return _ReservedAddresses(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE))
+            return _FakeAddressAllocator(
+                mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+            )
         except OSError:
             continue
     raise ConfigurationError("--shapes-only needs 256 GiB of address space, not memory; raise `ulimit -v`")
 
 
 def _new_dataless_storage(nbytes: int) -> Any:
-    return _storage_from_pointer(_virtual_address_space().next_address(nbytes), _CPU, nbytes)
+    return _storage_from_pointer(_get_fake_address_allocator().next_address(nbytes), _CPU, nbytes)
 
 
 @functools.cache
-def _size_field_offset() -> int:
+def _storage_size_field_offset() -> int:
     """Return the byte offset of the size in `StorageImpl`. PyTorch cannot resize a storage that it does not own."""
     probe = _new_dataless_storage(123_457)
     return 8 * list((ctypes.c_int64 * 10).from_address(probe._cdata)).index(probe.nbytes())
 
 
-def resize_if_unbacked(storage: Any, nbytes: int) -> bool:
+def resize_if_dataless(storage: Any, nbytes: int) -> bool:
     """Resize `storage` and return True if it has no memory behind it. Otherwise, return False."""
-    if not hasattr(storage, "constant_fill_value") or storage.data_ptr() not in _virtual_address_space():
+    if not hasattr(storage, "constant_fill_value") or storage.data_ptr() not in _get_fake_address_allocator():
         return False
-    ctypes.c_int64.from_address(storage._cdata + _size_field_offset()).value = nbytes
+    ctypes.c_int64.from_address(storage._cdata + _storage_size_field_offset()).value = nbytes
     return True
 
 

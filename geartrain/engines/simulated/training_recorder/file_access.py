@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
-from geartrain.engines.simulated.training_recorder.file_journal import FileJournal
+from geartrain.engines.simulated.training_recorder.file_undo_log import FileUndoLog
 from geartrain.engines.simulated.training_recorder.records import FileAccess, RecordWriter, current_script_location
 from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
 
@@ -36,7 +36,7 @@ _SERIALIZERS = ("torch.serialization", "torch.jit", "safetensors", "numpy", "pan
 class FileObserver:
     """Backs up files before the script changes them, and records the accesses that could race between ranks."""
 
-    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, journal: FileJournal) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, journal: FileUndoLog) -> None:
         self._tracker, self._writer, self._journal = tracker, writer, journal
         self._busy_threads: set[int] = set()
         self._lock_count, self._joined_group = 0, False
@@ -45,10 +45,12 @@ class FileObserver:
         """Observe this process and its forks for the rest of their lives."""
         sys.addaudithook(self._handle_audit_event)
         for owner in (torch, torch.serialization, torch.jit.ScriptModule):
-            self._wrap_native_writer(owner, "save", "f")
-        patch_on_import({"safetensors.torch": lambda module: self._wrap_native_writer(module, "save_file", "filename")})
+            self._wrap_native_file_writer(owner, "save", "f")
+        patch_on_import(
+            {"safetensors.torch": lambda module: self._wrap_native_file_writer(module, "save_file", "filename")}
+        )
 
-    def _wrap_native_writer(self, owner: Any, name: str, path_argument: str) -> None:
+    def _wrap_native_file_writer(self, owner: Any, name: str, path_argument: str) -> None:
         """Wrap a function that opens its second argument in native code, which raises no audit event."""
         original: Callable[..., Any] = getattr(owner, name)
 
@@ -78,7 +80,7 @@ class FileObserver:
             self._busy_threads.discard(threading.get_ident())
 
     def _observe_open(self, file: Any, flags: int) -> None:
-        writes, by_script = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT), _is_requested_by_script()
+        writes, by_script = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT), _is_user_code_access()
         if not (writes or by_script) or not (path := _resolve_path(file)) or os.path.isdir(path):
             return
         if writes:
@@ -90,20 +92,20 @@ class FileObserver:
         for position, dir_fd in _CHANGED_PATH_ARGUMENTS[event]:
             path = _resolve_path(args[position], follow_symlink=False)
             # Paths relative to a descriptor come from `shutil.rmtree`, whose whole tree is already backed up.
-            if not path or args[dir_fd] not in (None, -1) or _fails_without_change(event, position, path):
+            if not path or args[dir_fd] not in (None, -1) or _will_file_operation_fail(event, position, path):
                 continue
             self._journal.back_up(path)
-            if event == "os.rename" and position == 1 and _is_requested_by_script():
+            if event == "os.rename" and position == 1 and _is_user_code_access():
                 self._record_access(path, "rename")
 
     def _record_access(self, path: str, kind: Literal["read", "write", "rename"]) -> None:
-        if self._journal.covers(path) and not path.endswith(".lock"):
+        if self._journal.should_back_up(path) and not path.endswith(".lock"):
             self._joined_group |= dist.is_initialized() or self._tracker.comm_count > 0
             sync_count = self._tracker.comm_count + self._lock_count + self._joined_group
             self._writer.write(FileAccess(path, kind, sync_count, self._tracker.step.index, current_script_location()))
 
 
-def _fails_without_change(event: str, position: int, path: str) -> bool:
+def _will_file_operation_fail(event: str, position: int, path: str) -> bool:
     """Return whether the call is bound to fail, like `mkdir` of an existing folder, which must not be copied."""
     if event in ("os.mkdir", "os.link", "os.symlink"):
         return os.path.lexists(path)
@@ -124,7 +126,7 @@ def _resolve_path(file: Any, follow_symlink: bool = True) -> str:
     return os.path.join(os.path.realpath(folder), name)
 
 
-def _is_requested_by_script() -> bool:
+def _is_user_code_access() -> bool:
     """Return whether user code or a serializer accesses the file. Other libraries manage their own logs and locks."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:

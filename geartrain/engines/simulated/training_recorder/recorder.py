@@ -18,25 +18,25 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from geartrain.engines.simulated.fake_cuda.graphs.capture import graph_state
 from geartrain.engines.simulated.training_recorder import reference_run_patches
-from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
-from geartrain.engines.simulated.training_recorder.data_loaders import LoaderObserver
+from geartrain.engines.simulated.training_recorder.communication_observer import CommunicationObserver
+from geartrain.engines.simulated.training_recorder.data_loader_observer import LoaderObserver
+from geartrain.engines.simulated.training_recorder.dependency_dispatch_mode import TensorDependencyMode
 from geartrain.engines.simulated.training_recorder.file_access import FileObserver
-from geartrain.engines.simulated.training_recorder.file_journal import FileJournal
-from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
-from geartrain.engines.simulated.training_recorder.operators import TensorDependencyMode
-from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
+from geartrain.engines.simulated.training_recorder.file_undo_log import FileUndoLog
+from geartrain.engines.simulated.training_recorder.forward_observer import ForwardObserver
+from geartrain.engines.simulated.training_recorder.parameter_observer import ParameterObserver
 from geartrain.engines.simulated.training_recorder.records import (
-    GradientDiscard,
-    PrintedText,
+    EvalOutputRecord,
     RankExit,
     RankExitReason,
     RecordWriter,
     ScriptStep,
+    ZeroGradRecord,
     current_script_location,
 )
-from geartrain.engines.simulated.training_recorder.shuffles import hash_global_generators, observe_shuffles
+from geartrain.engines.simulated.training_recorder.shuffle_observer import hash_global_generators, observe_shuffles
 from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
-from geartrain.engines.simulated.training_recorder.tensor_summary import local_array, scalar_value
+from geartrain.engines.simulated.training_recorder.tensor_summary import local_shard_to_numpy, scalar_value
 from geartrain.engines.simulated.user_scripts.scheduler_client import SchedulerClient
 
 _MIN_STEPS_BEFORE_TIME_LIMIT = 3
@@ -45,7 +45,7 @@ _NUM_KEPT_WRITES = 40
 
 @dataclass(frozen=True, kw_only=True)
 class RecordingOptions:
-    """The bounds of a recorded run, and its changes to the script.
+    """Options for recording a script's training: when to stop, and which patches to apply to the script.
 
     Attributes:
         max_steps: Stop after this many steps.
@@ -66,7 +66,7 @@ class RecordingOptions:
 
 @contextmanager
 def record_training(
-    options: RecordingOptions, folder: Path, journal: FileJournal, client: SchedulerClient, stop: Callable[[], None]
+    options: RecordingOptions, folder: Path, journal: FileUndoLog, client: SchedulerClient, stop: Callable[[], None]
 ) -> Iterator[None]:
     """Record the script that runs in this context into `folder`. Call `stop` to end the rank at a limit."""
     os.environ["WANDB_MODE"] = "disabled"
@@ -113,31 +113,33 @@ class TrainingRecorder:
         self._manually_updated: list[Tensor] = []
         self._comm_count_at_update, self._deadline = 0, float("inf")
 
-    def install(self, journal: FileJournal) -> TensorDependencyMode:
+    def install(self, journal: FileUndoLog) -> TensorDependencyMode:
         """Install all hooks, and return the dispatch mode under which the script must run."""
         mode = TensorDependencyMode(self._tracker, self._forward, self._comm, self._writer)
-        mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._start_forward
+        mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._on_forward_start
         os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
         self._forward.install()
         self._loaders.install()
         self._comm.install()
         observe_shuffles(self._tracker, self._writer)
-        self._observe_zero_grad(Optimizer, lambda optimizer: _params(optimizer.param_groups))
+        self._observe_zero_grad(Optimizer, lambda optimizer: _flatten_param_groups(optimizer.param_groups))
         self._observe_zero_grad(nn.Module, nn.Module.parameters)
         FileObserver(self._tracker, self._writer, journal).install()
         self._shared.on_comm_launch = self._comm.record_launch
         self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
-        self._shared.steps.after_update.append(lambda optimizer: self._finish_update(_params(optimizer.param_groups)))
+        self._shared.steps.after_update.append(
+            lambda optimizer: self._finish_weight_update(_flatten_param_groups(optimizer.param_groups))
+        )
         register_optimizer_step_pre_hook(self._before_optimizer_step)
         for stream in (sys.stdout, sys.stderr):
-            vars(stream)["write"] = self._capture_output
+            vars(stream)["write"] = self._capture_printed_text
         return mode
 
     def finish(self, reason: RankExitReason) -> None:
         """Write the remaining records."""
-        self._finish_manual_update()
-        self._write_updated_step()
-        self._loaders.write_passes()
+        self._finish_update_without_optimizer()
+        self._write_completed_step()
+        self._loaders.write_epoch_records()
         if reason != "error":
             self._parameters.snapshot_weights(self._tracker.step)
         requested_nccl = torch.distributed.is_initialized() and torch.distributed.get_backend() == "nccl"
@@ -151,8 +153,8 @@ class TrainingRecorder:
         def record_and_zero_grad(owner: Any, *args: Any, **kwargs: Any) -> Any:
             step = self._tracker.step
             is_unused = step.backward_location and not step.gradients_read
-            if is_unused and self._parameters.hold_all_new_gradients(get_parameters(owner)):
-                step.discard = GradientDiscard(len(step.train_inputs), current_script_location())
+            if is_unused and self._parameters.covers_all_params_with_grads(get_parameters(owner)):
+                step.discard = ZeroGradRecord(len(step.train_inputs), current_script_location())
             return zero_grad(owner, *args, **kwargs)
 
         owner_class.zero_grad = record_and_zero_grad
@@ -165,15 +167,15 @@ class TrainingRecorder:
         def record_once() -> None:
             if self._entered_optimizer is optimizer:
                 self._entered_optimizer = None
-                if self._is_empty_update(optimizer):
+                if self._is_noop_optimizer_step(optimizer):
                     return
-                updates = {(id(optimizer), id(tensor)) for tensor in _params(optimizer.param_groups)}
+                updates = {(id(optimizer), id(tensor)) for tensor in _flatten_param_groups(optimizer.param_groups)}
                 if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
-                    self._start_forward()
+                    self._on_forward_start()
                 self._step_updates |= updates
                 name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
                 loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
-                self._record_update(optimizer.param_groups, name, loss_scale or 1.0)
+                self._record_weight_update(optimizer.param_groups, name, loss_scale or 1.0)
 
         def run_closure() -> Any:
             loss = closure()
@@ -187,17 +189,21 @@ class TrainingRecorder:
             return (args[0], run_closure, *args[2:]), kwargs
         return args, {**kwargs, "closure": run_closure}
 
-    def _is_empty_update(self, optimizer: Optimizer) -> bool:
+    def _is_noop_optimizer_step(self, optimizer: Optimizer) -> bool:
         """Return whether a fused optimizer will skip an overflow, or a library only creates its state."""
         if scalar_value(getattr(optimizer, "found_inf", None)):
             return True
         step = self._tracker.step
         if step.index or step.backward_location:
             return False
-        gradients = (local_array(tensor.grad) for tensor in _params(optimizer.param_groups) if tensor.grad is not None)
+        gradients = (
+            local_shard_to_numpy(tensor.grad)
+            for tensor in _flatten_param_groups(optimizer.param_groups)
+            if tensor.grad is not None
+        )
         return not step.inputs and not any(array is not None and array.any() for array in gradients)
 
-    def _record_update(
+    def _record_weight_update(
         self, param_groups: Sequence[Mapping[str, Any]], optimizer: str, loss_scale: float = 1.0
     ) -> None:
         step = self._tracker.step
@@ -208,10 +214,10 @@ class TrainingRecorder:
                 step.random_draws.add(generators)
             self._generators_at_forward = None
         self._comm_count_at_update = self._tracker.comm_count
-        self._parameters.snapshot_update(self._updated_step, param_groups, optimizer, loss_scale)
+        self._parameters.snapshot_optimizer_step(self._updated_step, param_groups, optimizer, loss_scale)
 
-    def _finish_update(self, tensors: list[Tensor]) -> None:
-        self._parameters.finish_update(tensors, self._comm_count_at_update)
+    def _finish_weight_update(self, tensors: list[Tensor]) -> None:
+        self._parameters.record_comm_after_update(tensors, self._comm_count_at_update)
         if self._updated_step is self._tracker.step:
             self._tracker.reset_for_next_step()
 
@@ -219,33 +225,33 @@ class TrainingRecorder:
         if self._forward.depth or self._shared.steps.in_update:
             return
         if not self._shared.steps.optimizers:
-            self._record_manual_update(target)
-        elif self._tracker.state_of(target).is_parameter:
+            self._record_update_without_optimizer(target)
+        elif self._tracker.storage_state_of(target).is_parameter:
             self._weights_perturbed_in = self._tracker.step
 
-    def _record_manual_update(self, target: Tensor) -> None:
+    def _record_update_without_optimizer(self, target: Tensor) -> None:
         if not self._manually_updated:
             self._parameters.discover_module_parameters()
-        state = self._tracker.state_of(target)
+        state = self._tracker.storage_state_of(target)
         tensors = [target] if target.requires_grad and target.is_leaf else self._parameters.tensors()
-        tensors = [tensor for tensor in tensors if self._tracker.state_of(tensor) is state]
+        tensors = [tensor for tensor in tensors if self._tracker.storage_state_of(tensor) is state]
         if tensors:
             self._manually_updated += tensors
-            self._record_update([{"params": tensors}], "manual")
+            self._record_weight_update([{"params": tensors}], "manual")
 
-    def _finish_manual_update(self) -> None:
+    def _finish_update_without_optimizer(self) -> None:
         if self._manually_updated:
-            self._finish_update(self._manually_updated)
+            self._finish_weight_update(self._manually_updated)
             self._manually_updated = []
 
-    def _start_forward(self) -> None:
+    def _on_forward_start(self) -> None:
         """Close the previous step. Stopping here, and not in the optimizer, lets the script first exchange weights."""
         self._stop_at_graph_capture()
-        self._finish_manual_update()
+        self._finish_update_without_optimizer()
         self._has_optimizer = self._has_optimizer or bool(self._shared.steps.optimizers)
         if self._updated_step is self._tracker.step:  # an optimizer such as L-BFGS is calling its closure again
             return
-        self._write_updated_step()
+        self._write_completed_step()
         # As in sharpness-aware minimization, this pass sees weights that the rank's own batch has moved.
         self._tracker.step.batch_statistics |= self._weights_perturbed_in is self._tracker.step
         if not self._tracker.step.train_inputs:
@@ -266,20 +272,20 @@ class TrainingRecorder:
             self.finish("CUDA graph")
             self._stop()
 
-    def _write_updated_step(self) -> None:
+    def _write_completed_step(self) -> None:
         if self._updated_step is not None:
             self._writer.write(self._updated_step)
             self._updated_step, self._step_updates = None, set()
 
-    def _capture_output(self, text: str) -> int:
+    def _capture_printed_text(self, text: str) -> int:
         if not isinstance(text, str):  # Click writes bytes to find out whether a stream is binary
             raise TypeError(f"write() argument must be str, not {type(text).__name__}")
         self._output.append(text)
         step = self._tracker.step
         if step.eval_scalars and "." in text:
-            step.printed.append(PrintedText(text, current_script_location()))
+            step.printed.append(EvalOutputRecord(text, current_script_location()))
         return len(text)
 
 
-def _params(param_groups: Sequence[Mapping[str, Any]]) -> list[Tensor]:
+def _flatten_param_groups(param_groups: Sequence[Mapping[str, Any]]) -> list[Tensor]:
     return [tensor for group in param_groups for tensor in group["params"]]

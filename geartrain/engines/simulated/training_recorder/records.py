@@ -85,15 +85,15 @@ class ActivationExchange:
 
 
 @dataclass(frozen=True)
-class PrintedText:
-    """Output that follows an evaluation."""
+class EvalOutputRecord:
+    """Text that the script printed after an evaluation pass."""
 
     text: str
     location: SourceLocation | None
 
 
 @dataclass(frozen=True)
-class GradientDiscard:
+class ZeroGradRecord:
     """A call of `zero_grad` that cleared the gradients of the step's first `num_batches` trained batches."""
 
     num_batches: int
@@ -137,12 +137,12 @@ class ScriptStep:
     loss_scaled: bool = False
     training_modes: set[bool] = field(default_factory=set)
     gradients_read: bool = False
-    discard: GradientDiscard | None = None
+    discard: ZeroGradRecord | None = None
     joined: bool = False
     eval_scalars: dict[object, list[float]] = field(default_factory=dict)
     eval_reduced: bool = False
     eval_is_random: bool = False
-    printed: list[PrintedText] = field(default_factory=list)
+    printed: list[EvalOutputRecord] = field(default_factory=list)
 
     @property
     def train_inputs(self) -> list[ModelInput]:
@@ -161,7 +161,7 @@ class ScriptStep:
 
 
 @dataclass(kw_only=True)
-class LoaderPass:
+class LoaderEpochRecord:
     """One pass over a `DataLoader`.
 
     Attributes:
@@ -196,7 +196,7 @@ class WorkerRandomState:
 
 
 @dataclass(frozen=True)
-class DrawnPermutation:
+class ShuffleRecord:
     """A shuffle by PyTorch, NumPy or `random` outside a data loader."""
 
     digest: int

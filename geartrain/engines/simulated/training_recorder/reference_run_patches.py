@@ -1,4 +1,4 @@
-"""Patches that change a script in ways that must not change its gradients, or that make two runs comparable."""
+"""Patches a script's batch size, loss scale, dropout and batch norm, so that gradients of two runs can be compared."""
 
 from __future__ import annotations
 

@@ -21,8 +21,8 @@ ACTIVATION = MODEL | DATA
 
 
 @dataclass(slots=True)
-class StorageState:
-    """The recorder's state for one storage.
+class StorageDependencyState:
+    """The inputs, gradients and communication that the values in one tensor storage depend on.
 
     Attributes:
         bits: Its dependencies as of training step `step`.
@@ -54,15 +54,15 @@ class TensorDependencyTracker:
         self._on_trained: dict[int, Callable[[], None]] = {}
         self._trained_bits = 0
 
-    def state_of(self, tensor: Tensor) -> StorageState:
+    def storage_state_of(self, tensor: Tensor) -> StorageDependencyState:
         """Return the state of the tensor's local storage, or a throwaway state if it has none."""
         local = tensor if type(tensor) is Tensor else unwrap_local_tensor(tensor)
         if not has_plain_storage(local):
-            return StorageState()
+            return StorageDependencyState()
         attributes = vars(raw_storage(local))
-        state: StorageState | None = attributes.get("recorder_state")
+        state: StorageDependencyState | None = attributes.get("recorder_state")
         if state is None:
-            state = attributes["recorder_state"] = StorageState()
+            state = attributes["recorder_state"] = StorageDependencyState()
         if state.step != self.step.index:
             state.step, state.bits = self.step.index, state.bits & MODEL
         if type(tensor) is not Tensor and isinstance(tensor, Parameter):
@@ -73,16 +73,16 @@ class TensorDependencyTracker:
         """Return the union of the dependencies of `tensors`."""
         bits = 0
         for tensor in tensors:
-            bits |= self.state_of(tensor).bits
+            bits |= self.storage_state_of(tensor).bits
         return bits
 
-    def add_source(self, on_trained: Callable[[], None]) -> int:
-        """Return a new bit. `on_trained` is called if this step's gradients turn out to depend on it."""
+    def new_dependency_bit(self, on_trained: Callable[[], None]) -> int:
+        """Return a new bit for dependency masks. `on_trained` is called if this step's gradients depend on it."""
         bit = _FIRST_SOURCE << len(self._on_trained)
         self._on_trained[bit] = on_trained
         return bit
 
-    def mark_trained(self, bits: int) -> None:
+    def mark_used_by_gradients(self, bits: int) -> None:
         """Record that this step's gradients depend on `bits`."""
         new_bits = bits & ~self._trained_bits
         self._trained_bits |= bits

@@ -63,7 +63,7 @@ class TensorSketcher:
 
     def summarize(self, tensor: Tensor | None) -> TensorSummary | None:
         """Return the summary of `tensor`, or None if it has no data or another size than the parameter."""
-        array = None if tensor is None else local_array(tensor)
+        array = None if tensor is None else local_shard_to_numpy(tensor)
         if array is None or array.size != self._buckets.size:
             return None
         with np.errstate(all="ignore"):
@@ -72,7 +72,7 @@ class TensorSketcher:
             return TensorSummary(sums[::2] - sums[1::2], math.sqrt(values @ values))
 
 
-def local_array(tensor: Tensor) -> NDArray[Any] | None:
+def local_shard_to_numpy(tensor: Tensor) -> NDArray[Any] | None:
     """Return this rank's values of `tensor` without side effects, or None if it is empty or its memory is freed."""
     with without_dispatch_modes(), without_subclass_overrides(), torch.no_grad():
         tensor = unwrap_local_tensor(tensor)
@@ -93,7 +93,7 @@ def local_array(tensor: Tensor) -> NDArray[Any] | None:
 
 def scalar_value(value: object) -> float | None:
     """Return the element of a tensor that has exactly one, and None for any other value."""
-    array = local_array(value) if isinstance(value, Tensor) and value.numel() == 1 else None
+    array = local_shard_to_numpy(value) if isinstance(value, Tensor) and value.numel() == 1 else None
     return None if array is None else float(array.item())
 
 
@@ -104,7 +104,7 @@ def hash_bytes(data: bytes) -> int:
 
 def hash_tensors(tensors: list[Tensor]) -> int:
     """Return a hash of the local values of `tensors`."""
-    return hash(tuple(hash_bytes(array.tobytes()) for array in map(local_array, tensors) if array is not None))
+    return hash(tuple(hash_bytes(array.tobytes()) for array in map(local_shard_to_numpy, tensors) if array is not None))
 
 
 def hash_samples(batch: NDArray[Any]) -> tuple[int, ...]:

@@ -45,7 +45,7 @@ def check_collective_supported(call: CollectiveCall, uses_nccl: bool) -> None:
                 _check_nccl_tensor(tensor)
 
 
-def check_message_supported(tensor: Tensor, peer: int | None, uses_nccl: bool) -> None:
+def check_p2p_supported(tensor: Tensor, peer: int | None, uses_nccl: bool) -> None:
     """Raise the error of NCCL or gloo if it cannot send `tensor` to, or receive it from, `peer` (None: any rank)."""
     if uses_nccl:
         if peer is None:

@@ -18,7 +18,11 @@ from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler
 from geartrain.engines.simulated.user_scripts.process_group import SchedulerBackedProcessGroup
-from geartrain.engines.simulated.user_scripts.scheduler_client import connect_thread, get_client, main_thread_client
+from geartrain.engines.simulated.user_scripts.scheduler_client import (
+    connect_thread_to_scheduler,
+    get_client,
+    main_thread_client,
+)
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.trace.rank_log import RankLog, Span
 from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
@@ -45,10 +49,10 @@ class _RemoteObject:
 
     def __init__(self, kind: str, *arguments: Any) -> None:
         self._object_id = next(_object_ids)
-        get_client().send("create_object", self._object_id, kind, arguments)
+        get_client().send("create_remote_object", self._object_id, kind, arguments)
 
     def call(self, method: str, *arguments: Any) -> Any:
-        return get_client().request("call", self._object_id, method, arguments)
+        return get_client().request("remote_object_call", self._object_id, method, arguments)
 
     def send(self, method: str, *arguments: Any) -> None:
         self.call(method, *arguments)
@@ -249,15 +253,15 @@ class _RemoteBackgroundTask(BackgroundTask):
         opened = threading.Event()
 
         def run() -> None:
-            task_client = connect_thread(name, daemon=daemon, serialized=True, now=now)
+            task_client = connect_thread_to_scheduler(name, daemon=daemon, serialized=True, now=now)
             opened.set()
-            task_client.request("begin")
+            task_client.request("background_task_start")
             try:
                 with torch.set_grad_enabled(grad_enabled):
                     fn()
                 self._ended.send("put", 0)
                 notifier.send("notify")
-                task_client.request("end")
+                task_client.request("thread_exit")
             except BaseException as error:
                 task_client.report_failure(error)
             finally:

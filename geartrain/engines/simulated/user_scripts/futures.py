@@ -13,7 +13,7 @@ from typing import Any
 
 from torch.futures import Future
 
-from geartrain.engines.simulated.user_scripts.blocked_threads import thread_sleep_fingerprint
+from geartrain.engines.simulated.user_scripts.blocked_thread_detection import sleeping_thread_stats
 from geartrain.engines.simulated.user_scripts.scheduler_client import (
     SchedulerClient,
     get_client,
@@ -80,13 +80,11 @@ class _FutureWatcher:
             self.has_entries.clear()
             if not self.entries:
                 self.has_entries.wait()
-            previous_markers = self._resolve_blocked(previous_markers)
+            previous_markers = self._resolve_for_blocked_threads(previous_markers)
 
-    def _resolve_blocked(self, previous_markers: dict[int, str]) -> dict[int, str]:
+    def _resolve_for_blocked_threads(self, previous_markers: dict[int, str]) -> dict[int, str]:
         entries = list(self.entries.values())
-        markers = {
-            thread: thread_sleep_fingerprint(thread) for _, client, thread in entries if not client.awaiting_reply
-        }
+        markers = {thread: sleeping_thread_stats(thread) for _, client, thread in entries if not client.awaiting_reply}
         stuck = {thread for thread, marker in markers.items() if marker and previous_markers.get(thread) == marker}
         for resolve, client, thread in entries:
             if thread in stuck:
@@ -94,7 +92,7 @@ class _FutureWatcher:
                 watcher_thread.now = max(watcher_thread.now, client.sim_thread.now)
                 resolve()
                 client.sim_thread.now = max(client.sim_thread.now, watcher_thread.now)
-                get_client().send("idle")  # this thread polls, so the scheduler would never see it blocked
+                get_client().send("yield_thread")  # this thread polls, so the scheduler would never see it blocked
         return markers
 
 

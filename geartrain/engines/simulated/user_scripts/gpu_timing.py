@@ -35,7 +35,7 @@ from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.engines.simulated.script_memory.gpu_memory_tracker import GpuMemoryProfile
-from geartrain.engines.simulated.user_scripts.compile_fusion import CompileFusion
+from geartrain.engines.simulated.user_scripts.kernel_fusion_estimator import KernelFusionEstimator
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, stored_bytes
 from geartrain.perf.compute.async_launch_timing import KernelLaunch
@@ -52,13 +52,13 @@ _MATMUL_OPS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
 _CONVOLUTION_OPS = ("convolution", "convolution_backward")
 
 
-class GpuClient(Protocol):
+class GpuSchedulerClient(Protocol):
     """The part of `SchedulerClient` that a simulated GPU uses."""
 
     sim_thread: SimThread
     on_blocked: Callable[[], None]
 
-    def send(self, verb: str, *arguments: Any) -> None: ...
+    def send(self, command: str, *arguments: Any) -> None: ...
 
 
 class SimulatedGpu:
@@ -77,8 +77,8 @@ class SimulatedGpu:
 
     def __init__(
         self,
-        client: GpuClient,
-        get_client: Callable[[], GpuClient],
+        client: GpuSchedulerClient,
+        get_client: Callable[[], GpuSchedulerClient],
         devices: FakeGpuSpec,
         costs: OpCostCache,
         op_times: OpTimeCache | None,
@@ -95,21 +95,21 @@ class SimulatedGpu:
             mode,
         )
         self._get_client, self._overlap, self._host = get_client, overlap, host
-        self.devices, self.streams = devices, RecordedGpuTimeline(host, self._on_stall)
+        self.devices, self.streams = devices, RecordedGpuTimeline(host, self._report_comm_stall)
         self._supports_tf32 = devices.capability >= (8, 0)
         self._tensor_core_costs: dict[OpCost, OpCost] = {}
         self.report: FakeCudaReport
         self.memory_profile: GpuMemoryProfile
-        self.fusion: CompileFusion
+        self.fusion: KernelFusionEstimator
 
     def install(self, memory_profile: GpuMemoryProfile) -> None:
         """Install the fake CUDA device in this process, before the script starts."""
         self.report = install(self.devices, self.streams, self.on_op, self._on_first_use)
         self.memory_profile = self.report.memory.observer = memory_profile
         memory_profile.install_hooks()
-        self.fusion = CompileFusion(self.report.memory, self.charge)
+        self.fusion = KernelFusionEstimator(self.report.memory, self.charge)
         self.report.kernel_wrappers.on_gpu = self.fusion.wrap_kernel
-        patch_on_import(compiled_call_patches(self.fusion.run_region))
+        patch_on_import(compiled_call_patches(self.fusion.run_compiled_function))
 
     def _on_first_use(self) -> None:
         if self._mode is not None:
@@ -124,12 +124,12 @@ class SimulatedGpu:
             target, source = args[:2] if op is _COPY_OP else (result, args[0])
             if (target.get_device() < 0) != (source.get_device() < 0):
                 non_blocking = bool(args[2] if len(args) > 2 else kwargs.get("non_blocking"))
-                self._charge_host_copy(target, source, non_blocking, op is TO_COPY_OP)
+                self._time_host_device_copy(target, source, non_blocking, op is TO_COPY_OP)
                 return
         op_cost = masked_attention_cost(op, args, kwargs, as_cpu_view) or self._costs(op, args, kwargs, result)
         if op_cost is not ZERO_COST:
-            self.charge(*self._select_precision(op, op_cost))
-        if _host_needs_result(op, args, kwargs):
+            self.charge(*self._apply_tf32_settings(op, op_cost))
+        if _op_requires_host_sync(op, args, kwargs):
             self._synchronize_stream()
 
     @capturable
@@ -176,35 +176,35 @@ class SimulatedGpu:
             self._speed_sampler.resample()
 
     @capturable
-    def _charge_host_copy(self, target: Tensor, source: Tensor, non_blocking: bool, allocates: bool) -> None:
+    def _time_host_device_copy(self, target: Tensor, source: Tensor, non_blocking: bool, allocates: bool) -> None:
         """Time a copy between host and device. If it `allocates` a non-blocking target, PyTorch pins that."""
-        if not self._host.is_timed_thread():  # a background thread's copy does not hold up the main thread
+        if not self._host.is_timing_current_thread():  # a background thread's copy does not hold up the main thread
             return
         to_host, nbytes = target.get_device() < 0, stored_bytes([target])
         pinned = (to_host and allocates) or (target if to_host else source).is_pinned()
         blocks = not non_blocking or (to_host and not pinned)
         is_read = blocks and to_host and nbytes <= _MAX_READ_BYTES
         seconds = 0.0 if self._op_times is None else self._op_times.op_seconds(host_copy_cost(nbytes))
-        with self._host.charging_as(TimeCategory.HOST_SYNC if is_read else TimeCategory.HOST_COPY):
+        with self._host.attribute_time_to(TimeCategory.HOST_SYNC if is_read else TimeCategory.HOST_COPY):
             self.streams.launch(self.collective_launch_seconds(), seconds, engine="d2h" if to_host else "h2d")
             if blocks:
                 self._synchronize_stream()
             elif not pinned:
-                self._host.spend_time(seconds, TimeCategory.HOST_COPY)  # staging through the driver's pinned buffer
+                self._host.add_host_time(seconds, TimeCategory.HOST_COPY)  # staging through the driver's pinned buffer
 
     def _synchronize_stream(self) -> None:
         self.report.driver.report_implicit_sync()
         self.streams.block_until(self.streams.end_time())
         if self._op_times is not None and self._op_times.queued:
-            self._host.spend_time(_SYNC_SECONDS, TimeCategory.HOST_SYNC)
+            self._host.add_host_time(_SYNC_SECONDS, TimeCategory.HOST_SYNC)
 
-    def _on_stall(self, work_id: int, begin: float, end: float) -> None:
+    def _report_comm_stall(self, work_id: int, begin: float, end: float) -> None:
         """Report that the GPU stalled on a communication operation."""
         self._get_client().send("record_stall", work_id, begin, end)
         self._overlap.record_stall(begin, end)
         self._client.on_blocked()
 
-    def _select_precision(self, op: Any, op_cost: OpCost) -> tuple[OpCost, OpCost | None]:
+    def _apply_tf32_settings(self, op: Any, op_cost: OpCost) -> tuple[OpCost, OpCost | None]:
         """Return the cost under the TF32 flags and, if it leaves tensor cores unused, the cost with them."""
         if op_cost.dtype != "fp32" or self._op_times is None:
             return op_cost, None
@@ -225,7 +225,7 @@ class SimulatedGpu:
     # --- groups -------------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def use_stream_time(self) -> Iterator[None]:
+    def launch_on_current_stream(self) -> Iterator[None]:
         """Within this context, start communication when the current CUDA stream finishes, without blocking the host."""
         thread = self._get_client().sim_thread
         now, thread.now = thread.now, max(thread.now, self.streams.peek_end_time())
@@ -241,7 +241,7 @@ class SimulatedGpu:
 
     def wait_for_work(self, until: float, work_id: int, blocks_host: bool) -> None:
         """Block the current stream, and optionally the host, until an operation completes."""
-        until = CompletionTime.of_dependency(until, "wait_comm", work_id)
+        until = CompletionTime.with_dependency(until, "wait_comm", work_id)
         self.streams.wait(until, cause=work_id)
         if blocks_host:
             self.streams.block_until(until)
@@ -252,7 +252,7 @@ class SimulatedGpu:
         return str(self.report) if self.report.gpu_used else ""
 
 
-def _host_needs_result(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+def _op_requires_host_sync(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     """Return whether an operator returns a Python value, or a tensor whose shape depends on the data."""
     if op is torch.ops.aten.index.Tensor:  # only masks do, not integer indices
         return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])

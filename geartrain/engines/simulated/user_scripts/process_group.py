@@ -30,7 +30,7 @@ from geartrain.common.torch_compat import (
 )
 from geartrain.common.usercode.stack_frames import integer_locals_in_user_frames
 from geartrain.engines.simulated import collective_results
-from geartrain.engines.simulated.desync_detector import classify_collective
+from geartrain.engines.simulated.desync_detector import infer_collective_purpose
 from geartrain.engines.simulated.fake_cuda import as_cpu_view
 from geartrain.engines.simulated.fake_cuda.graphs.capture import (
     graph_state,
@@ -40,7 +40,7 @@ from geartrain.engines.simulated.shapes_only.storage import write_placeholder
 from geartrain.engines.simulated.user_scripts.backend_checks import (
     check_collective_supported,
     check_devices,
-    check_message_supported,
+    check_p2p_supported,
     device_types,
     reject_dtensor,
 )
@@ -88,8 +88,8 @@ class SchedulerBackedWork(dist.Work):
         self._queue: dict[int, SchedulerBackedWork] = {}
         self._completes_earlier = False
 
-    def join_queue(self, queue: dict[int, SchedulerBackedWork], completes_earlier: bool) -> None:
-        """Stay in a group's `queue` until completion, which implies that of earlier entries if `completes_earlier`."""
+    def add_to_pending_queue(self, queue: dict[int, SchedulerBackedWork], completes_earlier: bool) -> None:
+        """Add this operation to its group's pending `queue`. With `completes_earlier`, it ends after earlier ones."""
         self._queue, self._completes_earlier = queue, completes_earlier
         queue[self.number] = self
 
@@ -108,7 +108,7 @@ class SchedulerBackedWork(dist.Work):
         if self._request_lock.acquire(blocking=False):
             try:
                 if not self.completion.is_set():
-                    self._finish(self._request_result(None))
+                    self._finish(self._wait_for_scheduler_result(None))
             finally:
                 self._request_lock.release()
 
@@ -118,20 +118,20 @@ class SchedulerBackedWork(dist.Work):
             if not self.completion.is_set():
                 limit = timeout or self._timeout
                 try:
-                    self._finish(self._request_result(limit.total_seconds() if limit else None))
+                    self._finish(self._wait_for_scheduler_result(limit.total_seconds() if limit else None))
                 except TimeoutError as error:
                     raise RuntimeError(str(error)) from None  # matches gloo
             if self._gpu is not None:
                 self._gpu.wait_for_work(self._end_time, self.number, self._blocks_host)
         return True
 
-    def _request_result(self, limit: float | None) -> WorkResult:
+    def _wait_for_scheduler_result(self, limit: float | None) -> WorkResult:
         """Block until the scheduler returns the operation's result."""
         client = get_client()
         client.shared.host.update_clock()
-        with nullcontext() if self._gpu is None else self._gpu.use_stream_time():
+        with nullcontext() if self._gpu is None else self._gpu.launch_on_current_stream():
             begin = client.sim_thread.now
-            outcome: WorkResult = client.request("wait", self.number, limit, self._gpu is None)
+            outcome: WorkResult = client.request("wait_for_work", self.number, limit, self._gpu is None)
             if self._gpu is None:  # a GPU reports its own stalls
                 client.shared.overlap.record_stall(begin, outcome.end_time)
                 client.shared.host.record_comm_wait(self.number, begin)
@@ -140,7 +140,7 @@ class SchedulerBackedWork(dist.Work):
     def is_completed(self) -> bool:
         with self._request_lock:
             if not self.completion.is_set():
-                outcome = get_client().request("poll", self.number)
+                outcome = get_client().request("poll_work", self.number)
                 if outcome is not None:
                     self._finish(outcome)
         return self.completion.is_set()
@@ -220,7 +220,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         self._backend = "gloo"
         self._pending_collectives: dict[int, SchedulerBackedWork] = {}
         self._nccl_devices: set[int] = set()
-        get_client().send("enter_group", self._group_id, name, ranks, group_rank)
+        get_client().send("register_group", self._group_id, name, ranks, group_rank)
 
     def set_requested_backend(self, backend: str, rendezvous: bool = True) -> None:
         """Adopt the semantics of the requested backend. With gloo, a `rendezvous` waits for all ranks."""
@@ -230,7 +230,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             gpu.report.driver.available = True
             gpu.report.driver.on_synchronize.append(self._wait_for_nccl_collectives)
         if rendezvous and "gloo" in backend:
-            get_client().request("join_group", self._group_id)
+            get_client().request("group_rendezvous", self._group_id)
 
     def perform_nocolor_split(self, device: torch.device) -> None:
         """Do nothing. With NCCL, the ranks outside a new group take part in splitting the communicator."""
@@ -257,7 +257,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         result = [tensor for item in call.items for tensor in item.outputs]
         gpu = self._find_gpu([*result, *(tensor for item in call.items for tensor in item.inputs)])
         if gpu is not None and graph_state.capture is not None:
-            return capture_collective(call, self._launch_replayed)
+            return capture_collective(call, self._launch_from_graph_replay)
         check_collective_supported(call, self._uses_nccl(gpu))
         if gpu is not None:
             call.items = [
@@ -269,7 +269,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         blocks_host = call.kind == "barrier" or "nccl" not in self._backend
         work = SchedulerBackedWork(outputs, result, self._timeout, gpu, blocks_host)
         self._enqueue_collective(work, call)
-        _charge_launch(work, gpu)
+        _record_launch_overhead(work, gpu)
         if client.shared.on_comm_launch is not None:
             inputs = [tensor for item in call.items for tensor in item.inputs]
             is_source = call.kind == "broadcast" and call.root == self.group_rank
@@ -286,21 +286,21 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             ]
         launch_args = self._group_id, work.number, call.kind, items, call.op, call.root
         frame = sys._getframe(1)
-        with nullcontext() if gpu is None else gpu.use_stream_time():
+        with nullcontext() if gpu is None else gpu.launch_on_current_stream():
             work.launch_time = client.sim_thread.now
             client.send(
-                "launch",
+                "launch_collective",
                 *launch_args,
                 (
                     client.shared.steps.num_updates,
                     integer_locals_in_user_frames(frame),
-                    classify_collective(call.kind, frame),
+                    infer_collective_purpose(call.kind, frame),
                 ),
                 stack=current_user_stack(),
             )
         return work
 
-    def _launch_replayed(self, call: CollectiveCall) -> dist.Work:
+    def _launch_from_graph_replay(self, call: CollectiveCall) -> dist.Work:
         return self.launch(call, lambda group: NotImplemented)  # this group forwards nothing
 
     def _enqueue_collective(self, work: SchedulerBackedWork, call: CollectiveCall) -> None:
@@ -310,9 +310,9 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             for earlier in list(self._pending_collectives.values()):
                 if earlier.writes_to(inputs):
                     earlier.deliver_outputs()
-        work.join_queue(self._pending_collectives, work.runs_on_stream or call.kind == "barrier")
+        work.add_to_pending_queue(self._pending_collectives, work.runs_on_stream or call.kind == "barrier")
 
-    def _create_communicator(self, gpu: SimulatedGpu, index: int) -> None:
+    def _check_nccl_duplicate_gpu(self, gpu: SimulatedGpu, index: int) -> None:
         """On this group's first use of GPU `index`, have the scheduler check that no other rank uses the same one."""
         if index not in self._nccl_devices:
             self._nccl_devices.add(index)
@@ -346,16 +346,16 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         if gpu is None or not (any(tensor.is_cuda for tensor in tensors) or (not tensors and self._backend == "nccl")):
             return None
         if tensors and "nccl" in self._backend:
-            self._create_communicator(gpu, tensors[0].get_device())
+            self._check_nccl_duplicate_gpu(gpu, tensors[0].get_device())
             gpu.memory_profile.nccl_groups.add(self._ranks)
-        gpu.fusion.store_tensors(tensors)
+        gpu.fusion.materialize_tensors(tensors)
         gpu.memory_profile.on_collective([*tensors[:1], *tensors[-1:]])
         return gpu
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         work: Any = self.barrier()
         limit = timeout or self._timeout
-        if limit and (absent := get_client().request("missing_ranks", work.number, limit.total_seconds())):
+        if limit and (absent := get_client().request("query_missing_ranks", work.number, limit.total_seconds())):
             rank_list = ", ".join(map(str, absent if wait_all_ranks else absent[:1]))
             raise RuntimeError(
                 f"[Rank {self._ranks[self.group_rank]}]: "
@@ -376,14 +376,14 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         if gpu is not None and graph_state.capture is not None:
             return GraphCapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
         uses_nccl = self._uses_nccl(gpu)
-        check_message_supported(tensor, peer, uses_nccl)
+        check_p2p_supported(tensor, peer, uses_nccl)
         (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])
         if client.shared.shapes_only:
             data = strip_message_data(data, is_send)
         work = SchedulerBackedWork(
             [] if is_send else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend
         )
-        _charge_launch(work, gpu)
+        _record_launch_overhead(work, gpu)
         with torch.no_grad(), without_dispatch_modes():
             packed = client.shared.region.store_tensor(data) if is_send else _shape_only_ref(data)
         if client.shared.on_comm_launch is not None:
@@ -396,14 +396,22 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         tag = 0 if uses_nccl else tag  # NCCL has no tags: messages of a pair match in order
         may_be_batched = self._coalesced_works is not None or graph_state.replaying
         in_order = uses_nccl and not (may_be_batched or _in_batch_isend_irecv())
-        with nullcontext() if gpu is None else gpu.use_stream_time():
+        with nullcontext() if gpu is None else gpu.launch_on_current_stream():
             client.send(
-                "post", self._group_id, work.number, packed, is_send, peer, tag, in_order, stack=current_user_stack()
+                "post_p2p",
+                self._group_id,
+                work.number,
+                packed,
+                is_send,
+                peer,
+                tag,
+                in_order,
+                stack=current_user_stack(),
             )
         return work
 
 
-def keep_join_work_alive(join: Any) -> None:
+def patch_ddp_join_work_lifetime(join: Any) -> None:
     """Patch `Join` to keep its latest all-reduce. DDP reads it from C++, which does not keep a Python `Work` alive."""
     notify = join.Join.notify_join_context
 
@@ -414,9 +422,9 @@ def keep_join_work_alive(join: Any) -> None:
     join.Join.notify_join_context = staticmethod(notify_and_keep)
 
 
-def _charge_launch(work: SchedulerBackedWork, gpu: SimulatedGpu | None) -> None:
+def _record_launch_overhead(work: SchedulerBackedWork, gpu: SimulatedGpu | None) -> None:
     stream, seconds = (None, 0.0) if gpu is None else (gpu.streams.current, gpu.collective_launch_seconds())
-    get_client().shared.host.post_communication(work.number, stream, seconds)
+    get_client().shared.host.record_comm_launch(work.number, stream, seconds)
 
 
 def _in_batch_isend_irecv() -> bool:

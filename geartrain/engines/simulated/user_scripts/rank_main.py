@@ -32,7 +32,7 @@ from geartrain.common.usercode.stack_frames import (
     register_entry_point,
     register_user_package,
 )
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import describe_used_fallbacks
 from geartrain.engines.simulated.fake_cuda.graphs.capture import capturable
 from geartrain.engines.simulated.fake_cuda.import_hooks import patch_on_import
 from geartrain.engines.simulated.host_time.checkpoint_writes import time_checkpoint_writes
@@ -42,9 +42,9 @@ from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.engines.simulated.script_memory.gpu_memory_tracker import GpuMemoryProfile
 from geartrain.engines.simulated.shapes_only.placeholder_values import placeholder_uses
-from geartrain.engines.simulated.shapes_only.script_hooks import ShapesOnlyCpuMode, install_script_hooks
+from geartrain.engines.simulated.shapes_only.script_hooks import ShapesOnlyCpuMode, install_shapes_only_hooks
 from geartrain.engines.simulated.user_scripts.context import RankSetup, set_current_rank_setup
-from geartrain.engines.simulated.user_scripts.process_group import BACKEND, keep_join_work_alive
+from geartrain.engines.simulated.user_scripts.process_group import BACKEND, patch_ddp_join_work_lifetime
 from geartrain.engines.simulated.user_scripts.scheduler_client import (
     SchedulerClient,
     get_client,
@@ -53,7 +53,7 @@ from geartrain.engines.simulated.user_scripts.scheduler_client import (
 )
 from geartrain.engines.simulated.user_scripts.spawn.launcher import WorkerLauncher
 from geartrain.engines.simulated.user_scripts.store import FileStore, RemoteStore, TCPStore
-from geartrain.engines.simulated.user_scripts.virtual_clock import ScriptClock, install_clock
+from geartrain.engines.simulated.user_scripts.virtual_clock import VirtualClock, install_virtual_clock
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.fused_kernel_cost import fused_kernel_cost
 from geartrain.perf.compute.compute_models import MissingDtypeWarning
@@ -111,12 +111,12 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
             stack.enter_context(redirect_groups_to_backend(BACKEND, RemoteStore(), rank, len(program.environment)))
             if program.shapes_only:
                 client.shared.shapes_only = True
-                install_script_hooks(None if gpu is None else gpu.report.kernel_wrappers)
+                install_shapes_only_hooks(None if gpu is None else gpu.report.kernel_wrappers)
                 stack.enter_context(ShapesOnlyCpuMode())
             if mode is not None:
                 stack.enter_context(mode)
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
-                _time_host_work(client.shared.host, program.shapes_only)
+                _install_host_timing(client.shared.host, program.shapes_only)
             if program.observer is not None:
                 stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.
@@ -147,11 +147,14 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     atexit_module._run_exitfuncs()
     _flush_output()
     gpu, host = client.shared.gpu, client.shared.host
-    host.pause_meter()
+    host.pause_python_profiler()
     client.send("record_activity", host.activity)
     memory = gpu.memory_profile.peak_memory() if gpu is not None and gpu.report.gpu_used else None
-    client.send("report_tensors", memory, list(placeholder_uses))
-    client.request("end", [*notes, *sorted(host.notes), fallback_note(), *([gpu.finish()] if gpu is not None else [])])
+    client.send("report_gpu_memory", memory, list(placeholder_uses))
+    client.request(
+        "thread_exit",
+        [*notes, *sorted(host.notes), describe_used_fallbacks(), *([gpu.finish()] if gpu is not None else [])],
+    )
     os._exit(0)
 
 
@@ -214,9 +217,9 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
         for store in (TCPStore, FileStore):
             if hasattr(module, store.__name__):
                 setattr(module, store.__name__, store)
-    patch_on_import({"torch.distributed.algorithms.join": keep_join_work_alive})
+    patch_on_import({"torch.distributed.algorithms.join": patch_ddp_join_work_lifetime})
     _track_training_steps(client)
-    install_compile_hooks(None if program.real_clock else install_clock(client))
+    install_compile_hooks(None if program.real_clock else install_virtual_clock(client))
 
 
 def _reset_exit_handlers() -> None:
@@ -233,18 +236,18 @@ def _reset_exit_handlers() -> None:
         atexit.register(handler)
 
 
-def _time_host_work(host: SimulatedHost, shapes_only: bool) -> None:
+def _install_host_timing(host: SimulatedHost, shapes_only: bool) -> None:
     DataLoaderTiming(host, steady_state=shapes_only).install()
     time_checkpoint_writes(host, shapes_only)
     time_garbage_collection(host)
     if host.measures:
-        host.meter.start_sampling()
+        host.profiler.start_sampling()
 
 
 def _track_training_steps(client: SchedulerClient) -> None:
     steps, gpu, host = client.shared.steps, client.shared.gpu, client.shared.host
     steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.peek_end_time(), capturable)
-    steps.after_update.append(lambda _: _add_overlap_delay(client))
+    steps.after_update.append(lambda _: _add_comm_overlap_slowdown(client))
     steps.after_update.append(
         lambda _: host.record_event(ActivityEvent("update", stream=gpu.streams.current if gpu else None))
     )
@@ -254,12 +257,12 @@ def _track_training_steps(client: SchedulerClient) -> None:
     steps.on_step_end.append(lambda _, end_time: get_client().send("record_step_end", end_time))
 
 
-def _add_overlap_delay(client: SchedulerClient) -> None:
+def _add_comm_overlap_slowdown(client: SchedulerClient) -> None:
     """Add the compute time that this step lost to overlapped collectives."""
     shared = client.shared
-    delay = shared.overlap.take_delay()
+    delay = shared.overlap.pop_compute_delay()
     if delay and shared.gpu is not None and shared.gpu.report.gpu_used:
-        with shared.host.charging_as(TimeCategory.OTHER):
+        with shared.host.attribute_time_to(TimeCategory.OTHER):
             shared.gpu.streams.launch(0.0, delay)
     else:
         client.sim_thread.now += delay
@@ -282,13 +285,13 @@ class ForwardedOutput:
         if main_thread_client() is None:  # in a process that the rank has started
             return int(self._stream.write(text))
         if not self._prefix:
-            self._client.send("print", self._name, text)
+            self._client.send("print_output", self._name, text)
             return len(text)
         *lines, rest = (self._line + text).split("\n")
         self._line = rest.rpartition("\r")[2]  # drop text that a progress bar overwrites
         if lines:
-            prefixed = "".join(f"{self._prefix}{_after_carriage_return(line)}\n" for line in lines)
-            self._client.send("print", self._name, prefixed)
+            prefixed = "".join(f"{self._prefix}{_text_after_carriage_return(line)}\n" for line in lines)
+            self._client.send("print_output", self._name, prefixed)
         return len(text)
 
     def flush(self) -> None:
@@ -303,11 +306,11 @@ class ForwardedOutput:
         return getattr(self._stream, name)
 
 
-def _after_carriage_return(line: str) -> str:
+def _text_after_carriage_return(line: str) -> str:
     return line.removesuffix("\r").rpartition("\r")[2]
 
 
-def install_compile_hooks(clock: ScriptClock | None) -> None:
+def install_compile_hooks(clock: VirtualClock | None) -> None:
     """Patch `torch.compile` in this rank's process, so that compilation does not advance the virtual clock.
 
     Args:
@@ -350,7 +353,7 @@ def install_rpc_hooks(rank: int, world_size: int) -> None:
 
         @functools.wraps(original_init)
         def init_rpc(*args: Any, **kwargs: Any) -> None:
-            get_client().send("expect_external_waits")
+            get_client().send("allow_external_waits")
             with override_rendezvous(make_rpc_store, rank, world_size):
                 original_init(*args, **kwargs)
 

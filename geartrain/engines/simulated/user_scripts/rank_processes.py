@@ -23,7 +23,7 @@ from geartrain.common.usercode.stack_frames import SourceLocation, user_stack
 from geartrain.engines.launch.child_processes import ChildProcess, is_stopped, stop_processes
 from geartrain.engines.simulated.desync_detector import DesyncDetector
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_node_usage
+from geartrain.engines.simulated.fake_cuda.gpu_spec import FakeGpuSpec, allocate_gpu_memory_counters
 from geartrain.engines.simulated.hang_detector import IDLE_TIMEOUT
 from geartrain.engines.simulated.hide_host_gpus import write_output
 from geartrain.engines.simulated.host_time.cpu_operators import ScriptOpTimingMode
@@ -33,7 +33,7 @@ from geartrain.engines.simulated.node_faults import abort_on_node_loss
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 from geartrain.engines.simulated.rank_threads import run_and_collect_logs
 from geartrain.engines.simulated.script_memory.host_memory_guard import guard_host_memory
-from geartrain.engines.simulated.simulation_state import Fabric, RankState, SimThreadState
+from geartrain.engines.simulated.simulation_state import RankState, SimThreadState, SimulationState
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.engines.simulated.user_scripts.context import RankSetup
 from geartrain.engines.simulated.user_scripts.gpu_timing import SimulatedGpu
@@ -48,7 +48,7 @@ from geartrain.engines.simulated.user_scripts.scheduler_client import (
     get_client,
 )
 from geartrain.engines.simulated.user_scripts.shared_memory import SharedMemory, SharedMemoryRegion
-from geartrain.engines.simulated.user_scripts.virtual_clock import find_imported_clocks
+from geartrain.engines.simulated.user_scripts.virtual_clock import find_imported_time_functions
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import ComputeModel
@@ -67,7 +67,7 @@ def _stack_dump_signal() -> int:
     return signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGURG
 
 
-def group_cpu_time(groups: Collection[int]) -> float:
+def os_process_group_cpu_time(groups: Collection[int]) -> float:
     """Return the CPU seconds of the live processes in these OS process groups."""
     import psutil
 
@@ -135,8 +135,8 @@ class ForkedRank:
 class StoppedRankDetector:
     """Fails the run if a signal keeps a rank stopped for `IDLE_TIMEOUT` seconds."""
 
-    def __init__(self, fabric: Fabric, processes: Sequence[ForkedRank]) -> None:
-        self._scheduler, self._processes = fabric.scheduler, processes
+    def __init__(self, simulation: SimulationState, processes: Sequence[ForkedRank]) -> None:
+        self._scheduler, self._processes = simulation.scheduler, processes
         self._stopped_since: dict[int, float] = {}
 
     def check(self, cpu_time: Callable[[], float]) -> float:
@@ -157,20 +157,20 @@ class StoppedRankDetector:
 
 
 def fork_ranks(
-    program: SimulatedScript, fabric: Fabric, compute: ComputeModel | None, memory: SharedMemory
+    program: SimulatedScript, simulation: SimulationState, compute: ComputeModel | None, memory: SharedMemory
 ) -> list[ForkedRank]:
     """Fork one process per rank. Each starts immediately and blocks when it needs the scheduler."""
     processes: list[ForkedRank] = []
-    reserve_file_descriptors(_FILE_DESCRIPTORS_PER_RANK * len(fabric.running_ranks))
+    reserve_file_descriptors(_FILE_DESCRIPTORS_PER_RANK * len(simulation.running_ranks))
     # Do this before forking, so that the ranks share the memory it uses.
     disable_compile_for_package("geartrain.engines.simulated")
-    find_imported_clocks()
+    find_imported_time_functions()
     traceback.format_stack()  # caches the source files on the stack, which PyTorch reads when seeded
-    gpus = _describe_gpus(program, fabric.placement)
+    gpus = _make_fake_gpu_specs(program, simulation.placement)
     try:
-        for rank in fabric.running_ranks:
+        for rank in simulation.running_ranks:
             processes.append(
-                _fork_rank(partial(_run_child, program, fabric, compute, gpus[rank], rank), rank, memory, processes)
+                _fork_rank(partial(_run_child, program, simulation, compute, gpus[rank], rank), rank, memory, processes)
             )
     except BaseException:
         terminate_ranks(processes)
@@ -178,13 +178,13 @@ def fork_ranks(
     return processes
 
 
-def _describe_gpus(program: SimulatedScript, placement: Placement) -> list[FakeGpuSpec]:
+def _make_fake_gpu_specs(program: SimulatedScript, placement: Placement) -> list[FakeGpuSpec]:
     """Return the GPUs that each rank sees. The ranks of a node share one table of memory use."""
     specs, usage_by_node = [], dict[str, memoryview]()
     for rank in range(placement.num_ranks):
         env = program.environment[rank]
         count = max(placement.cluster.node(placement.node(rank))[0].devices_per_node, int(env["LOCAL_WORLD_SIZE"]))
-        usage = usage_by_node.setdefault(env["GROUP_RANK"], allocate_node_usage(count))
+        usage = usage_by_node.setdefault(env["GROUP_RANK"], allocate_gpu_memory_counters(count))
         specs.append(FakeGpuSpec.from_device(placement.device(rank), count, int(env["LOCAL_RANK"]), usage))
     return specs
 
@@ -212,7 +212,7 @@ def _fork_rank(
 
 def _run_child(
     program: SimulatedScript,
-    fabric: Fabric,
+    simulation: SimulationState,
     compute: ComputeModel | None,
     devices: FakeGpuSpec,
     rank: int,
@@ -221,10 +221,10 @@ def _run_child(
 ) -> None:
     """Set up and run a rank in the forked child process. Never returns."""
     try:
-        placement = fabric.placement
+        placement = simulation.placement
         sim_thread = SimThread(rank, "", False)
         client = SchedulerClient(connection, sim_thread, shared)
-        slowdowns = fabric.fault_schedule.slowdowns(placement.node(rank))
+        slowdowns = simulation.fault_schedule.slowdowns(placement.node(rank))
         speed_sampler = ComputeSpeedSampler(
             placement.device_speed(rank), derive_seed(program.seed, rank, "pace"), slowdowns
         )
@@ -235,14 +235,16 @@ def _run_child(
         if compute is not None:
             op_times = OpTimeCache(compute, device, host.resources)
             mode = ScriptOpTimingMode(
-                host, lambda: shared.steps.in_update, fabric.scheduler, sim_thread, costs, op_times, speed_sampler
+                host, lambda: shared.steps.in_update, simulation.scheduler, sim_thread, costs, op_times, speed_sampler
             )
-        shared.overlap.factor = fabric.overlap_slowdown
+        shared.overlap.factor = simulation.overlap_slowdown
         if program.fake_cuda:
             shared.gpu = SimulatedGpu(
                 client, get_client, devices, costs, op_times, speed_sampler, mode, shared.overlap, host
             )
-        run_rank(program, RankSetup(placement, rank, program.seed, speed_sampler, fabric.running_ranks), client, mode)
+        run_rank(
+            program, RankSetup(placement, rank, program.seed, speed_sampler, simulation.running_ranks), client, mode
+        )
     finally:
         os._exit(1)
 
@@ -261,25 +263,27 @@ def terminate_ranks(processes: Sequence[ForkedRank]) -> None:
         process.close()
 
 
-def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute: ComputeModel | None) -> RunRecord:
+def run_script_in_forked_ranks(
+    program: SimulatedScript, simulation: SimulationState, compute: ComputeModel | None
+) -> RunRecord:
     """Run a script in one forked process per rank and return the run record."""
-    memory = SharedMemory(len(fabric.running_ranks) + 1)
-    fabric.ranks = [RankState(rank, RankLog(rank, "worker")) for rank in range(fabric.placement.num_ranks)]
-    SimulatedLinkFaults(fabric, program.seed)
-    abort_on_node_loss(fabric)
-    processes = fork_ranks(program, fabric, compute, memory)
-    scheduler = fabric.scheduler
+    memory = SharedMemory(len(simulation.running_ranks) + 1)
+    simulation.ranks = [RankState(rank, RankLog(rank, "worker")) for rank in range(simulation.placement.num_ranks)]
+    SimulatedLinkFaults(simulation, program.seed)
+    abort_on_node_loss(simulation)
+    processes = fork_ranks(program, simulation, compute, memory)
+    scheduler = simulation.scheduler
     scheduler.on_shutdown = lambda: terminate_ranks(processes)
     groups = {process.child.pid for process in processes}
-    stopped_ranks = StoppedRankDetector(fabric, processes)
-    scheduler.external_cpu_time = partial(stopped_ranks.check, partial(group_cpu_time, groups))
+    stopped_ranks = StoppedRankDetector(simulation, processes)
+    scheduler.external_cpu_time = partial(stopped_ranks.check, partial(os_process_group_cpu_time, groups))
     scheduler.cpu_time = cpu_meter = CpuTimeMeter(scheduler.external_cpu_time)
     try:
-        store = SimulatedStore(fabric)
+        store = SimulatedStore(simulation)
         results_region, detector = SharedMemoryRegion(memory, len(processes)), DesyncDetector()
-        fabric.findings = detector.findings
+        simulation.findings = detector.findings
         proxy_states = {
-            process.thread_socket: _start_proxies(fabric, store, memory, results_region, detector, process)
+            process.thread_socket: _start_proxy_threads(simulation, store, memory, results_region, detector, process)
             for process in processes
         }
 
@@ -291,14 +295,14 @@ def run_script_in_forked_ranks(program: SimulatedScript, fabric: Fabric, compute
 
         scheduler.poll_external = poll_external
         with guard_host_memory(groups, scheduler.stop, program.shapes_only, cpu_meter.exclude_current_thread):
-            return run_and_collect_logs(fabric, scheduler.run)
+            return run_and_collect_logs(simulation, scheduler.run)
     finally:
         terminate_ranks(processes)
         memory.close()
 
 
-def _start_proxies(
-    fabric: Fabric,
+def _start_proxy_threads(
+    simulation: SimulationState,
     store: SimulatedStore,
     memory: SharedMemory,
     results_region: SharedMemoryRegion,
@@ -306,7 +310,7 @@ def _start_proxies(
     process: ForkedRank,
 ) -> RankProxyState:
     """Start a scheduler-side thread that serves the requests of a rank's main thread, and one per later thread."""
-    state = fabric.ranks[process.rank]
+    state = simulation.ranks[process.rank]
 
     def start(thread_info: NewThreadInfo, connection: Connection) -> None:
         proxy = RankProxy(proxy_state, connection, thread_info.native_id)
@@ -319,14 +323,14 @@ def _start_proxies(
                     return None  # a background thread disconnected, or os._exit(0)
                 raise RankFailed(_describe_exit(process.rank, process.child.wait(0)), rank=process.rank) from error
 
-        sim_thread = fabric.scheduler.add_thread(
+        sim_thread = simulation.scheduler.add_thread(
             process.rank, thread_info.name, body, daemon=thread_info.daemon, now=thread_info.now
         )
-        sim_thread.state = SimThreadState(state, fabric)
+        sim_thread.state = SimThreadState(state, simulation)
 
-    objects = RemoteObjectTable(fabric, state)
+    objects = RemoteObjectTable(simulation, state)
     proxy_state = RankProxyState(
-        fabric,
+        simulation,
         memory,
         store,
         process.thread_socket,

@@ -24,9 +24,9 @@ from geartrain.common.usercode.stack_frames import SourceLocation, format_source
 from geartrain.engines.simulated.desync_detector import CollectiveCallSite, CollectivePurpose, DesyncDetector
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.process_group import SimulatedGroup, SimulatedWork, make_group
-from geartrain.engines.simulated.simulation_state import Fabric
+from geartrain.engines.simulated.simulation_state import SimulationState
 from geartrain.engines.simulated.store import SimulatedStore
-from geartrain.engines.simulated.user_scripts.blocked_threads import thread_sleep_fingerprint
+from geartrain.engines.simulated.user_scripts.blocked_thread_detection import sleeping_thread_stats
 from geartrain.engines.simulated.user_scripts.remote_objects import RemoteObjectTable
 from geartrain.engines.simulated.user_scripts.scheduler_client import NewThreadInfo, ProxyReply, RankRequest, WorkResult
 from geartrain.engines.simulated.user_scripts.shared_memory import (
@@ -54,7 +54,7 @@ class RankProxyState:
     """The scheduler's state for one rank process, shared by the proxy threads that serve the rank's requests.
 
     Attributes:
-        fabric, memory, store: The run's simulation state, shared memory and key-value store.
+        simulation, memory, store: The run's simulation state, shared memory and key-value store.
         thread_socket: Receives the connections of new threads.
         start_proxy: Starts a proxy for a new thread.
         query_stack: Returns the current call stack of the rank's program.
@@ -69,7 +69,7 @@ class RankProxyState:
         serialize_threads: Whether the rank's threads run one at a time.
     """
 
-    fabric: Fabric
+    simulation: SimulationState
     memory: SharedMemory
     store: SimulatedStore
     thread_socket: socket.socket
@@ -109,7 +109,7 @@ class RankProxy:
 
     def __init__(self, state: RankProxyState, connection: Connection, native_id: int) -> None:
         self._state, self._connection, self._native_id = state, connection, native_id
-        self._fabric = state.fabric
+        self._simulation = state.simulation
         self._sim_thread: SimThread
         self._last_stack: Sequence[SourceLocation] = ()  # call stack of the last request
         self._replied = True
@@ -123,7 +123,7 @@ class RankProxy:
 
         Raises the rank's own exception, or `RankDisconnected`.
         """
-        sim_thread = self._sim_thread = self._fabric.scheduler.current_thread()
+        sim_thread = self._sim_thread = self._simulation.scheduler.current_thread()
         sim_thread.get_stack = self.get_stack
         results, works = self._state.results, self._state.works
         while not self._ended:
@@ -133,10 +133,10 @@ class RankProxy:
             self._last_stack = message.stack or self._last_stack
             sim_thread.single_threaded = message.single_threaded
             # A thread's clock does not advance while it waits for a sibling thread, so catch it up.
-            sim_thread.now, sim_thread.host_time = max(message.now, self._fabric.scheduler.now), message.host_time
+            sim_thread.now, sim_thread.host_time = max(message.now, self._simulation.scheduler.now), message.host_time
             sim_thread.polls, sim_thread.polls_at_last_read = message.polls, message.polls_at_last_read
             self._replied = not message.expects_reply
-            getattr(self, f"do_{message.command}")(*message.arguments)
+            getattr(self, f"handle_{message.command}")(*message.arguments)
             if not self._replied:
                 self._reply(None)
         self._connection.close()
@@ -163,9 +163,9 @@ class RankProxy:
             if ready:
                 self._state.accept_thread_connection()
                 continue
-            previous_marker, sleep_marker = sleep_marker, thread_sleep_fingerprint(self._native_id, self._state.pid)
+            previous_marker, sleep_marker = sleep_marker, sleeping_thread_stats(self._native_id, self._state.pid)
             if sleep_marker and sleep_marker == previous_marker:
-                self._fabric.scheduler.wait_for_real_world_event(self._has_request)
+                self._simulation.scheduler.wait_for_external_event(self._has_request)
         try:
             return RankRequest(*pickle.loads(self._connection.recv_bytes()))
         except (EOFError, ConnectionError) as error:
@@ -196,15 +196,15 @@ class RankProxy:
 
     # --- operations -------------------------------------------------------------------------------------------------
 
-    def do_enter_group(self, group_id: int, name: str, ranks: tuple[int, ...], group_rank: int) -> None:
-        self._state.groups[group_id] = make_group(self._fabric, name, ranks, group_rank)
+    def handle_register_group(self, group_id: int, name: str, ranks: tuple[int, ...], group_rank: int) -> None:
+        self._state.groups[group_id] = make_group(self._simulation, name, ranks, group_rank)
 
-    def do_join_group(self, group_id: int) -> None:
+    def handle_group_rendezvous(self, group_id: int) -> None:
         """Block until all ranks of the group have created it."""
         group = self._state.groups[group_id]
-        self._fabric.scheduler.wait(group.group_state.join(group.group_rank))
+        self._simulation.scheduler.wait(group.group_state.join(group.group_rank))
 
-    def do_claim_gpu(self, group_id: int, communicator: int, node: int, index: int) -> None:
+    def handle_claim_gpu(self, group_id: int, communicator: int, node: int, index: int) -> None:
         """Fail the run if another rank of an NCCL communicator uses GPU `index` of the same node."""
         rank = self._sim_thread.rank
         owner = self._state.groups[group_id].group_state.gpu_owners.setdefault((communicator, node, index), rank)
@@ -215,7 +215,7 @@ class RankProxy:
                 '  change:  call torch.cuda.set_device(int(os.environ["LOCAL_RANK"])) first'
             )
 
-    def do_launch(
+    def handle_launch_collective(
         self,
         group: int,
         work_id: int,
@@ -227,12 +227,15 @@ class RankProxy:
     ) -> None:
         results: dict[int, Sequence[Tensor]] = {}
         call = CollectiveCall(
-            kind, [CollectiveBuffers(self._borrow_tensors(a), self._borrow_tensors(b)) for a, b in items], op, root
+            kind,
+            [CollectiveBuffers(self._view_shared_tensors(a), self._view_shared_tensors(b)) for a, b in items],
+            op,
+            root,
         )
         call.deliver_outputs = results.__setitem__
         self._state.results[work_id] = results
         handle = self._state.groups[group]
-        work = self._state.works[work_id] = handle.launch(call, _raise_forwarding_unsupported)
+        work = self._state.works[work_id] = handle.launch(call, _unreachable_forward_callback)
         self._state.ops[work_id] = work.op
         group_state, sequence = handle.group_state, handle.sequence - 1
         description, call_site = (
@@ -243,7 +246,7 @@ class RankProxy:
             group_state, group_state.num_running, sequence, description, self._sim_thread.rank, call_site
         )
 
-    def do_post(
+    def handle_post_p2p(
         self,
         group: int,
         work_id: int,
@@ -259,26 +262,26 @@ class RankProxy:
         def on_receive(data: Tensor) -> None:
             results[0] = (data,)
 
-        (tensor,) = self._borrow_tensors([packed])
+        (tensor,) = self._view_shared_tensors([packed])
         work = self._state.works[work_id] = self._state.groups[group].post_p2p(
             tensor, is_send, peer, tag, on_receive, in_order
         )
         self._state.ops[work_id] = work.op
 
-    def _borrow_tensors(self, packed: Sequence[SharedTensorRef | SharedSparseRef]) -> list[Tensor]:
+    def _view_shared_tensors(self, packed: Sequence[SharedTensorRef | SharedSparseRef]) -> list[Tensor]:
         if len(packed) > 1 and all(ref is packed[0] for ref in packed):  # only references without data are shared
             return IdenticalMetaTensorList([self._state.memory.view(packed[0])] * len(packed))
         return [view_shared_memory_tensor(self._state.memory, ref, self._state.freed_offsets) for ref in packed]
 
-    def _posted_work(self, work_id: int) -> SimulatedWork:
+    def _get_work_handle(self, work_id: int) -> SimulatedWork:
         """Return an operation's handle. If another thread of the rank launched it, that request may still be queued."""
         if work_id not in self._state.works:
-            self._fabric.scheduler.wait_for_real_world_event(lambda: work_id in self._state.works)
+            self._simulation.scheduler.wait_for_external_event(lambda: work_id in self._state.works)
         return self._state.works[work_id]
 
-    def do_wait(self, work_id: int, timeout: float | None, log_blocked: bool) -> None:
+    def handle_wait_for_work(self, work_id: int, timeout: float | None, log_blocked: bool) -> None:
         """Wait for a communication operation on the rank's behalf, and log the wait as idle time if `log_blocked`."""
-        work, sim_thread = self._posted_work(work_id), self._sim_thread
+        work, sim_thread = self._get_work_handle(work_id), self._sim_thread
 
         def reply_early(now: float) -> None:
             sim_thread.on_wake_scheduled = None
@@ -294,23 +297,23 @@ class RankProxy:
         if not self._replied:
             self._reply(self._work_result(work_id))
 
-    def do_idle(self) -> None:
+    def handle_yield_thread(self) -> None:
         """Let other simulated threads run until this thread sends its next request."""
         if not self._replied:
             self._reply(None)
-        self._fabric.scheduler.wait_for_real_world_event(self._has_request)
+        self._simulation.scheduler.wait_for_external_event(self._has_request)
 
-    def do_record_stall(self, work_id: int, begin: float, end: float) -> None:
+    def handle_record_stall(self, work_id: int, begin: float, end: float) -> None:
         """Log that the rank's GPU stalled on an operation from `begin` to `end`."""
         op = self._state.ops[work_id]
         self._sim_thread.state.rank.log.blocked.append(
             BlockedInterval(begin, end, op.key, self._sim_thread.name, op.kind)
         )
 
-    def do_record_step_end(self, end_time: float) -> None:
+    def handle_record_step_end(self, end_time: float) -> None:
         self._sim_thread.state.rank.log.step_ends.append(end_time)
 
-    def do_record_activity(self, activity: ScriptActivity) -> None:
+    def handle_record_activity(self, activity: ScriptActivity) -> None:
         """Attach the rank's activity to its log, and log the time in which its device waited for the host."""
         log = self._sim_thread.state.rank.log
         positions = {id(op): index for index, op in enumerate(log.ops)}
@@ -322,15 +325,17 @@ class RankProxy:
             if interval.idle_from < interval.end and interval.category is not TimeCategory.SLEEP
         ]
 
-    def do_report_tensors(self, memory: PeakGpuMemory | None, placeholder_uses: Sequence[PlaceholderUse]) -> None:
+    def handle_report_gpu_memory(
+        self, memory: PeakGpuMemory | None, placeholder_uses: Sequence[PlaceholderUse]
+    ) -> None:
         if memory is not None:
-            self._fabric.gpu_memory[self._sim_thread.rank] = memory
-        self._fabric.placeholder_uses += placeholder_uses
+            self._simulation.gpu_memory[self._sim_thread.rank] = memory
+        self._simulation.placeholder_uses += placeholder_uses
 
-    def do_count_running_ranks(self, world_size: int) -> None:
-        self._reply(sum(rank < world_size for rank in self._fabric.running_ranks))
+    def handle_count_running_ranks(self, world_size: int) -> None:
+        self._reply(sum(rank < world_size for rank in self._simulation.running_ranks))
 
-    def do_missing_ranks(self, work_id: int, timeout: float) -> None:
+    def handle_query_missing_ranks(self, work_id: int, timeout: float) -> None:
         """Reply with the ranks that do not enter a collective within `timeout` seconds."""
         work = self._state.works[work_id]
         try:
@@ -340,8 +345,8 @@ class RankProxy:
         else:
             self._reply([])
 
-    def do_poll(self, work_id: int) -> None:
-        done = self._posted_work(work_id).is_completed()
+    def handle_poll_work(self, work_id: int) -> None:
+        done = self._get_work_handle(work_id).is_completed()
         self._reply(self._work_result(work_id) if done else None)
 
     def _work_result(self, work_id: int) -> WorkResult:
@@ -359,42 +364,39 @@ class RankProxy:
 
     # --- store, remote objects and lifecycle ---
 
-    def do_store(self, method: str, arguments: Sequence[Any]) -> None:
+    def handle_store_call(self, method: str, arguments: Sequence[Any]) -> None:
         self._reply_with_result_of(lambda: getattr(self._state.store, method)(*arguments))
 
-    def do_create_object(self, object_id: int, kind: str, arguments: Sequence[Any]) -> None:
+    def handle_create_remote_object(self, object_id: int, kind: str, arguments: Sequence[Any]) -> None:
         self._state.remote_objects.create(object_id, kind, arguments)
 
-    def do_call(self, object_id: int, method: str, arguments: Sequence[Any]) -> None:
+    def handle_remote_object_call(self, object_id: int, method: str, arguments: Sequence[Any]) -> None:
         self._reply_with_result_of(lambda: self._state.remote_objects.call(object_id, method, arguments))
 
-    def do_begin(self) -> None:
+    def handle_background_task_start(self) -> None:
         """Handle a background task's first request, whose empty reply tells the task that it may start running."""
 
-    def do_expect_external_waits(self) -> None:
+    def handle_allow_external_waits(self) -> None:
         """Record that the rank may block on other ranks outside the simulator, as in `torch.distributed.rpc` calls."""
         self._state.num_threads += 1
 
-    def do_sleep(self, seconds: float) -> None:
-        self._fabric.sleep(seconds)
+    def handle_sleep(self, seconds: float) -> None:
+        self._simulation.sleep(seconds)
 
-    def do_sleep_until(self, end_time: float) -> None:
-        self._fabric.sleep(end_time - self._sim_thread.now)
+    def handle_sleep_until(self, end_time: float) -> None:
+        self._simulation.sleep(end_time - self._sim_thread.now)
 
-    def do_sync(self) -> None:
-        self._fabric.scheduler.run_earlier_events()
-
-    def do_print(self, stream: str, text: str) -> None:
+    def handle_print_output(self, stream: str, text: str) -> None:
         self._state.write_output(stream, text)
 
-    def do_end(self, notes: Sequence[str] = ()) -> None:
+    def handle_thread_exit(self, notes: Sequence[str] = ()) -> None:
         """Mark the rank's script as finished, and add its `notes` to the warnings reported with the results."""
         self._ended = True
-        self._fabric.notes += [note for note in notes if note and note not in self._fabric.notes]
+        self._simulation.notes += [note for note in notes if note and note not in self._simulation.notes]
 
-    def do_raise(self, error: BaseException) -> None:
+    def handle_rank_error(self, error: BaseException) -> None:
         raise error
 
 
-def _raise_forwarding_unsupported(group: Any) -> Any:
+def _unreachable_forward_callback(group: Any) -> Any:
     raise AssertionError("a simulated group forwards nothing")

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from geartrain.engines.simulated.background_tasks import ReadyNotifier, SimulatedQueue
+from geartrain.engines.simulated.background_tasks import SimulatedQueue, TaskReadyNotifier
 from geartrain.engines.simulated.control_plane import SimulatedCoordinationLog
 from geartrain.engines.simulated.datagrams import SimulatedDatagrams
-from geartrain.engines.simulated.simulation_state import Fabric, RankState
+from geartrain.engines.simulated.simulation_state import RankState, SimulationState
 from geartrain.perf.trace.rank_log import RankLog, Span, StepLogEntry
 from geartrain.training.core.datagrams import Packets
 
@@ -18,19 +18,19 @@ class RemoteObjectTable:
     """Holds the queues, logs and other objects in the scheduler's process that a rank's process calls by ID.
 
     Args:
-        fabric: Shared simulation state.
+        simulation: Shared simulation state.
         state: The rank's simulation state.
     """
 
-    def __init__(self, fabric: Fabric, state: RankState) -> None:
-        notifier = ReadyNotifier(fabric)
+    def __init__(self, simulation: SimulationState, state: RankState) -> None:
+        notifier = TaskReadyNotifier(simulation)
         self._objects: dict[int, Any] = {}
         self._factories: dict[str, Callable[..., Any]] = {
             "changes": lambda: RemoteNotifier(notifier),
             "queue": lambda: SimulatedQueue(notifier),
-            "ledger": lambda name: SimulatedCoordinationLog(fabric, name),
-            "packets": lambda name: RemoteDatagramEndpoint(SimulatedDatagrams(fabric, name, state.rank)),
-            "log": lambda: RemoteRankLog(fabric, state),
+            "ledger": lambda name: SimulatedCoordinationLog(simulation, name),
+            "packets": lambda name: RemoteDatagramEndpoint(SimulatedDatagrams(simulation, name, state.rank)),
+            "log": lambda: RemoteRankLog(simulation, state),
         }
 
     def create(self, object_id: int, kind: str, arguments: Sequence[Any]) -> None:
@@ -48,7 +48,7 @@ class RemoteNotifier:
     A waiter passes the notification count it last saw, because other threads may run between its calls.
     """
 
-    def __init__(self, notifier: ReadyNotifier) -> None:
+    def __init__(self, notifier: TaskReadyNotifier) -> None:
         self._notifier = notifier
 
     def version(self) -> int:
@@ -90,8 +90,8 @@ class RemoteDatagramEndpoint:
 class RemoteRankLog:
     """Remote interface for writing and reading a rank's log."""
 
-    def __init__(self, fabric: Fabric, state: RankState) -> None:
-        self._fabric, self._state = fabric, state
+    def __init__(self, simulation: SimulationState, state: RankState) -> None:
+        self._simulation, self._state = simulation, state
 
     def span(self, span: Span) -> None:
         self._state.log.spans.append(span)
@@ -102,11 +102,11 @@ class RemoteRankLog:
 
     def begin_step(self, step: int, values: dict[str, Any]) -> None:
         self._state.step = step
-        self._state.log.steps.append(StepLogEntry(step, self._fabric.scheduler.current_thread().now, values=values))
+        self._state.log.steps.append(StepLogEntry(step, self._simulation.scheduler.current_thread().now, values=values))
 
     def end_step(self, values: dict[str, Any]) -> None:
         mark = self._state.log.steps[-1]
-        mark.end = self._fabric.scheduler.current_thread().now
+        mark.end = self._simulation.scheduler.current_thread().now
         mark.values.update(values)
 
     def get_log(self) -> RankLog:
@@ -114,4 +114,4 @@ class RemoteRankLog:
 
     def link_bytes(self) -> dict[str, float]:
         """Return the bytes carried so far by each simulated network link, by link name."""
-        return self._fabric.link_bytes()
+        return self._simulation.link_bytes()

@@ -12,12 +12,12 @@ from geartrain.common.platforms import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
-from geartrain.engines.simulated.diagnostics import FailureExplainer
-from geartrain.engines.simulated.fake_cuda.unsupported import expects_a_rank_per_gpu
+from geartrain.engines.simulated.failure_reports import FailureExplainer
+from geartrain.engines.simulated.fake_cuda.unsupported import is_too_few_ranks_error
 from geartrain.engines.simulated.hide_host_gpus import call_in_forkable_process, write_output
 from geartrain.engines.simulated.shapes_only.run import DEFAULT_STEPS, run_shapes_only
-from geartrain.engines.simulated.simulation_state import Fabric
-from geartrain.engines.simulated.user_scripts.preload import preload_torch_modules
+from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.user_scripts.preload_imports import preload_torch_modules
 from geartrain.engines.simulated.user_scripts.rank_main import ScriptObserver, SimulatedScript
 from geartrain.engines.simulated.user_scripts.rank_processes import run_script_in_forked_ranks
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
@@ -106,7 +106,7 @@ def simulate_script(
     try:
         return call_in_forkable_process(partial(simulate, program))
     except GeartrainError as error:
-        if not expects_a_rank_per_gpu(error) or nodes.count(0) >= cluster.node(0)[0].devices_per_node:
+        if not is_too_few_ranks_error(error) or nodes.count(0) >= cluster.node(0)[0].devices_per_node:
             raise
         write_output("stderr", "The script uses all GPUs of a node. Restarting it with one visible GPU per rank.\n")
     return call_in_forkable_process(partial(simulate, _hide_unused_gpus(program)))
@@ -130,12 +130,14 @@ def _simulate(
 ) -> RunRecord:
     preload_torch_modules(program.main)
 
-    def make_fabric() -> Fabric:
+    def make_simulation() -> SimulationState:
         explain = FailureExplainer()
-        explain.fabric = Fabric(Placement(cluster, len(program.environment)), algorithms, explain, compute)
-        return explain.fabric
+        explain.simulation = SimulationState(Placement(cluster, len(program.environment)), algorithms, explain, compute)
+        return explain.simulation
 
     run = partial(run_script_in_forked_ranks, program, compute=compute)
-    record = run_shapes_only(make_fabric, run, program.share_ranks) if program.shapes_only else run(make_fabric())
+    record = (
+        run_shapes_only(make_simulation, run, program.share_ranks) if program.shapes_only else run(make_simulation())
+    )
     record.collective_seconds = partial(_collective_seconds, cluster, len(program.environment))
     return record

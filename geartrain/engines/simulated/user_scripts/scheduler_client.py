@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from geartrain.common.errors import GeartrainError
 from geartrain.common.platforms import IS_POSIX
 from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_file, user_stack
-from geartrain.engines.simulated.diagnostics import RankProcessError
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
+from geartrain.engines.simulated.failure_reports import RankProcessError
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.engines.simulated.user_scripts.shared_memory import (
@@ -153,20 +153,22 @@ class SchedulerClient:
         self.awaiting_reply = False
         """Whether the thread is waiting for a reply."""
 
-    def send(self, verb: str, *arguments: Any, stack: Sequence[SourceLocation] = ()) -> None:
+    def send(self, command: str, *arguments: Any, stack: Sequence[SourceLocation] = ()) -> None:
         """Send a request that has no result, stamped with the thread's current time."""
         if self.shared.serialize_threads:
-            self._round_trip(verb, arguments, stack)
+            self._send_and_wait_for_reply(command, arguments, stack)
         else:
-            self._send(verb, arguments, stack, expects_reply=False)
+            self._send(command, arguments, stack, expects_reply=False)
 
-    def request(self, verb: str, *arguments: Any) -> Any:
+    def request(self, command: str, *arguments: Any) -> Any:
         """Send a request and block for the reply. Return its value or raise its exception."""
-        return self._round_trip(verb, arguments, current_user_stack())
+        return self._send_and_wait_for_reply(command, arguments, current_user_stack())
 
-    def _round_trip(self, verb: str, arguments: tuple[Any, ...], stack: Sequence[SourceLocation]) -> Any:
+    def _send_and_wait_for_reply(
+        self, command: str, arguments: tuple[Any, ...], stack: Sequence[SourceLocation]
+    ) -> Any:
         start_time = self.sim_thread.now
-        self._send(verb, arguments, stack, expects_reply=True)
+        self._send(command, arguments, stack, expects_reply=True)
         self.awaiting_reply = True
         try:
             reply = ProxyReply(*pickle.loads(self._connection.recv_bytes()))
@@ -183,13 +185,13 @@ class SchedulerClient:
         return reply.value
 
     def _send(
-        self, verb: str, arguments: tuple[Any, ...], stack: Sequence[SourceLocation], *, expects_reply: bool
+        self, command: str, arguments: tuple[Any, ...], stack: Sequence[SourceLocation], *, expects_reply: bool
     ) -> None:
         sim_thread, shared = self.sim_thread, self.shared
         copied = tuple(shared.copied_work_ids)
         del shared.copied_work_ids[: len(copied)]
         clock = sim_thread.now, sim_thread.host_time, sim_thread.polls, sim_thread.polls_at_last_read
-        message = RankRequest(verb, arguments, expects_reply, *clock, is_single_threaded(), stack, copied)
+        message = RankRequest(command, arguments, expects_reply, *clock, is_single_threaded(), stack, copied)
         try:
             self._connection.send_bytes(pickle.dumps(tuple(message), pickle.HIGHEST_PROTOCOL))
         except (BrokenPipeError, ConnectionError):
@@ -199,9 +201,9 @@ class SchedulerClient:
         """Report that the rank failed. Errors other than `GeartrainError` are sent as a summary."""
         reported = error if isinstance(error, GeartrainError) else RankProcessError.from_exception(error)
         try:
-            self.send("raise", reported)
+            self.send("rank_error", reported)
         except Exception:  # the error cannot be pickled
-            self.send("raise", RankProcessError.from_exception(error))
+            self.send("rank_error", RankProcessError.from_exception(error))
 
     def close(self) -> None:
         """Close the connection when the thread ends."""
@@ -258,7 +260,7 @@ def main_thread_client() -> SchedulerClient | None:
     return _main_clients[0] if _main_clients else None
 
 
-def thread_client() -> SchedulerClient | None:
+def existing_thread_client() -> SchedulerClient | None:
     """Return the calling thread's connection to the simulation's scheduler, or None if it has none."""
     return _thread_local.client
 
@@ -268,10 +270,14 @@ def get_client() -> SchedulerClient:
 
     A thread connected here counts as a daemon and may run concurrently with the rank's other threads.
     """
-    return _thread_local.client or connect_thread(threading.current_thread().name, daemon=True, serialized=False)
+    return _thread_local.client or connect_thread_to_scheduler(
+        threading.current_thread().name, daemon=True, serialized=False
+    )
 
 
-def connect_thread(name: str, *, daemon: bool, serialized: bool, now: float | None = None) -> SchedulerClient:
+def connect_thread_to_scheduler(
+    name: str, *, daemon: bool, serialized: bool, now: float | None = None
+) -> SchedulerClient:
     """Open a connection to the scheduler for the calling thread. See `NewThreadInfo`."""
     main = main_thread_client()
     if main is None:

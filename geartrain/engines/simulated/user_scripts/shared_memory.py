@@ -157,7 +157,7 @@ def _round_up_to_pages(nbytes: int) -> int:
     return -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
 
 
-class MemoryBlockLease:
+class SharedBlockFinalizer:
     """Returns a shared memory block to its rank once nothing in the scheduler's process references it."""
 
     __slots__ = ("_freed_offsets", "_offset")
@@ -178,7 +178,7 @@ def view_shared_memory_tensor(
     """
     tensor: Any = memory.view(packed)
     parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
-    tensor.lent = [MemoryBlockLease(part.offset, freed_offsets) for part in parts if part.offset is not None]
+    tensor.lent = [SharedBlockFinalizer(part.offset, freed_offsets) for part in parts if part.offset is not None]
     tensor.packed = packed
     return tensor  # type: ignore[no-any-return]
 
@@ -186,16 +186,16 @@ def view_shared_memory_tensor(
 def to_shared_ref(tensor: Any, region: SharedMemoryRegion) -> SharedTensorRef | SharedSparseRef:
     """Return a tensor's shared memory reference, copying it into `region` if it has none."""
     if getattr(tensor, "packed", None) is None:
-        freed = _FreeMemoryOnAppendList(region)
+        freed = _ImmediateFreeList(region)
         packed = region.store_tensor(tensor)
         parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
-        tensor.lent = [MemoryBlockLease(part.offset, freed) for part in parts if part.offset is not None]
+        tensor.lent = [SharedBlockFinalizer(part.offset, freed) for part in parts if part.offset is not None]
         tensor.packed = packed
     ref: SharedTensorRef | SharedSparseRef = tensor.packed
     return ref
 
 
-class _FreeMemoryOnAppendList(list[int]):
+class _ImmediateFreeList(list[int]):
     """List-like object whose `append(offset)` immediately frees the shared memory block at that offset."""
 
     def __init__(self, region: SharedMemoryRegion) -> None:

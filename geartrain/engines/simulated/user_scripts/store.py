@@ -26,7 +26,7 @@ class RemoteStore(Store):
         self._name, self._timeout = name, timeout
 
     def _call(self, method: str, *arguments: Any) -> Any:
-        return get_client().request("store", method, arguments)
+        return get_client().request("store_call", method, arguments)
 
     def set(self, key: str, value: Any) -> None:
         self._call("set", self._name + key, value)

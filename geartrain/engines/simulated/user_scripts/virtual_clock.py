@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 from geartrain.common.torch_compat.compiler import disable_compile
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.host_time.data_loaders import count_real_sleep
+from geartrain.engines.simulated.host_time.data_loaders import sleep_and_count_loader_time
 from geartrain.engines.simulated.user_scripts.scheduler_client import (
     SchedulerClient,
+    existing_thread_client,
     is_single_threaded,
     main_thread_client,
-    thread_client,
 )
 from geartrain.perf.trace.script_timing_events import TimeCategory
 
@@ -52,8 +52,8 @@ _real_perf_counter, _real_thread_time = time.perf_counter, time.thread_time
 _imported_clocks: list[tuple[dict[str, Any], str, str]] = []
 
 
-def find_imported_clocks() -> None:
-    """Find the libraries, such as tqdm, that have already run `from time import ...`, for `install_clock` to patch.
+def find_imported_time_functions() -> None:
+    """Find the libraries, such as tqdm, that have run `from time import ...`, for `install_virtual_clock` to patch.
 
     Call it before forking the ranks, since scanning all modules would copy their memory in each rank.
     """
@@ -69,9 +69,9 @@ def find_imported_clocks() -> None:
             )
 
 
-def install_clock(client: SchedulerClient) -> ScriptClock:
+def install_virtual_clock(client: SchedulerClient) -> VirtualClock:
     """Permanently switch this process to virtual time. Its child processes keep the real clocks."""
-    clock = ScriptClock(client)
+    clock = VirtualClock(client)
     for name, (base, scale) in _PATCHED_TIME_FUNCTIONS.items():
         setattr(time, name, _wrap_clock(getattr(time, name), clock, base, scale))
     setattr(time, "sleep", _wrap_sleep(time.sleep, clock))  # noqa: B010
@@ -82,7 +82,7 @@ def install_clock(client: SchedulerClient) -> ScriptClock:
     return clock
 
 
-class ScriptClock(threading.local):
+class VirtualClock(threading.local):
     """The per-thread clock of a rank process. Reading it takes no virtual time.
 
     The exception is a loop that spins on the clock, where time advances so that the loop can end. Threads that are not
@@ -116,7 +116,7 @@ class ScriptClock(threading.local):
     @property
     def is_real_time(self) -> bool:
         """Whether the calling thread currently sees real time."""
-        return bool(self._real_since) or thread_client() is None
+        return bool(self._real_since) or existing_thread_client() is None
 
     @contextmanager
     def use_wall_clock(self) -> Iterator[None]:
@@ -132,7 +132,7 @@ class ScriptClock(threading.local):
 
     def now(self) -> float:
         """Seconds since the run began."""
-        client = thread_client()
+        client = existing_thread_client()
         if client is None or self._real_since:
             virtual_start, real_start = self._real_since[0] if self._real_since else self._origin
             return virtual_start + _real_perf_counter() - real_start
@@ -148,10 +148,10 @@ class ScriptClock(threading.local):
             )
         self._reads += 1
         if self._reads >= self._next_check:
-            self._advance_if_spinning(thread, sys._getframe(2))
+            self._advance_if_busy_waiting(thread, sys._getframe(2))
         return thread.now
 
-    def _advance_if_spinning(self, thread: SimThread, frame: FrameType) -> None:
+    def _advance_if_busy_waiting(self, thread: SimThread, frame: FrameType) -> None:
         """Advance virtual time slightly if the user's script is busy-waiting on the clock."""
         loop = find_enclosing_loop(frame)
         if loop is None or loop != self._loop:
@@ -211,7 +211,7 @@ def _needs_real_time(caller: FrameType) -> bool:
     return str(caller.f_globals.get("__name__")).partition(".")[0] in _REAL_TIME_PACKAGES
 
 
-def _wrap_clock(read: Callable[[], Any], rank_clock: ScriptClock, base: float, scale: int | None) -> Callable[[], Any]:
+def _wrap_clock(read: Callable[[], Any], rank_clock: VirtualClock, base: float, scale: int | None) -> Callable[[], Any]:
     def clock() -> Any:
         if main_thread_client() is None or _needs_real_time(sys._getframe(1)):
             return read()
@@ -223,31 +223,31 @@ def _wrap_clock(read: Callable[[], Any], rank_clock: ScriptClock, base: float, s
     return disable_compile(clock)
 
 
-def _wrap_sleep(sleep: Callable[[float], None], clock: ScriptClock) -> Callable[[float], None]:
+def _wrap_sleep(sleep: Callable[[float], None], clock: VirtualClock) -> Callable[[float], None]:
     @disable_compile
     def virtual_sleep(seconds: float) -> None:
-        client = thread_client()
+        client = existing_thread_client()
         if _needs_real_time(sys._getframe(1)):
             return sleep(seconds)
         if client is None or clock.is_real_time:
-            return count_real_sleep(sleep, seconds)
+            return sleep_and_count_loader_time(sleep, seconds)
         if seconds < 0:
             raise ValueError("sleep length must be non-negative")
-        if client.shared.host.is_timed_thread():
-            _sleep_on_host(client, float(seconds))
+        if client.shared.host.is_timing_current_thread():
+            _sleep_in_main_thread(client, float(seconds))
         else:
             client.request("sleep", seconds)
 
     return virtual_sleep
 
 
-def _sleep_on_host(client: SchedulerClient, seconds: float) -> None:
+def _sleep_in_main_thread(client: SchedulerClient, seconds: float) -> None:
     """Sleep in a rank's main thread. Its GPU keeps running what is queued."""
     host, gpu, thread = client.shared.host, client.shared.gpu, client.sim_thread
     cpu_start = _real_thread_time()
-    with host.charging_as(TimeCategory.SLEEP):
+    with host.attribute_time_to(TimeCategory.SLEEP):
         begin = thread.now
-        host.spend_time(seconds, TimeCategory.SLEEP)
+        host.add_host_time(seconds, TimeCategory.SLEEP)
         end, thread.now = thread.now, begin
         if gpu is not None and gpu.report.gpu_used:
             # The scheduler has advanced to the last collective on the GPU, which the host did not wait for.
@@ -258,12 +258,12 @@ def _sleep_on_host(client: SchedulerClient, seconds: float) -> None:
     host.sleep_overhead += _real_thread_time() - cpu_start
 
 
-def _wrap_select(select: Callable[..., Any], clock: ScriptClock) -> Callable[..., Any]:
+def _wrap_select(select: Callable[..., Any], clock: VirtualClock) -> Callable[..., Any]:
     """Wrap the selector of `asyncio`, so that a timeout advances virtual time."""
 
     @disable_compile
     def virtual_select(selector: Any, timeout: float | None = None) -> Any:
-        client = thread_client()
+        client = existing_thread_client()
         if client is None or clock.is_real_time or timeout is None or timeout <= 0:
             return select(selector, timeout)
         ready = select(

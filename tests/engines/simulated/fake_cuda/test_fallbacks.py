@@ -10,7 +10,7 @@ from torch.nn.attention.flex_attention import AuxRequest, BlockMask, create_bloc
 from torch.testing import assert_close
 
 from geartrain.common.errors import ScriptError
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import fallback_note
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import describe_used_fallbacks
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import Roofline
 from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
@@ -51,7 +51,7 @@ def test_flex_attention_matches_dense_attention_without_storing_scores():
         assert_close(actual, output_and_gradients(dense, inputs, "cpu"), rtol=1e-4, atol=1e-4)
         assert torch.cuda.max_memory_allocated() < 2 * 4 * 256 * 256 * 4 / 2
         assert sum("flex_attention" in name for name in rank.seen) == 2 and "bmm" not in rank.seen
-        assert "flex_attention" in fallback_note()
+        assert "flex_attention" in describe_used_fallbacks()
 
         first_block = BlockMask.from_kv_blocks(torch.tensor([[[1, 0]]]).int(), torch.zeros(1, 1, 2, 2).int()).to("cuda")
         out = flex_attention(*[inputs[0].cuda()] * 3, block_mask=first_block).cpu()
@@ -128,12 +128,12 @@ def test_apex_adam_matches_pytorch():
     def work(rank):
         from apex.optimizers import FusedAdam
 
-        assert fallback_note() == ""
+        assert describe_used_fallbacks() == ""
         assert_close(train(FusedAdam, "cuda"), train(torch.optim.AdamW, "cpu"))
         assert_close(train(functools.partial(FusedAdam, adam_w_mode=False), "cuda"), train(torch.optim.Adam, "cpu"))
         uncorrected = train(functools.partial(FusedAdam, bias_correction=False), "cuda", steps=1)
         assert_close(uncorrected, 0.95 * torch.arange(1.0, 5.0) - 0.1 * 0.1 / 0.001**0.5)
-        assert "Apex FusedAdam" in fallback_note()
+        assert "Apex FusedAdam" in describe_used_fallbacks()
 
     with_fake_gpus(work)
 
@@ -170,7 +170,7 @@ def test_hub_layers_are_not_downloaded():
         repository = kernels.LayerRepository("missing/repository", layer_name="Identity", version=1)
         with kernels.use_kernel_mapping({"Identity": {"cuda": repository}}):
             kernels.kernelize(layer, mode=kernels.Mode.TRAINING, device="cuda")
-        return fallback_note()
+        return describe_used_fallbacks()
 
     if importlib.util.find_spec("kernels") is None:
         pytest.skip("needs the kernels package")

@@ -27,13 +27,13 @@ assert (names, tokens, gathered) == ([f"rank {size - 1}"], 3 * size, ["ready"] *
     ],
 )
 def test_one_message_reveals_the_whole_pipeline(peer, groups, running):
-    assert list(RankSymmetry(64).with_message(0, peer, groups).classes) == running
+    assert list(RankSymmetry(64).with_p2p_peer(0, peer, groups).classes) == running
 
 
 def test_sibling_groups_tile_their_stage():
-    symmetry = RankSymmetry(16).with_message(0, 8, [])
-    assert symmetry.sibling_groups((8, 12)) == [(9, 13), (10, 14), (11, 15)]
-    assert symmetry.sibling_groups((0, 1, 2, 3)) == [(4, 5, 6, 7)]
+    symmetry = RankSymmetry(16).with_p2p_peer(0, 8, [])
+    assert symmetry.equivalent_groups((8, 12)) == [(9, 13), (10, 14), (11, 15)]
+    assert symmetry.equivalent_groups((0, 1, 2, 3)) == [(4, 5, 6, 7)]
     assert list(symmetry.with_running_rank(15).classes) == [0, 7, 8, 15]
 
 
@@ -44,6 +44,6 @@ def test_absent_ranks_contribute_to_collectives_and_a_source_gets_a_process(simu
 
 
 def test_ranks_that_broadcast_in_turn_all_run_after_the_second_restart():
-    symmetry = RankSymmetry(8).with_source(1, range(8))
+    symmetry = RankSymmetry(8).with_broadcast_source(1, range(8))
     assert list(symmetry.classes) == [0, 1]
-    assert list(symmetry.with_source(2, range(8)).classes) == list(range(8))
+    assert list(symmetry.with_broadcast_source(2, range(8)).classes) == list(range(8))

@@ -9,9 +9,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
 from geartrain.engines.simulated.fake_cuda.fallbacks.fused_adam import multi_tensor_adam
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
-from geartrain.engines.simulated.fake_cuda.unsupported import reject_options, unsupported_class
+from geartrain.engines.simulated.fake_cuda.unsupported import make_unsupported_class, reject_unsupported_options
 
 
 class FusedAdam(torch.optim.Optimizer):
@@ -30,7 +30,7 @@ class FusedAdam(torch.optim.Optimizer):
         set_grad_none: bool = True,
         **others: Any,
     ) -> None:
-        reject_options("Apex's FusedAdam", others)
+        reject_unsupported_options("Apex's FusedAdam", others)
         report_fallback("Apex FusedAdam")
         defaults = dict(lr=lr, bias_correction=bias_correction, betas=betas, eps=eps, weight_decay=weight_decay)
         super().__init__(params, defaults)
@@ -43,14 +43,14 @@ class FusedAdam(torch.optim.Optimizer):
         loss = closure and closure()
         for group in self.param_groups:
             group["step"] = group.get("step", 0) + 1
-            rows = [self._adam_tensors(param) for param in group["params"] if param.grad is not None]
+            rows = [self._get_grad_param_and_moments(param) for param in group["params"] if param.grad is not None]
             settings = group["eps"], group["step"], self.adam_w_mode, group["bias_correction"], group["weight_decay"]
             if rows:
                 beta1, beta2 = group["betas"]
                 multi_tensor_adam(list(zip(*rows, strict=True)), group["lr"], beta1, beta2, *settings)
         return loss
 
-    def _adam_tensors(self, param: Tensor) -> tuple[Any, ...]:
+    def _get_grad_param_and_moments(self, param: Tensor) -> tuple[Any, ...]:
         state = self.state[param]
         if not state:
             state.update({name: torch.zeros_like(param, dtype=torch.float32) for name in ("exp_avg", "exp_avg_sq")})
@@ -66,7 +66,7 @@ class FusedSGD(torch.optim.SGD):
 
 
 def _layer_norm(x: Tensor, weight: Any, bias: Any, shape: Any, eps: float, memory_efficient: bool = False) -> Tensor:
-    reject_options("Apex's FusedLayerNorm", {"memory_efficient": memory_efficient})
+    reject_unsupported_options("Apex's FusedLayerNorm", {"memory_efficient": memory_efficient})
     report_fallback("Apex FusedLayerNorm")
     return F.layer_norm(x, shape, weight, bias, eps)
 
@@ -92,7 +92,7 @@ APEX_MODULES: dict[str, dict[str, Any]] = {
     "apex.optimizers": {
         "FusedAdam": FusedAdam,
         "FusedSGD": FusedSGD,
-        "FusedLAMB": unsupported_class("FusedLAMB", "uses Apex's FusedLAMB", "use FusedAdam or torch.optim"),
+        "FusedLAMB": make_unsupported_class("FusedLAMB", "uses Apex's FusedLAMB", "use FusedAdam or torch.optim"),
     },
     "apex.normalization": _NORMS,
     "apex.normalization.fused_layer_norm": {

@@ -26,12 +26,12 @@ def masked_attention_cost(op: Any, args: Any, kwargs: Any, to_cpu: Callable[[Ten
         return None
     arguments = dict(zip((argument.name for argument in op._schema.arguments), args, strict=False)) | kwargs
     with without_dispatch_modes():
-        return (_flash_cost if op._name in _FLASH_OPS else _flex_cost)(
+        return (_flash_attention_cost if op._name in _FLASH_OPS else _flex_attention_cost)(
             str(op), tree_map_only(Tensor, to_cpu, arguments)
         )
 
 
-def _flash_cost(name: str, arguments: dict[str, Any]) -> OpCost:
+def _flash_attention_cost(name: str, arguments: dict[str, Any]) -> OpCost:
     inputs = arguments["query"], arguments["key"], arguments["value"]
     q, k, v = ((x if x.dim() == 4 else x[None]).transpose(1, 2) for x in inputs)
     window = arguments.get("window_size_left"), 0 if arguments["is_causal"] else arguments.get("window_size_right")
@@ -40,17 +40,17 @@ def _flash_cost(name: str, arguments: dict[str, Any]) -> OpCost:
         pairs = zip(arguments["cum_seq_q"].diff().tolist(), arguments["cum_seq_k"].diff().tolist(), strict=True)
         lengths = [pair for pair in pairs if 0 < pair[0] <= q.shape[2] and 0 < pair[1] <= k.shape[2]]
         lengths = lengths or [(arguments["max_q"], arguments["max_k"])]  # the boundaries have no values
-    num_scores = sum(_count_visible_scores(*pair, window) for pair in lengths)
+    num_scores = sum(_count_unmasked_scores(*pair, window) for pair in lengths)
     return _dense_attention_cost(name, q, k, v, num_scores / max(1, sum(queries for queries, _ in lengths)))
 
 
-def _count_visible_scores(num_queries: int, num_keys: int, window: tuple[int | None, int | None]) -> int:
+def _count_unmasked_scores(num_queries: int, num_keys: int, window: tuple[int | None, int | None]) -> int:
     left, right = (num_queries + num_keys if size is None or size < 0 else size for size in window)
     diagonal = torch.arange(num_keys - num_queries, num_keys, device="cpu")
     return int(((diagonal + right + 1).clamp(0, num_keys) - (diagonal - left).clamp(0, num_keys)).sum())
 
 
-def _flex_cost(name: str, arguments: dict[str, Any]) -> OpCost:
+def _flex_attention_cost(name: str, arguments: dict[str, Any]) -> OpCost:
     q, k, v = arguments["inputs"][:3]
     blocks_per_row = sum(float(counts.float().mean()) for counts in arguments["blocks"][::2])
     # An empty block mask was built from tensors without values: assume a causal one.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from geartrain.common.errors import ScriptError
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
 from geartrain.engines.simulated.fake_cuda.fallbacks.fused_adam import multi_tensor_adam
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
 from geartrain.engines.simulated.fake_cuda.unsupported import unsupported_message
 
 

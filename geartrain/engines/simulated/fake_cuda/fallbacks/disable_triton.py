@@ -6,7 +6,7 @@ import sys
 from typing import Any, NoReturn
 
 from geartrain.common.errors import ScriptError
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
 from geartrain.engines.simulated.fake_cuda.unsupported import unsupported_message
 
 

@@ -12,8 +12,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
-from geartrain.engines.simulated.fake_cuda.unsupported import reject_options
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
+from geartrain.engines.simulated.fake_cuda.unsupported import reject_unsupported_options
 
 FLASH_ATTN_VERSION = "2.8.3"
 """The release whose signatures these functions have. Transformers inspects them."""
@@ -38,7 +38,7 @@ def flash_attn_varlen_func(
     **others: Any,
 ) -> Any:
     """Attend within each of the packed sequences. Raises `ScriptError` for soft-capping, ALiBi and paged caches."""
-    reject_options("flash-attn", {"softcap": softcap, "alibi_slopes": alibi_slopes, **others})
+    reject_unsupported_options("flash-attn", {"softcap": softcap, "alibi_slopes": alibi_slopes, **others})
     if q.dtype not in (torch.float16, torch.bfloat16) or not q.is_cuda:
         raise RuntimeError(f"FlashAttention supports only fp16 and bf16 on CUDA, but got {q.dtype} on {q.device}")
     report_fallback("flash-attn")
@@ -58,7 +58,7 @@ def _varlen_qkvpacked(qkv: Tensor, cu_seqlens: Tensor, max_seqlen: int, *args: A
     return flash_attn_varlen_func(q, k, v, cu_seqlens, cu_seqlens, max_seqlen, max_seqlen, *args, **kwargs)
 
 
-def _fa3_func(q: Tensor, k: Tensor, v: Tensor, *args: Any, **kwargs: Any) -> Any:
+def _flash_attn_3_func(q: Tensor, k: Tensor, v: Tensor, *args: Any, **kwargs: Any) -> Any:
     return flash_attn_func(q, k, v, 0.0, *args, **kwargs)  # FlashAttention-3 has no dropout argument
 
 
@@ -99,7 +99,7 @@ def _pad_input(hidden_states: Tensor, indices: Tensor, batch: int, seqlen: int) 
 def _apply_rotary_emb(
     x: Tensor, cos: Tensor, sin: Tensor, interleaved: bool = False, inplace: bool = False, **others: Any
 ) -> Tensor:
-    reject_options("flash-attn's apply_rotary_emb", others)
+    reject_unsupported_options("flash-attn's apply_rotary_emb", others)
     report_fallback("flash-attn rotary (timed unfused)")
     width, pair_dim = 2 * cos.shape[-1], -1 if interleaved else -2
     cos, sin = cos[: x.shape[1], None], sin[: x.shape[1], None]
@@ -112,7 +112,7 @@ def _apply_rotary_emb(
 def _layer_norm_fn(
     x: Tensor, weight: Tensor, bias: Tensor | None, *, eps: float = 1e-6, is_rms_norm: bool = False, **others: Any
 ) -> Tensor:
-    reject_options("flash-attn's layer_norm_fn", others)
+    reject_unsupported_options("flash-attn's layer_norm_fn", others)
     report_fallback("flash-attn norm")
     normalize: Any = F.rms_norm if is_rms_norm else F.layer_norm
     out: Tensor = normalize(x, weight.shape, weight.to(x.dtype), eps=eps)
@@ -175,6 +175,6 @@ FLASH_ATTN_MODULES: dict[str, dict[str, Any]] = {
         "layer_norm_fn": _layer_norm_fn,
         "rms_norm_fn": lambda *args, **kwargs: _layer_norm_fn(*args, is_rms_norm=True, **kwargs),
     },
-    "flash_attn_interface": {**_INTERFACE, "flash_attn_func": _fa3_func},
+    "flash_attn_interface": {**_INTERFACE, "flash_attn_func": _flash_attn_3_func},
 }
 """The contents of the stand-in modules, by module name."""

@@ -14,11 +14,14 @@ import torch
 from torch import Tensor
 
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
-from geartrain.engines.simulated.fake_cuda.fallbacks.flex_tracing import TracedMods, trace_mods
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
+from geartrain.engines.simulated.fake_cuda.fallbacks.flex_tracing import (
+    TracedScoreAndMaskMods,
+    trace_score_and_mask_mods,
+)
 
 _MAX_SCORES_PER_CHUNK = 1 << 24  # bounds the host memory that a kernel needs
-_traced_mods: dict[str, TracedMods] = {}  # operators take the key, since they cannot take Python objects
+_traced_mods: dict[str, TracedScoreAndMaskMods] = {}  # operators take the key, since they cannot take Python objects
 
 
 def patch_flex_attention(module: Any) -> None:
@@ -29,10 +32,10 @@ def patch_flex_attention(module: Any) -> None:
         if not q.is_cuda:
             return original(q, k, v, score_mod, block_mask, scale, options)
         report_fallback("flex_attention")
-        _define_operators()
+        _register_custom_ops()
         if torch.is_autocast_enabled("cuda") and q.dtype is not torch.float64:
             q, k, v = (x.to(torch.get_autocast_dtype("cuda")) for x in (q, k, v))
-        mods, captured = trace_mods(score_mod, block_mask[-1], _score_dtype(q))
+        mods, captured = trace_score_and_mask_mods(score_mod, block_mask[-1], _score_dtype(q))
         _traced_mods[repr(mods)] = mods
         blocks = [tensor for tensor in block_mask[2:6] if tensor is not None]
         attend: Any = _FlexAttentionFunction.apply
@@ -42,7 +45,7 @@ def patch_flex_attention(module: Any) -> None:
 
 
 @functools.cache
-def _define_operators() -> torch.library.Library:
+def _register_custom_ops() -> torch.library.Library:
     """Define the operators. `inputs` holds the queries, keys, values and captured tensors.
 
     `blocks` holds the counts and indices of the partial blocks, followed by those of the full blocks, if any.
@@ -89,7 +92,7 @@ def _allocate_gradients(grad: Tensor, grad_lse: Tensor, wanted: list[int], input
     return [torch.zeros_like(inputs[position]) for position in wanted]
 
 
-def _top_level_dispatch() -> Any:
+def _reenable_autograd_and_vmap() -> Any:
     """Return a context in which a kernel can use autograd and vmap, which the dispatcher turns off below itself."""
     keys, key_set = torch_c.DispatchKey, torch_c.DispatchKeySet
     included = key_set(keys.BackendSelect) | key_set(keys.ADInplaceOrView)
@@ -99,7 +102,7 @@ def _top_level_dispatch() -> Any:
 def _forward_kernel(inputs: list[Tensor], *settings: Any) -> tuple[Tensor, ...]:
     outputs = _allocate_outputs(inputs)
     for queries in _query_chunks(*inputs[:2]):
-        with _top_level_dispatch():
+        with _reenable_autograd_and_vmap():
             chunks = _attend_chunk(queries, inputs, *settings)
         for output, chunk in zip(outputs, chunks, strict=True):
             output[:, :, queries] = chunk
@@ -108,7 +111,7 @@ def _forward_kernel(inputs: list[Tensor], *settings: Any) -> tuple[Tensor, ...]:
 
 def _backward_kernel(grad: Tensor, grad_lse: Tensor, wanted: list[int], inputs: Any, *settings: Any) -> list[Tensor]:
     gradients = _allocate_gradients(grad, grad_lse, wanted, inputs)
-    with _top_level_dispatch(), torch.enable_grad():
+    with _reenable_autograd_and_vmap(), torch.enable_grad():
         leaves = [x.detach().to(_score_dtype(x)).requires_grad_() if i in wanted else x for i, x in enumerate(inputs)]
         for queries in _query_chunks(*inputs[:2]):
             out, lse, _ = _attend_chunk(queries, leaves, *settings)
@@ -130,12 +133,12 @@ def _attend_chunk(
     """Return the output, and the log-sum-exp and maximum of the scores in base 2, for some of the queries."""
     q = inputs[0][:, :, queries].to(_score_dtype(inputs[0]))
     k, v = (x.to(q.dtype).repeat_interleave(q.shape[1] // x.shape[1], 1) for x in inputs[1:3])
-    scores, mask = _traced_mods[mods].evaluate_on(q @ k.mT * scale, queries.start, inputs[3:])
+    scores, mask = _traced_mods[mods].apply_to_scores(q @ k.mT * scale, queries.start, inputs[3:])
     rows = torch.arange(queries.start, queries.stop, device="cpu") // block_size[0]
     columns = torch.arange(k.shape[2], device="cpu") // block_size[1]
-    mask = mask.bool() & _expand_blocks(blocks[0], blocks[1], rows, columns)
+    mask = mask.bool() & _block_mask_to_dense(blocks[0], blocks[1], rows, columns)
     if len(blocks) > 2:
-        mask = mask | _expand_blocks(blocks[2], blocks[3], rows, columns)
+        mask = mask | _block_mask_to_dense(blocks[2], blocks[3], rows, columns)
     scores = scores.to(q.dtype).masked_fill(~mask, -torch.inf)
     max_scores = scores.amax(-1)
     is_empty = max_scores.isneginf()
@@ -144,7 +147,7 @@ def _attend_chunk(
     return out, scores.logsumexp(-1).masked_fill(is_empty, -torch.inf) / math.log(2), max_scores / math.log(2)
 
 
-def _expand_blocks(counts: Tensor, indices: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
+def _block_mask_to_dense(counts: Tensor, indices: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
     """Return a (batch, heads, queries, keys) mask of the listed blocks, given each query's and key's block."""
     unused_column = int(columns[-1]) + 1
     is_listed = torch.arange(indices.shape[-1], device="cpu") < counts[..., None]

@@ -25,13 +25,13 @@ class _TracedValue:
 
 
 @dataclass(frozen=True)
-class TracedMods:
+class TracedScoreAndMaskMods:
     """The calls that compute a modified score and a mask from (score, batch, head, query index, key index)."""
 
     calls: list[tuple[Callable[..., Tensor], Any]]
     outputs: Any
 
-    def evaluate_on(self, scores: Tensor, first_query: int, captured: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+    def apply_to_scores(self, scores: Tensor, first_query: int, captured: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
         """Return the modified scores and the mask for CPU `scores` of shape (batch, heads, queries, keys)."""
 
         def evaluate_scalar(*inputs: Tensor) -> Any:
@@ -53,19 +53,19 @@ class TracedMods:
         return modified, mask
 
 
-def trace_mods(
+def trace_score_and_mask_mods(
     score_mod: Callable[..., Tensor], mask_mod: Callable[..., Tensor], dtype: torch.dtype
-) -> tuple[TracedMods, list[Tensor]]:
+) -> tuple[TracedScoreAndMaskMods, list[Tensor]]:
     """Trace both functions on scalars of the meta device. Return the trace and the tensors that they capture."""
     with without_dispatch_modes():
         inputs = [torch.empty((), dtype=kind, device="meta") for kind in (dtype, *[torch.int64] * 4)]
-        tracer = _ModTracer(inputs)
+        tracer = _ScoreModTracer(inputs)
         with tracer:
             outputs = score_mod(*inputs), mask_mod(*inputs[1:])
-    return TracedMods(tracer.calls, tuple(map(tracer.to_traced_value, outputs))), tracer.captured
+    return TracedScoreAndMaskMods(tracer.calls, tuple(map(tracer.to_traced_value, outputs))), tracer.captured
 
 
-class _ModTracer(TorchFunctionMode):
+class _ScoreModTracer(TorchFunctionMode):
     def __init__(self, inputs: Sequence[Tensor]) -> None:
         self.values, self.captured = list(inputs), list[Tensor]()
         self.calls: list[tuple[Callable[..., Tensor], Any]] = []

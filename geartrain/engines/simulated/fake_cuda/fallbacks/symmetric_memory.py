@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from geartrain.engines.simulated.fake_cuda.backend import kernel_registrar
-from geartrain.engines.simulated.fake_cuda.fallbacks.usage import report_fallback
+from geartrain.engines.simulated.fake_cuda.fallbacks.fallback_reporting import report_fallback
 
 _FUSED_OPS = (
     "fused_all_gather_matmul",
@@ -20,10 +20,12 @@ def register_unfused_kernels(symmetric_memory: Any) -> None:
     """Register PyTorch's own reference implementations, from `torch.distributed._symmetric_memory`."""
     registrar = kernel_registrar("symm_mem")
     for name in _FUSED_OPS:
-        registrar.impl(name, "PrivateUse1", _reported(getattr(symmetric_memory, f"_{name}_fallback")), False)
+        registrar.impl(
+            name, "PrivateUse1", _wrap_to_report_fallback(getattr(symmetric_memory, f"_{name}_fallback")), False
+        )
 
 
-def _reported(kernel: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_to_report_fallback(kernel: Callable[..., Any]) -> Callable[..., Any]:
     def report_and_run(*args: Any, **kwargs: Any) -> Any:
         report_fallback("async tensor parallelism (timed without overlap)")
         return kernel(*args, **kwargs)

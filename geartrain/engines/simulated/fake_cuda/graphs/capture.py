@@ -33,12 +33,12 @@ P = ParamSpec("P")
 _METADATA_OPS = ("aten::set_", "aten::resize_", "aten::resize_as_", "aten::_unsafe_view", "aten::record_stream")
 
 
-class _GraphState(threading.local):
+class _GraphCaptureState(threading.local):
     capture: GraphRecording | None = None
     replaying = False
 
 
-graph_state = _GraphState()
+graph_state = _GraphCaptureState()
 """The calling thread's running capture, if any, and whether it is replaying a graph."""
 
 
@@ -107,7 +107,7 @@ class GraphRecording:
 
     def record_call(self, function: Callable[..., None], args: Any, kwargs: Any) -> None:
         """Make each replay call `function` on the current stream, with tensors that view the same memory."""
-        arguments = map_nested(Tensor, self._make_ref, (args, kwargs))
+        arguments = map_nested(Tensor, self._make_tensor_ref, (args, kwargs))
         self._nodes.append(_GraphNode(function, arguments, [], self._timeline.current, False))
 
     def record_kernel(self, op: Any, kernel: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -119,8 +119,10 @@ class GraphRecording:
             replayed = self._with_replayed_rng(kernel, kwargs.get("generator"))
         with compute_accounting.uncharged():
             result = self._run_without_side_effects(op, kernel, args, kwargs)
-        arguments = map_nested(Tensor, self._make_ref, (args, kwargs))
-        outputs = [self._make_ref(tensor, in_pool=True) for tensor in _outputs_excluding_inputs(result, (args, kwargs))]
+        arguments = map_nested(Tensor, self._make_tensor_ref, (args, kwargs))
+        outputs = [
+            self._make_tensor_ref(tensor, in_pool=True) for tensor in _outputs_excluding_inputs(result, (args, kwargs))
+        ]
         self._nodes.append(_GraphNode(replayed, arguments, outputs, self._timeline.current, True))
         return result
 
@@ -172,7 +174,7 @@ class GraphRecording:
             if self._last_use[ref.allocation] == position:
                 ref.allocation.temporary = None
 
-    def _make_ref(self, tensor: Tensor, in_pool: bool = False) -> Any:
+    def _make_tensor_ref(self, tensor: Tensor, in_pool: bool = False) -> Any:
         if not in_pool and tensor.get_device() < 0 and tensor.dim() == 0 and not tensor.is_pinned():
             return tensor.clone()  # a CPU scalar is passed to the kernel by value
         storage = storage_of(tensor)
@@ -183,13 +185,13 @@ class GraphRecording:
         self._last_use[allocation] = len(self._nodes)
         return GraphTensorRef(allocation, tensor.dtype, tensor_layout(tensor), tensor.get_device())
 
-    def _is_in_pool(self, tensor: Tensor) -> bool:
+    def _is_in_graph_memory_pool(self, tensor: Tensor) -> bool:
         allocation = self._allocations.get(storage_of(tensor))
         return allocation is not None and allocation.in_pool
 
     def _run_without_side_effects(self, op: Any, kernel: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         mutated = _mutated_tensors(op, args, kwargs)
-        existing = [tensor for tensor in mutated if tensor.numel() and not self._is_in_pool(tensor)]
+        existing = [tensor for tensor in mutated if tensor.numel() and not self._is_in_graph_memory_pool(tensor)]
         only_mutates = all(output.alias_info for output in op._schema.returns)
         returned = tuple(mutated[: len(op._schema.returns)])
         skipped_result = returned[0] if len(returned) == 1 else returned or None

@@ -80,14 +80,16 @@ class WorkerLauncher:
             daemon: bool = False,
             start_method: str = "spawn",
         ) -> Any:
-            if not self._may_launch():
+            if not self._can_launch_workers():
                 return original_start_processes(fn, args, nprocs, join, daemon, start_method)
-            self._launch([self._make_worker(functools.partial(fn, i, *args), start_method) for i in range(nprocs)])
+            self._launch_workers(
+                [self._make_worker(functools.partial(fn, i, *args), start_method) for i in range(nprocs)]
+            )
             return None if join else spawn_module.ProcessContext([], [])
 
         def start(process: Any) -> None:
-            if self._may_launch() and may_join_process_group(process.run, process._target, *process._args):
-                self._defer_process(process)
+            if self._can_launch_workers() and may_join_process_group(process.run, process._target, *process._args):
+                self._queue_process_start(process)
             else:
                 original_start(process)
 
@@ -98,27 +100,27 @@ class WorkerLauncher:
         """Launch the workers that `Process.start()` has queued, now that the world size is known."""
         workers, self._deferred = self._deferred, []
         if workers:
-            self._launch(workers)
+            self._launch_workers(workers)
 
     def _check_no_deferred_workers(self, url: str) -> None:
         """Raise `ScriptError` if the parent joins a process group together with the workers that it has started."""
         if self._deferred:
             _raise_launch_error("the parent process joins its workers' process group", "start rank 0 as a worker, too")
 
-    def _may_launch(self) -> bool:
+    def _can_launch_workers(self) -> bool:
         return main_thread_client() is not None and not self._in_worker and not dist.is_initialized()
 
     def _make_worker(self, function: Callable[[], object], start_method: str | None) -> _SpawnedWorker:
         changed = {name: value for name, value in os.environ.items() if self._environment.get(name) != value}
         return _SpawnedWorker(function, changed, (start_method or multiprocessing.get_start_method()) == "fork")
 
-    def _defer_process(self, process: Any) -> None:
+    def _queue_process_start(self, process: Any) -> None:
         self._deferred.append(self._make_worker(copy.copy(process).run, process._start_method))
-        process._popen = _WorkerHandle(self._launch_queued_processes)
+        process._popen = _FakePopen(self._launch_queued_processes)
         if len(self._deferred) == self._world_size:
             self._launch_queued_processes()
 
-    def _launch(self, workers: Sequence[_SpawnedWorker]) -> None:
+    def _launch_workers(self, workers: Sequence[_SpawnedWorker]) -> None:
         ranks = self._select_ranks(len(workers))
         running = {rank: workers[ranks.index(rank)] for rank in self._running_ranks if rank in ranks}
         if self._rank != min(running):
@@ -127,14 +129,14 @@ class WorkerLauncher:
             raise SystemExit(0)
         if not self._ranks and len(running) > 1:
             self._notes.append("The script starts its own workers. Its code before that point ran once per rank.")
-            atexit.register(self._release_ranks)
+            atexit.register(self._signal_ranks_to_exit)
         self._ranks = ranks
         for rank, worker in running.items():
             self._store.set(f"worker {rank}/{self._num_launches}", pickle.dumps(pickle_worker(worker, worker.is_fork)))
         self._receive_and_run_spawn_target()
         self._store.wait([f"end of worker {rank}/{self._num_launches}" for rank in running])
 
-    def _release_ranks(self) -> None:
+    def _signal_ranks_to_exit(self) -> None:
         for rank in self._ranks:
             self._store.set(f"worker {rank}/{self._num_launches}", b"")
 
@@ -155,7 +157,7 @@ class WorkerLauncher:
         self._num_launches += 1
         payload, has_channels = pickle.loads(message)
         if has_channels:
-            get_client().send("expect_external_waits")
+            get_client().send("allow_external_waits")
         self._run_worker(pickle.loads(payload))
         self._store.set(f"end of worker {self._rank}/{self._num_launches}", b"")
         return True
@@ -166,7 +168,7 @@ class WorkerLauncher:
         try:
             with (
                 patch.dict(os.environ, {**self._environment, **worker.environment}),
-                override_rendezvous(lambda: store, self._rank, self._world_size, self._check_requested_rank),
+                override_rendezvous(lambda: store, self._rank, self._world_size, self._check_rank_matches_init_url),
             ):
                 worker.function()
         except SystemExit as system_exit:
@@ -177,7 +179,7 @@ class WorkerLauncher:
         if dist.is_initialized():
             dist.destroy_process_group()
 
-    def _check_requested_rank(self, url: str) -> None:
+    def _check_rank_matches_init_url(self, url: str) -> None:
         query = dict(parse_qsl(urlparse(url).query))
         rank, size = (int(query.get(name) or os.environ[name.upper()]) for name in ("rank", "world_size"))
         if (rank, size) != (self._rank, self._world_size):
@@ -187,7 +189,7 @@ class WorkerLauncher:
             )
 
 
-class _WorkerHandle:
+class _FakePopen:
     """Stands in for the OS process behind a `Process`. A worker that fails ends the run, so the exit code is 0."""
 
     def __init__(self, run_workers: Callable[[], None]) -> None:

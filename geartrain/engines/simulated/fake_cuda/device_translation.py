@@ -36,7 +36,7 @@ def to_user_visible_device(device: Any) -> torch.device:
 class _TensorProperty(property):
     """A replacement for a built-in property of `Tensor`."""
 
-    def replacing_attribute(self, original: Any) -> _TensorProperty:
+    def with_original_getter(self, original: Any) -> _TensorProperty:
         """Pass the original getter to `__torch_function__`, since subclasses such as ShardedTensor look it up."""
         vars(self)["__get__"] = original.__get__
         return self
@@ -67,17 +67,17 @@ class DeviceTranslator:
     def install(self) -> None:
         """Patch the tensor properties and methods that report or change the device."""
         tensor: Any = Tensor
-        tensor.device = _TensorProperty(_user_visible_device).replacing_attribute(_TensorBase.device)
+        tensor.device = _TensorProperty(_user_visible_device).with_original_getter(_TensorBase.device)
         tensor.is_cuda = property(_is_cuda)
-        tensor.data = _TensorProperty(_TensorBase.data.__get__, self._set_tensor_data).replacing_attribute(
+        tensor.data = _TensorProperty(_TensorBase.data.__get__, self._set_tensor_data).with_original_getter(
             _TensorBase.data
         )
         tensor.to = self._with_device_translation(_TensorBase.to)
-        tensor.new_tensor, tensor.new = self._make_new_tensor_method(), _legacy_new
+        tensor.new_tensor, tensor.new = self._make_new_tensor_method(), _patched_tensor_new
         tensor.cuda, tensor.type = self._make_cuda_method(), _patched_tensor_type
         tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_TensorBase._make_wrapper_subclass))
         for name in FACTORIES_FROM_DATA:
-            setattr(torch, name, _on_current_gpu(self._with_device_translation(getattr(torch, name))))
+            setattr(torch, name, _default_to_current_gpu(self._with_device_translation(getattr(torch, name))))
         namespace: Any = torch
         namespace._has_compatible_shallow_copy_type = _can_assign_tensor_data
         group, key_of = torch_c._group_tensors_by_device_and_dtype, torch_c._dispatch_key_for_device
@@ -124,7 +124,7 @@ class DeviceTranslator:
     def _set_tensor_data(self, tensor: Tensor, data: Tensor) -> None:
         """Set `tensor.data`, which may change the device, as `Module.to` does for parameters."""
         old_index, new_index = _device_index(tensor), _device_index(data)
-        if old_index != new_index and _has_own_data(tensor) and _has_own_data(data):
+        if old_index != new_index and _has_real_storage(tensor) and _has_real_storage(data):
             if old_index >= 0:
                 self._relabeler.mark_cpu(tensor)
             if new_index >= 0:
@@ -132,7 +132,7 @@ class DeviceTranslator:
         _TensorBase.data.__set__(tensor, data)
 
 
-def _on_current_gpu(factory: Callable[..., Any]) -> Callable[..., Any]:
+def _default_to_current_gpu(factory: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(factory)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         add_current_gpu_index(kwargs)
@@ -141,7 +141,7 @@ def _on_current_gpu(factory: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _legacy_new(self: Tensor, *args: Any, **kwargs: Any) -> Any:
+def _patched_tensor_new(self: Tensor, *args: Any, **kwargs: Any) -> Any:
     """Implement `Tensor.new`, which C++ would place on the current GPU or on GPU 0."""
     if type(self) not in _PLAIN_TENSOR_TYPES or not self.is_cuda or (args and isinstance(args[0], Tensor)):
         return _TensorBase.new(self, *args, **kwargs)
@@ -217,12 +217,12 @@ def _new_cuda_tensor(cls: type, *args: Any, **kwargs: Any) -> Any:
 
 def _can_assign_tensor_data(input: Tensor, from_: Tensor) -> bool:
     """Return whether `input.data = from_` is allowed. As with CUDA, the devices may differ."""
-    if _has_own_data(input) and _has_own_data(from_):
+    if _has_real_storage(input) and _has_real_storage(from_):
         return input.layout == from_.layout
     return _has_compatible_type(input, from_)
 
 
-def _has_own_data(tensor: Tensor) -> bool:
+def _has_real_storage(tensor: Tensor) -> bool:
     """Return whether `tensor` is neither a meta tensor nor a subclass with `__torch_dispatch__`, such as DTensor."""
     keys = torch_c._dispatch_keys(tensor)
     return not (keys.has(torch_c.DispatchKey.Python) or keys.has(torch_c.DispatchKey.Meta))

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from geartrain.common.torch_compat.introspection import has_plain_storage
 from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file
-from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
-from geartrain.engines.simulated.training_recorder.parameters import ParameterObserver
+from geartrain.engines.simulated.training_recorder.forward_observer import ForwardObserver
+from geartrain.engines.simulated.training_recorder.parameter_observer import ParameterObserver
 from geartrain.engines.simulated.training_recorder.records import (
     ActivationExchange,
     RecordWriter,
@@ -29,7 +29,7 @@ from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
     GRADIENT,
     LOSSY,
     MODEL,
-    StorageState,
+    StorageDependencyState,
     TensorDependencyTracker,
 )
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors
@@ -64,13 +64,13 @@ class CommunicationObserver:
     def install(self) -> None:
         """Check the reads of CPU tensors that run no operator."""
         for name in ("tolist", "numpy", "__repr__"):
-            setattr(Tensor, name, self._check_before(getattr(Tensor, name)))
+            setattr(Tensor, name, self._wrap_read_with_race_check(getattr(Tensor, name)))
 
-    def _check_before(self, read: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_read_with_race_check(self, read: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(read)
         def check_and_read(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
             if type(tensor) is Tensor and not is_geartrain_file(sys._getframe(1).f_code.co_filename):
-                self.check_access(tensor, self._tracker.state_of(tensor), is_write=False)
+                self.check_buffer_race(tensor, self._tracker.storage_state_of(tensor), is_write=False)
             return read(tensor, *args, **kwargs)
 
         return check_and_read
@@ -91,26 +91,26 @@ class CommunicationObserver:
         if kind not in ("barrier", "broadcast") and bits != MODEL:
             tracker.step.eval_reduced |= bool(tracker.step.inputs) and not tracker.step.backward_location
         if inputs and len(ranks) > 1:
-            bits |= self._record_payload(kind, ranks, inputs, bits, location)
-        for state in map(tracker.state_of, outputs):
+            bits |= self._record_sent_tensors(kind, ranks, inputs, bits, location)
+        for state in map(tracker.storage_state_of, outputs):
             state.bits = (state.bits | bits) & ~BATCH_STATISTICS
             state.last_comm, state.writes = tracker.comm_count, state.writes + 1
         buffers = [(tensor, True) for tensor in outputs] + [(tensor, False) for tensor in inputs]
         buffers = [(tensor, is_output) for tensor, is_output in buffers if has_plain_storage(tensor)]
         if not work.runs_on_stream:  # NCCL runs its operations in order
             for tensor, is_output in buffers:
-                self.check_access(tensor, tracker.state_of(tensor), is_write=is_output)
+                self.check_buffer_race(tensor, tracker.storage_state_of(tensor), is_write=is_output)
         for tensor, is_output in buffers:
-            state = tracker.state_of(tensor)
-            buffer = _InFlightBuffer(work.completion, _footprint(tensor), is_output, kind, location)
+            state = tracker.storage_state_of(tensor)
+            buffer = _InFlightBuffer(work.completion, _memory_layout_array(tensor), is_output, kind, location)
             state.in_flight = [*(other for other in state.in_flight if not other.completion.is_set()), buffer]
 
-    def check_access(self, tensor: Tensor, state: StorageState, *, is_write: bool) -> None:
+    def check_buffer_race(self, tensor: Tensor, state: StorageDependencyState, *, is_write: bool) -> None:
         """Report an access to `tensor` that races with communication."""
         state.in_flight = [buffer for buffer in state.in_flight if not buffer.completion.is_set()]
         for buffer in state.in_flight:
             conflicts = (is_write or buffer.is_output) and buffer.location not in self._reported
-            if conflicts and np.shares_memory(buffer.footprint, _footprint(tensor)):
+            if conflicts and np.shares_memory(buffer.footprint, _memory_layout_array(tensor)):
                 self._reported.add(buffer.location)
                 finding = Finding(
                     rule="buffer-in-flight",
@@ -124,12 +124,12 @@ class CommunicationObserver:
                 )
                 self._writer.write(finding)
 
-    def _record_payload(
+    def _record_sent_tensors(
         self, kind: str, ranks: tuple[int, ...], inputs: Sequence[Tensor], bits: int, location: SourceLocation | None
     ) -> int:
         """Record the sending of gradients or activations. Return the bits to add to the outputs."""
         tracker, step, first = self._tracker, self._tracker.step, inputs[0]
-        tracker.mark_trained(bits & LOSSY)
+        tracker.mark_used_by_gradients(bits & LOSSY)
         is_small = sum(tensor.numel() for tensor in inputs) <= 1 or (kind == "broadcast" and first.dim() < 2)
         if bits & ACTIVATION != ACTIVATION or is_small or not first.is_floating_point():
             return 0
@@ -138,15 +138,15 @@ class CommunicationObserver:
         if bits & GRADIENT:
             return 0
         if kind == "all_to_all":
-            self._forward.record_all_to_all(tracker.state_of(first).last_comm or tracker.comm_count)
+            self._forward.record_all_to_all(tracker.storage_state_of(first).last_comm or tracker.comm_count)
         exchange = ActivationExchange(kind=kind, ranks=ranks, shape=tuple(first.shape), location=location)
         if kind == "send":
             step.exchanges.append(exchange)
             return 0
-        return tracker.add_source(lambda: step.exchanges.append(exchange))
+        return tracker.new_dependency_bit(lambda: step.exchanges.append(exchange))
 
 
-def _footprint(tensor: Tensor) -> NDArray[Any]:
+def _memory_layout_array(tensor: Tensor) -> NDArray[Any]:
     """Return an array that is laid out like `tensor` in its storage, for overlap tests. It must never be read."""
     size, base_address = tensor.element_size(), 4096
     interface = {

@@ -14,11 +14,11 @@ from geartrain.engines.simulated.comm_matching import (
     SimulatedGroupState,
     describe_mismatch,
 )
-from geartrain.engines.simulated.desync_detector import format_findings
+from geartrain.engines.simulated.desync_detector import format_desync_warnings
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.fake_cuda import unsupported
 from geartrain.engines.simulated.script_memory.host_memory_guard import SHAPES_ONLY_ADVICE
-from geartrain.engines.simulated.simulation_state import Fabric, format_ranks
+from geartrain.engines.simulated.simulation_state import SimulationState, format_ranks
 
 
 class RankProcessError(Exception):
@@ -47,7 +47,7 @@ class FailureExplainer:
     """Builds the exception that explains why a simulated run failed."""
 
     def __init__(self) -> None:
-        self.fabric: Fabric
+        self.simulation: SimulationState
 
     def __call__(self, error: BaseException | None, thread: SimThread | None) -> BaseException:
         if thread is None:
@@ -65,7 +65,7 @@ class FailureExplainer:
             text = f"{error}\n{self._format_thread_states(thread, error)}"
             cause = self._likely_mismatch_cause(thread)
             text += f"\n  likely:  {cause}" if cause else ""
-            text += format_findings(self.fabric.findings())
+            text += format_desync_warnings(self.simulation.findings())
             return CollectiveMismatch(text, rank=thread.rank, step=_current_step(thread))
         if isinstance(error, GeartrainError):
             if isinstance(error, RunError) and error.rank is None:
@@ -83,38 +83,38 @@ class FailureExplainer:
     def _deadlock_error(self) -> BaseException:
         ended = self._exited_ranks()
         awaited = [rank for rank in ended if any(rank in _awaited_ranks(t) for t in self._blocked_threads())]
-        awaited = awaited or self._exited_ranks_blocking_tasks(ended)
+        awaited = awaited or self._exited_ranks_awaited_by_tasks(ended)
         if awaited:
             return RankFailed(
                 f"{format_ranks(awaited)} ended while others wait for {'it' if len(awaited) == 1 else 'them'} "
-                f"(t = {format_time(self.fabric.scheduler.now)})\n"
+                f"(t = {format_time(self.simulation.scheduler.now)})\n"
                 f"{self._format_thread_states()}\n"
                 f"  likely:  the program of {format_ranks(awaited)} "
                 "returned or exited before the others were done with "
                 f"{'it' if len(awaited) == 1 else 'them'}; all ranks must make the same calls"
-                f"{format_findings(self.fabric.findings())}",
+                f"{format_desync_warnings(self.simulation.findings())}",
                 rank=awaited[0],
             )
         return DeadlockError(
-            f"no rank can continue at t = {format_time(self.fabric.scheduler.now)}\n"
+            f"no rank can continue at t = {format_time(self.simulation.scheduler.now)}\n"
             f"{self._format_thread_states()}\n  likely:  {self._likely_deadlock_cause()}"
-            f"{format_findings(self.fabric.findings())}"
+            f"{format_desync_warnings(self.simulation.findings())}"
         )
 
     def _blocked_threads(self) -> list[SimThread]:
-        return [t for t in self.fabric.scheduler.threads if t.waits_for is not None and not t.daemon]
+        return [t for t in self.simulation.scheduler.threads if t.waits_for is not None and not t.daemon]
 
-    def _exited_ranks_blocking_tasks(self, ended: list[int]) -> list[int]:
+    def _exited_ranks_awaited_by_tasks(self, ended: list[int]) -> list[int]:
         """Return the exited ranks that block a background task on which another thread depends.
 
         Such a task either belongs to a server or is awaited by its own rank.
         """
-        tasks = [t for t in self.fabric.scheduler.threads if t.daemon and not t.ended.done]
+        tasks = [t for t in self.simulation.scheduler.threads if t.daemon and not t.ended.done]
         reached = {rank for t in self._blocked_threads() for rank in _awaited_ranks(t) or [t.rank]}
         return [rank for rank in ended if any(t.rank in reached and rank in _awaited_ranks(t) for t in tasks)]
 
     def _exited_ranks(self) -> list[int]:
-        return [t.rank for t in self.fabric.scheduler.threads if not t.name and t.ended.done]
+        return [t.rank for t in self.simulation.scheduler.threads if not t.name and t.ended.done]
 
     def _format_thread_states(
         self, raised: SimThread | None = None, error: BaseException | None = None, limit: int = 32
@@ -127,7 +127,7 @@ class FailureExplainer:
         """
         grouped: dict[tuple[str, str], list[SimThread]] = {}
         ended = set(self._exited_ranks())
-        for thread in self.fabric.scheduler.threads:
+        for thread in self.simulation.scheduler.threads:
             if thread is raised and error is not None:
                 text = f"raised this\n{_format_stack(_error_stack(error, thread), 3)}"
             elif thread.daemon and ended.isdisjoint(_awaited_ranks(thread)):
@@ -189,7 +189,7 @@ class FailureExplainer:
     def _likely_mismatch_cause(self, thread: SimThread) -> str:
         """Return the likely cause of a collective mismatch, or "" for a point-to-point mismatch."""
         actual = thread.state.rank.log.ops[-1]
-        channel = self.fabric.shared_objects(SimulatedGroupState).get((actual.key[0], actual.peers))
+        channel = self.simulation.shared_objects_of_type(SimulatedGroupState).get((actual.key[0], actual.peers))
         collective = (
             channel.pending_collectives.get(actual.key[2]) if channel is not None and actual.key[1] == "c" else None
         )

@@ -13,8 +13,8 @@ import numpy as np
 
 from geartrain.common.usercode.stack_frames import is_called_from_file
 from geartrain.engines.simulated.training_recorder.records import (
-    DrawnPermutation,
     RecordWriter,
+    ShuffleRecord,
     current_script_location,
 )
 from geartrain.engines.simulated.training_recorder.tensor_dependencies import TensorDependencyTracker
@@ -26,7 +26,7 @@ _MIN_PERMUTATION_SIZE = 8
 def record_shuffle(writer: RecordWriter, step: int, size: int, digest: int) -> None:
     """Record a shuffle of `size` items, unless a data loader makes it. Equal shuffles have the same `digest`."""
     if size >= _MIN_PERMUTATION_SIZE and not is_called_from_file(sys._getframe(), "data", "dataloader.py"):
-        writer.write(DrawnPermutation(digest, step, current_script_location()))
+        writer.write(ShuffleRecord(digest, step, current_script_location()))
 
 
 def hash_global_generators() -> int:

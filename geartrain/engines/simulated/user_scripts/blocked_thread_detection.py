@@ -7,7 +7,7 @@ from pathlib import Path
 from geartrain.common.platforms import IS_LINUX
 
 
-def thread_sleep_fingerprint(native_id: int, pid: int | None = None) -> str:
+def sleeping_thread_stats(native_id: int, pid: int | None = None) -> str:
     """Return a snapshot of a sleeping thread's scheduler statistics, or "" if the thread is runnable.
 
     Two equal snapshots mean that the thread stayed blocked in between.

@@ -16,7 +16,7 @@ _CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CA
 _CACHE_FOLDER_PREFIXES = ("__pycache__", "torchinductor_", ".triton")
 
 
-class FileJournal:
+class FileUndoLog:
     """An undo log shared by all ranks. Line N of `journal.jsonl` names the path whose backup is the file N."""
 
     def __init__(self, folder: Path) -> None:
@@ -26,7 +26,7 @@ class FileJournal:
         self._excluded = tuple(path + os.sep for path in ("/proc", "/sys", os.path.realpath(folder), *caches))
         self._known: set[str] = set()
 
-    def covers(self, path: str) -> bool:
+    def should_back_up(self, path: str) -> bool:
         """Return whether changes to the absolute `path` are undone. Caches, devices and pipes are left alone."""
         if (path + os.sep).startswith(self._excluded) or any(os.sep + name in path for name in _CACHE_FOLDER_PREFIXES):
             return False
@@ -37,7 +37,7 @@ class FileJournal:
         import fcntl
 
         lineage = {path, *map(str, Path(path).parents)}
-        if lineage & self._known or not self.covers(path):
+        if lineage & self._known or not self.should_back_up(path):
             return
         with self._index.open("a", encoding="utf-8") as index:
             fcntl.flock(index, fcntl.LOCK_EX)
@@ -75,10 +75,10 @@ class FileJournal:
 
 
 @contextmanager
-def restore_files_on_exit() -> Iterator[FileJournal]:
+def restore_files_on_exit() -> Iterator[FileUndoLog]:
     """Yield a journal and undo its changes on exit. Raises `OutputError` and keeps the backups if that fails."""
     folder = Path(tempfile.mkdtemp(prefix="geartrain-backup-"))
-    journal = FileJournal(folder)
+    journal = FileUndoLog(folder)
     try:
         yield journal
     finally:

@@ -1,8 +1,8 @@
 """Measures the CPU time of a script's own Python code, without that of PyTorch and the simulator.
 
-A *gap* is the time between two entries into the simulator. The thread's CPU clock gives its length, but not whose code
-ran in it. A sampling timer supplies that: a gap counts in proportion to the samples that hit the script. Gaps with too
-few samples of their own pool them with earlier gaps that ended at the same call stack.
+Each interval between two calls into the simulator is measured. The thread's CPU clock gives its length, but not whose
+code ran in it. A sampling timer supplies that: an interval counts in proportion to the samples that hit the script.
+Intervals with too few samples pool them with earlier intervals that ended at the same call stack.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
 from geartrain.perf.trace.script_timing_events import SourceLine
 
-MIN_GAP_SECONDS = 200e-6
-"""Shorter gaps are the ordinary Python code between operators, which the modeled launch time includes."""
+MIN_INTERVAL_SECONDS = 200e-6
+"""Shorter intervals are the ordinary Python code between operators, which the modeled launch time includes."""
 
 _SAMPLE_INTERVAL = 1e-3  # the operating system rounds it up to its tick of 1 to 10 ms
 _LONG_SAMPLE_SECONDS = 15e-3  # longer than any tick, so one native call such as NumPy's has delayed the sample
@@ -32,75 +32,75 @@ _RESUME_OPCODE = dis.opmap["RESUME"]
 
 @dataclass
 class _PythonStackSamples:
-    """The stack samples of one or more gaps, weighted by the CPU seconds since the previous sample."""
+    """The stack samples of one or more intervals, weighted by the CPU seconds since the previous sample."""
 
-    gap_seconds: float = 0.0
+    interval_seconds: float = 0.0
     sampled_seconds: float = 0.0
     script_samples: int = 0
     seconds_by_line: dict[SourceLine | None, float] = field(default_factory=lambda: defaultdict(float))
 
     def merge(self, other: _PythonStackSamples) -> None:
-        self.gap_seconds += other.gap_seconds
+        self.interval_seconds += other.interval_seconds
         self.sampled_seconds += other.sampled_seconds
         self.script_samples += other.script_samples
         for line, seconds in other.seconds_by_line.items():
             self.seconds_by_line[line] += seconds
 
-    def script_fraction(self) -> float:
+    def user_code_fraction(self) -> float:
         """Return the fraction of the time that was the script's, or 0 if its samples could be chance hits."""
         seconds = sum(self.seconds_by_line.values())
-        conclusive = self.script_samples >= 2 or min(seconds, self.gap_seconds) >= _LONG_SAMPLE_SECONDS
-        # A sample can itself lengthen a tiny gap beyond the minimum. It then stands for far more time than the gap had.
-        if not conclusive or not _MIN_SCRIPT_FRACTION < seconds / self.gap_seconds < _MAX_OVERSAMPLING:
+        conclusive = self.script_samples >= 2 or min(seconds, self.interval_seconds) >= _LONG_SAMPLE_SECONDS
+        # A sample can itself lengthen a tiny interval beyond the minimum, and then stands for far too much time.
+        if not conclusive or not _MIN_SCRIPT_FRACTION < seconds / self.interval_seconds < _MAX_OVERSAMPLING:
             return 0.0
         return seconds / self.sampled_seconds
 
 
-class PythonTimeMeter:
-    """Measures the gaps of the main thread.
+class PythonTimeProfiler:
+    """Measures the CPU time of the script's own Python code between the main thread's calls into the simulator.
 
     Attributes:
-        running: Whether a gap is being measured.
+        running: Whether an interval is being measured.
     """
 
     def __init__(self) -> None:
         self.running = False
-        self._gap_start = self._last_sample_time = 0.0
+        self._interval_start = self._last_sample_time = 0.0
         self._samples: _PythonStackSamples | None = None
         self._samples_by_stack: dict[int, _PythonStackSamples] = defaultdict(_PythonStackSamples)
 
     def start_sampling(self) -> None:
-        """Start the timer and the first gap. The timer ticks only while this process computes in user mode."""
+        """Start the timer and the first interval. The timer ticks only while this process computes in user mode."""
         self._last_sample_time = _user_cpu_seconds()
         signal.signal(signal.SIGVTALRM, self._take_sample)
         signal.siginterrupt(signal.SIGVTALRM, False)
         signal.setitimer(signal.ITIMER_VIRTUAL, _SAMPLE_INTERVAL, _SAMPLE_INTERVAL)
-        self.begin_gap()
+        self.begin_interval()
 
-    def begin_gap(self) -> None:
-        self._samples, self._gap_start, self.running = None, thread_time(), True
+    def begin_interval(self) -> None:
+        self._samples, self._interval_start, self.running = None, thread_time(), True
 
-    def end_gap(self) -> tuple[float, SourceLine | None]:
-        """Return the CPU seconds that the script used since `begin_gap`, and the line that used most of them."""
+    def end_interval(self) -> tuple[float, SourceLine | None]:
+        """Return the CPU seconds that the script used since `begin_interval`, and the line that used most of them."""
         self.running = False
-        seconds = thread_time() - self._gap_start
-        if seconds < MIN_GAP_SECONDS:
+        seconds = thread_time() - self._interval_start
+        if seconds < MIN_INTERVAL_SECONDS:
             return 0.0, None
         samples = self._samples or _PythonStackSamples()
-        samples.gap_seconds = seconds
+        samples.interval_seconds = seconds
         if seconds < 2 * _LONG_SAMPLE_SECONDS:
             pooled = self._samples_by_stack[_call_stack_hash()]
             pooled.merge(samples)
-            samples = samples if samples.script_fraction() else pooled
+            samples = samples if samples.user_code_fraction() else pooled
         by_line = samples.seconds_by_line
-        return seconds * samples.script_fraction(), max(by_line, key=by_line.__getitem__, default=None)
+        return seconds * samples.user_code_fraction(), max(by_line, key=by_line.__getitem__, default=None)
 
     def _take_sample(self, signal_number: int, frame: FrameType | None) -> None:
         previous, self._last_sample_time = self._last_sample_time, _user_cpu_seconds()
         if self.running and frame is not None:
             start = thread_time()
             self._record_sample(frame, self._last_sample_time - previous)
-            self._gap_start += thread_time() - start
+            self._interval_start += thread_time() - start
 
     def _record_sample(self, frame: FrameType, seconds: float) -> None:
         samples = self._samples = self._samples or _PythonStackSamples()

@@ -35,11 +35,11 @@ class HostActivityRecorder:
         steps.install_hooks(recorder.now)
         steps.on_step_end.append(lambda _, end_time: recorder.log.step_ends.append(end_time))
         wrap_loader_next(lambda _, load: self._record_call(TimeCategory.DATA_LOADER, load))
-        torch.save = torch.serialization.save = self._record_script_calls(TimeCategory.CHECKPOINT, torch.save)
-        time.sleep = self._record_script_calls(TimeCategory.SLEEP, time.sleep)
-        gc.callbacks.append(self._on_collection)
+        torch.save = torch.serialization.save = self._wrap_to_record_calls(TimeCategory.CHECKPOINT, torch.save)
+        time.sleep = self._wrap_to_record_calls(TimeCategory.SLEEP, time.sleep)
+        gc.callbacks.append(self._on_garbage_collection)
 
-    def _record_script_calls(self, category: TimeCategory, function: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_to_record_calls(self, category: TimeCategory, function: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(function)
         def recorded(*args: Any, **kwargs: Any) -> Any:
             call = functools.partial(function, *args, **kwargs)
@@ -55,7 +55,7 @@ class HostActivityRecorder:
             if is_outermost:
                 self._end_interval(category)
 
-    def _on_collection(self, phase: str, info: dict[str, int]) -> None:
+    def _on_garbage_collection(self, phase: str, info: dict[str, int]) -> None:
         if info["generation"] == 2:
             (self._begin_interval if phase == "start" else self._end_interval)(TimeCategory.GARBAGE_COLLECTION)
 

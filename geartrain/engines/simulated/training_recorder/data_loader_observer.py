@@ -20,9 +20,9 @@ from geartrain.common.torch_compat.dataloader_hooks import (
     wrap_loader_next,
     wrapped_method_caller,
 )
-from geartrain.engines.simulated.training_recorder.forward_passes import find_tensors
+from geartrain.engines.simulated.training_recorder.forward_observer import find_tensors
 from geartrain.engines.simulated.training_recorder.records import (
-    LoaderPass,
+    LoaderEpochRecord,
     RecordWriter,
     WorkerRandomState,
     current_script_location,
@@ -45,27 +45,27 @@ class LoaderObserver:
 
     def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, shorten_epochs: bool) -> None:
         self._tracker, self._writer, self._shorten_epochs = tracker, writer, shorten_epochs
-        self._current: weakref.WeakKeyDictionary[Any, LoaderPass] = weakref.WeakKeyDictionary()
-        self._unwritten: list[LoaderPass] = []
+        self._current: weakref.WeakKeyDictionary[Any, LoaderEpochRecord] = weakref.WeakKeyDictionary()
+        self._unwritten: list[LoaderEpochRecord] = []
         self._worker_has_fetched = False
 
     def install(self) -> None:
         """Patch PyTorch's data loaders in this process and in the workers that it forks."""
-        observe_loader_passes(self._start_pass, self._record_indices)
+        observe_loader_passes(self._start_epoch, self._record_indices)
         wrap_loader_next(self._next_batch)
         wrap_batch_fetch(self._fetch_batch)
 
-    def write_passes(self) -> None:
+    def write_epoch_records(self) -> None:
         """Write the passes that have yielded a batch."""
-        for loader_pass in self._unwritten:
-            if loader_pass.num_batches:
-                self._writer.write(loader_pass)
+        for epoch_record in self._unwritten:
+            if epoch_record.num_batches:
+                self._writer.write(epoch_record)
         self._unwritten.clear()
 
-    def _start_pass(self, iterator: Any, loader: Any) -> None:
+    def _start_epoch(self, iterator: Any, loader: Any) -> None:
         sampler, step = getattr(loader.batch_sampler, "sampler", loader.sampler), self._tracker.step.index
         is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle and sampler.num_replicas > 1
-        self._current[iterator] = LoaderPass(
+        self._current[iterator] = LoaderEpochRecord(
             location=current_script_location(),
             dataset_id=id(loader.dataset),
             length=_count_batches(loader),
@@ -77,26 +77,30 @@ class LoaderObserver:
         self._unwritten.append(self._current[iterator])
 
     def _record_indices(self, iterator: Any, indices: Any) -> None:
-        loader_pass, batch = self._current[iterator], indices if isinstance(indices, list) else [indices]
-        recorded, loader_pass.batch_size = loader_pass.indices, loader_pass.batch_size or len(batch)
+        epoch_record, batch = self._current[iterator], indices if isinstance(indices, list) else [indices]
+        recorded, epoch_record.batch_size = epoch_record.indices, epoch_record.batch_size or len(batch)
         for index in batch:
             if len(recorded) < _NUM_RECORDED and isinstance(index, int | np.integer):
                 recorded.append(int(index))
 
     def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
-        loader_pass = self._current[iterator]
-        loader_pass.last_step = self._tracker.step.index
-        is_long = self._shorten_epochs and (loader_pass.length or 0) > 2 * SHORT_EPOCH_BATCHES
+        epoch_record = self._current[iterator]
+        epoch_record.last_step = self._tracker.step.index
+        is_long = self._shorten_epochs and (epoch_record.length or 0) > 2 * SHORT_EPOCH_BATCHES
         # Only a `for` loop is sure to expect StopIteration.
-        if is_long and loader_pass.num_batches == SHORT_EPOCH_BATCHES and _is_in_for_statement(wrapped_method_caller()):
-            loader_pass.shortened = True
-            self._writer.write(loader_pass)  # now, in case the early end makes the run fail
-            self._unwritten = [other for other in self._unwritten if other is not loader_pass]
+        if (
+            is_long
+            and epoch_record.num_batches == SHORT_EPOCH_BATCHES
+            and _is_called_from_for_loop(wrapped_method_caller())
+        ):
+            epoch_record.shortened = True
+            self._writer.write(epoch_record)  # now, in case the early end makes the run fail
+            self._unwritten = [other for other in self._unwritten if other is not epoch_record]
             raise StopIteration
         batch = load()
-        loader_pass.num_batches += 1
-        if loader_pass.num_workers > 1 and len(loader_pass.batch_hashes) < _NUM_RECORDED:
-            loader_pass.batch_hashes.append(hash_tensors(find_tensors(batch)))
+        epoch_record.num_batches += 1
+        if epoch_record.num_workers > 1 and len(epoch_record.batch_hashes) < _NUM_RECORDED:
+            epoch_record.batch_hashes.append(hash_tensors(find_tensors(batch)))
         return batch
 
     def _fetch_batch(self, fetcher: Any, fetch: Callable[[], Any]) -> Any:
@@ -105,9 +109,9 @@ class LoaderObserver:
         if worker is None or self._worker_has_fetched or isinstance(fetcher.dataset, IterableDataset):
             return fetch()
         self._worker_has_fetched = True
-        before = _generator_states(fetcher.dataset)
+        before = _collect_rng_states(fetcher.dataset)
         batch = fetch()
-        for name, state in _generator_states(fetcher.dataset).items():
+        for name, state in _collect_rng_states(fetcher.dataset).items():
             if before.get(name, state) != state:
                 digest, location = hash_bytes(before[name] + state), current_script_location()
                 self._writer.write(WorkerRandomState(worker.id, name, digest, self._tracker.step.index, location))
@@ -121,11 +125,11 @@ def _count_batches(loader: Any) -> int | None:
         return None
 
 
-def _is_in_for_statement(frame: FrameType) -> bool:
+def _is_called_from_for_loop(frame: FrameType) -> bool:
     return dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
 
 
-def _generator_states(dataset: Any) -> dict[str, bytes]:
+def _collect_rng_states(dataset: Any) -> dict[str, bytes]:
     """Return the states of the global random generators and of those that `dataset` holds, by name."""
     states: dict[str, Any] = {
         "random": random.getstate(),

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from geartrain.common.torch_compat.introspection import has_comm_hook, is_flattened_by_fsdp
-from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
+from geartrain.engines.simulated.training_recorder.forward_observer import ForwardObserver
 from geartrain.engines.simulated.training_recorder.records import (
     ParameterRecord,
     ParameterSnapshot,
@@ -20,7 +20,11 @@ from geartrain.engines.simulated.training_recorder.records import (
     ScriptStep,
 )
 from geartrain.engines.simulated.training_recorder.tensor_dependencies import GRADIENT, MODEL, TensorDependencyTracker
-from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSketcher, local_array, scalar_value
+from geartrain.engines.simulated.training_recorder.tensor_summary import (
+    TensorSketcher,
+    local_shard_to_numpy,
+    scalar_value,
+)
 
 _WRAPPER_ATTRIBUTES = frozenset(
     ("module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
@@ -60,9 +64,9 @@ class ParameterObserver:
         # Layers in a plain list belong to no model, so that DDP and the optimizer miss them.
         models += [layer for key, layer in self._forward.trained_layers.items() if key not in used]
         used |= self._forward.trained_layers.keys()
-        for root in {id(root): root for root in map(self._forward.outermost_ancestor, models)}.values():
-            wrappers = _ddp_wrappers([root, *models])
-            slots = [slot for slot in _parameter_slots(root) if id(slot[1]) in used]
+        for root in {id(root): root for root in map(self._forward.root_module_of, models)}.values():
+            wrappers = _ddp_module_by_param_id([root, *models])
+            slots = [slot for slot in _named_parameters_with_layers(root) if id(slot[1]) in used]
             if id(root) not in self._prefixes:
                 collides = any(name in self._names and id(tensor) not in self._by_id for name, _, tensor in slots)
                 self._prefixes[id(root)] = f"model{len(self._prefixes) + 1}." if collides else ""
@@ -72,34 +76,38 @@ class ParameterObserver:
                 if replaced := self._by_slot.get((id(layer), name)):
                     self._by_id[id(tensor)] = self._by_id.pop(id(replaced.tensor))
                     replaced.tensor = tensor
-                elif tracked := self._track(self._prefixes[id(root)] + name, tensor, layer, wrappers.get(id(tensor))):
+                elif tracked := self._track_parameter(
+                    self._prefixes[id(root)] + name, tensor, layer, wrappers.get(id(tensor))
+                ):
                     self._by_slot[id(layer), name] = tracked
 
     def snapshot_weights(self, step: ScriptStep) -> None:
-        """Add the parameters that `step` does not have yet."""
+        """Add a summary of each parameter's values to the record `step`, unless it already has one."""
         for tracked in self._by_id.values():
             tensor = tracked.tensor
             if tracked.name in step.parameters or (weights := tracked.sketcher.summarize(tensor)) is None:
                 continue
-            state = self._tracker.state_of(tensor)
+            state = self._tracker.storage_state_of(tensor)
             step.parameters[tracked.name] = ParameterSnapshot(
                 weights=weights,
                 written=state.writes != tracked.writes,
                 exchanged=tracked.exchanged or state.last_comm > tracked.last_comm,
-                affects_loss=tensor.requires_grad and _is_trained_leaf(tracked.layer, self._forward),
+                affects_loss=tensor.requires_grad and _is_used_builtin_layer(tracked.layer, self._forward),
                 has_gradient=tensor.requires_grad and tensor.grad is not None,
             )
             tracked.writes, tracked.last_comm, tracked.exchanged = state.writes, state.last_comm, False
 
-    def snapshot_update(
+    def snapshot_optimizer_step(
         self, step: ScriptStep, param_groups: Iterable[Mapping[str, Any]], optimizer: str, loss_scale: float
     ) -> None:
         """Record the weights, settings and gradients of a step. The optimizer will divide these by `loss_scale`."""
-        groups = [(group["params"], {"optimizer": optimizer, **_numerical_settings(group)}) for group in param_groups]
+        groups = [
+            (group["params"], {"optimizer": optimizer, **_numeric_hyperparameters(group)}) for group in param_groups
+        ]
         for group_index, (tensors, _) in enumerate(groups):
             for index, tensor in enumerate(tensors):
                 if id(tensor) not in self._by_id:
-                    self._track(f"param_groups[{group_index}][{index}]", tensor, None, None)
+                    self._track_parameter(f"param_groups[{group_index}][{index}]", tensor, None, None)
         self.snapshot_weights(step)
         for tensors, settings in groups:
             for tracked in filter(None, (self._by_id.get(id(tensor)) for tensor in tensors)):
@@ -109,48 +117,48 @@ class ParameterObserver:
                 summary = tracked.sketcher.summarize(gradient)
                 snapshot.settings, snapshot.gradient = settings, summary and summary.scaled(1 / loss_scale)
                 if gradient is not None:
-                    state = self._tracker.state_of(gradient)
+                    state = self._tracker.storage_state_of(gradient)
                     snapshot.stale_gradient = state.gradient_use == "stale"
-                    self._tracker.mark_trained(state.bits)
+                    self._tracker.mark_used_by_gradients(state.bits)
                     state.gradient_use = "stale" if snapshot.stale_gradient else "consumed"
 
-    def hold_all_new_gradients(self, tensors: Iterable[Tensor]) -> bool:
+    def covers_all_params_with_grads(self, tensors: Iterable[Tensor]) -> bool:
         """Return whether some parameters have gradients from this step, and all of those are among `tensors`."""
         with_gradient = {
             key
             for key, tracked in self._by_id.items()
-            if tracked.tensor.grad is not None and self._tracker.state_of(tracked.tensor.grad).bits & GRADIENT
+            if tracked.tensor.grad is not None and self._tracker.storage_state_of(tracked.tensor.grad).bits & GRADIENT
         }
         return bool(with_gradient) and with_gradient <= set(map(id, tensors))
 
-    def finish_update(self, tensors: Iterable[Tensor], comm_count_before: int) -> None:
-        """Discount the communication that reached `tensors` through their gradients."""
+    def record_comm_after_update(self, tensors: Iterable[Tensor], comm_count_before: int) -> None:
+        """Record the last communication that each updated parameter depends on, to detect later weight exchanges."""
         for tracked in filter(None, (self._by_id.get(id(tensor)) for tensor in tensors)):
-            tracked.last_comm = self._tracker.state_of(tracked.tensor).last_comm
+            tracked.last_comm = self._tracker.storage_state_of(tracked.tensor).last_comm
             tracked.exchanged |= tracked.last_comm > comm_count_before
 
     def describe_tensor(self, tensor: Tensor) -> str:
         """Return the name of the parameter or gradient that shares the storage of `tensor`, or else its shape."""
-        state = self._tracker.state_of(tensor)
+        state = self._tracker.storage_state_of(tensor)
         named = [(tracked.name, tracked.tensor) for tracked in self._by_id.values()]
         for model in self._forward.trained_models.values():
-            named += [(name, parameter) for name, _, parameter in _parameter_slots(model)]
+            named += [(name, parameter) for name, _, parameter in _named_parameters_with_layers(model)]
         for name, parameter in named:
             for suffix, candidate in (("", parameter), (".grad", parameter.grad)):
-                if candidate is not None and self._tracker.state_of(candidate) is state:
+                if candidate is not None and self._tracker.storage_state_of(candidate) is state:
                     return name + suffix
         return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
 
-    def _track(
+    def _track_parameter(
         self, name: str, tensor: Tensor, layer: nn.Module | None, ddp: DistributedDataParallel | None
     ) -> _TrackedParameter | None:
-        initial = local_array(tensor)
+        initial = local_shard_to_numpy(tensor)
         if initial is None:
             return None
         if name in self._names:
             name = next(f"{name}#{number}" for number in count(2) if f"{name}#{number}" not in self._names)
         self._names.add(name)
-        sketcher, state = TensorSketcher(initial), self._tracker.state_of(tensor)
+        sketcher, state = TensorSketcher(initial), self._tracker.storage_state_of(tensor)
         state.bits, state.is_parameter = MODEL, True
         record = ParameterRecord(
             name=name,
@@ -158,7 +166,7 @@ class ParameterObserver:
             layer_type="" if layer is None else type(layer).__name__,
             checksum=sketcher.checksum,
             constant=sketcher.constant,
-            replica_key=_declared_replica_key(tensor, ddp),
+            replica_key=_replica_group_key(tensor, ddp),
             sharded=hasattr(tensor, "placements") or is_flattened_by_fsdp(tensor),
             synced_by_ddp=ddp is not None and not has_comm_hook(ddp),
             maybe_expert=id(layer) in self._forward.expert_layers,
@@ -168,12 +176,12 @@ class ParameterObserver:
         return self._by_id[id(tensor)]
 
 
-def _is_trained_leaf(layer: nn.Module | None, forward: ForwardObserver) -> bool:
+def _is_used_builtin_layer(layer: nn.Module | None, forward: ForwardObserver) -> bool:
     """Return whether the loss depends on a built-in layer. A custom module need not use all of its parameters."""
     return id(layer) in forward.trained_layers and type(layer).__module__.startswith("torch.nn.modules.")
 
 
-def _parameter_slots(root: nn.Module) -> Iterator[tuple[str, nn.Module, Tensor]]:
+def _named_parameters_with_layers(root: nn.Module) -> Iterator[tuple[str, nn.Module, Tensor]]:
     """Yield each parameter's name without wrappers, its layer, and the parameter."""
     for path, layer in root.named_modules():
         parts = [part for part in path.split(".") if part and part not in _WRAPPER_ATTRIBUTES]
@@ -181,7 +189,7 @@ def _parameter_slots(root: nn.Module) -> Iterator[tuple[str, nn.Module, Tensor]]
             yield ".".join([*parts, name]), layer, tensor
 
 
-def _ddp_wrappers(models: Iterable[nn.Module]) -> dict[int, DistributedDataParallel]:
+def _ddp_module_by_param_id(models: Iterable[nn.Module]) -> dict[int, DistributedDataParallel]:
     """Map the id of each parameter to the DDP module that is responsible for it."""
     return {
         id(tensor): wrapper
@@ -193,7 +201,7 @@ def _ddp_wrappers(models: Iterable[nn.Module]) -> dict[int, DistributedDataParal
     }
 
 
-def _declared_replica_key(tensor: Any, ddp: DistributedDataParallel | None) -> object:
+def _replica_group_key(tensor: Any, ddp: DistributedDataParallel | None) -> object:
     if hasattr(tensor, "placements"):
         mesh = tensor.device_mesh
         axes = zip(tensor.placements, mesh.get_coordinate(), strict=True)
@@ -202,7 +210,7 @@ def _declared_replica_key(tensor: Any, ddp: DistributedDataParallel | None) -> o
     return None if ddp is None else tuple(dist.get_process_group_ranks(ddp.process_group))
 
 
-def _numerical_settings(group: Mapping[str, Any]) -> dict[str, object]:
+def _numeric_hyperparameters(group: Mapping[str, Any]) -> dict[str, object]:
     settings: dict[str, object] = {}
     for key, value in group.items():
         if (number := scalar_value(value)) is not None:

@@ -22,7 +22,7 @@ from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
     MODEL,
     TensorDependencyTracker,
 )
-from geartrain.engines.simulated.training_recorder.tensor_summary import hash_samples, local_array
+from geartrain.engines.simulated.training_recorder.tensor_summary import hash_samples, local_shard_to_numpy
 
 _MODE_DEPENDENT_LAYERS = (
     nn.Dropout,
@@ -89,7 +89,7 @@ class ForwardObserver:
         setattr(nn.Module, "__call__", call)  # noqa: B010  (mypy rejects assigning to a method)
         register_module_module_registration_hook(self._record_parent)
 
-    def outermost_ancestor(self, module: nn.Module) -> nn.Module:
+    def root_module_of(self, module: nn.Module) -> nn.Module:
         """Return the top-level module that contains `module`."""
         visited = {id(module)}
         while (parent := self._parent_of(module)) is not None and id(parent) not in visited:
@@ -113,19 +113,19 @@ class ForwardObserver:
         ):
             # Batches are often slices of one storage, which must not accumulate the bits of earlier batches.
             expired = self._input_bits | EVALUATION
-            bits |= self._record_samples(tensors) | (0 if training else EVALUATION)
-        for state in map(tracker.state_of, tensors):
+            bits |= self._record_sample_hashes(tensors) | (0 if training else EVALUATION)
+        for state in map(tracker.storage_state_of, tensors):
             state.bits = state.bits & ~expired | bits
 
-    def _record_samples(self, tensors: list[Tensor]) -> int:
-        arrays = [array for array in map(local_array, tensors) if array is not None]
+    def _record_sample_hashes(self, tensors: list[Tensor]) -> int:
+        arrays = [array for array in map(local_shard_to_numpy, tensors) if array is not None]
         if not arrays:
             return 0
         non_masks = (array for array in arrays if ((array != 0) & (array != 1)).any())
         array = next(non_masks, arrays[0])
         batch = ModelInput(samples=hash_samples(array), shape=array.shape, location=current_script_location())
         self._tracker.step.inputs.append(batch)
-        bit = self._tracker.add_source(lambda: setattr(batch, "trained", True))
+        bit = self._tracker.new_dependency_bit(lambda: setattr(batch, "trained", True))
         self._input_bits |= bit
         return bit
 
@@ -158,9 +158,9 @@ class ForwardObserver:
             if is_outermost:
                 self.trained_models[id(module)] = module
 
-        bit = self._tracker.add_source(on_trained)
+        bit = self._tracker.new_dependency_bit(on_trained)
         for tensor in find_tensors(output):
-            self._tracker.state_of(tensor).bits |= bit
+            self._tracker.storage_state_of(tensor).bits |= bit
         if is_outermost and grad_enabled and module.training:
             self.trained_models[id(module)] = module
 

@@ -16,13 +16,13 @@ from geartrain.common.torch_compat.introspection import (
     operator_signature,
     raw_storage,
 )
-from geartrain.engines.simulated.training_recorder.communication import CommunicationObserver
-from geartrain.engines.simulated.training_recorder.forward_passes import ForwardObserver
+from geartrain.engines.simulated.training_recorder.communication_observer import CommunicationObserver
+from geartrain.engines.simulated.training_recorder.forward_observer import ForwardObserver
 from geartrain.engines.simulated.training_recorder.records import (
     RecordWriter,
     current_script_location,
 )
-from geartrain.engines.simulated.training_recorder.shuffles import record_shuffle
+from geartrain.engines.simulated.training_recorder.shuffle_observer import record_shuffle
 from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
     ACTIVATION,
     BATCH_STATISTICS,
@@ -31,10 +31,10 @@ from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
     GRADIENT,
     LOSSY,
     MODEL,
-    StorageState,
+    StorageDependencyState,
     TensorDependencyTracker,
 )
-from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors, local_array
+from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors, local_shard_to_numpy
 
 _INPUT_LAYER_OPS = frozenset(("mm", "addmm", "bmm", "mv", "convolution", "embedding"))
 _OVERWRITING_OPS = frozenset(("copy_", "zero_", "fill_", "_foreach_zero_", "_foreach_copy_"))
@@ -79,13 +79,14 @@ class TensorDependencyMode(DispatchMode):
         if not self.enabled or any(issubclass(tensor_type, FakeTensor) for tensor_type in types):
             return func(*args, **kwargs)
         tensors = _flatten_tensors((*args, *kwargs.values()))
-        states = [tracker.state_of(tensor) for tensor in tensors]  # also marks parameters, before they are unwrapped
+        # This also marks parameters, before they are unwrapped.
+        states = [tracker.storage_state_of(tensor) for tensor in tensors]
         if any(tensor_type.__torch_dispatch__ is not Tensor.__torch_dispatch__ for tensor_type in types):
             return NotImplemented  # the subclass runs its local operators, which come back here
         if not isinstance(func, OpOverload):
             result = func(*args, **kwargs)
             for output in _flatten_tensors((result,)):
-                tracker.state_of(output).bits |= tracker.combined_dependency_mask(tensors)
+                tracker.storage_state_of(output).bits |= tracker.combined_dependency_mask(tensors)
             return result
         op = operator_signature(func)
         if op.is_view:
@@ -98,16 +99,16 @@ class TensorDependencyMode(DispatchMode):
                 tracker.functional_input_bits = 0
         arguments = dict(zip(op.arguments, args, strict=False), **kwargs)
         written = _flatten_tensors(arguments.get(name) for name in op.written)
-        bits, last_comm = self._read_inputs(op, tensors, states, written)
+        bits, last_comm = self._collect_input_dependencies(op, tensors, states, written)
         result = func(*args, **kwargs)
         outputs = written or _flatten_tensors((result,))
         if outputs:
-            bits |= self._classify_operator(op, arguments, outputs, bits)
-            self._write_outputs(op, outputs, bits, last_comm)
+            bits |= self._record_operator_properties(op, arguments, outputs, bits)
+            self._set_output_dependencies(op, outputs, bits, last_comm)
         return result
 
-    def _read_inputs(
-        self, op: OperatorSignature, tensors: list[Tensor], states: list[StorageState], written: list[Tensor]
+    def _collect_input_dependencies(
+        self, op: OperatorSignature, tensors: list[Tensor], states: list[StorageDependencyState], written: list[Tensor]
     ) -> tuple[int, int]:
         """Check the operator's accesses, and return the dependencies and latest communication of its inputs."""
         tracker, backward = self._tracker, _is_backward_running()
@@ -115,24 +116,24 @@ class TensorDependencyMode(DispatchMode):
             # These read only a shape. But `ones_like(loss)` starts a backward pass, which depends on the loss.
             return (states[0].bits if op.name == "ones_like" else 0), 0
         if op.name in _INPUT_LAYER_OPS and not backward and not self._forward.depth:
-            self._record_functional_input(tensors, states)
+            self._record_batch_outside_module(tensors, states)
         bits = last_comm = 0
         written_ids = set(map(id, written))
         for tensor, state in zip(tensors, states, strict=True):
             if state.in_flight:
-                self._comm.check_access(tensor, state, is_write=id(tensor) in written_ids)
+                self._comm.check_buffer_race(tensor, state, is_write=id(tensor) in written_ids)
             if op.name not in _OVERWRITING_OPS or id(tensor) not in written_ids:
                 bits, last_comm = bits | state.bits, max(last_comm, state.last_comm)
         if backward:
-            tracker.mark_trained(bits)
+            tracker.mark_used_by_gradients(bits)
             tracker.step.backward_location = tracker.step.backward_location or current_script_location()
             return bits | (GRADIENT if bits != MODEL else 0), last_comm
         tracker.step.gradients_read |= bool(bits & GRADIENT)
-        if written and bits & GRADIENT and tracker.state_of(written[0]).bits == MODEL:
+        if written and bits & GRADIENT and tracker.storage_state_of(written[0]).bits == MODEL:
             self.on_gradient_applied(written[0])
         return bits, last_comm
 
-    def _record_functional_input(self, tensors: list[Tensor], states: list[StorageState]) -> None:
+    def _record_batch_outside_module(self, tensors: list[Tensor], states: list[StorageDependencyState]) -> None:
         """Record the batch of a first layer that is written without a module, as in `x @ weight`."""
         data = []
         for tensor, state in zip(tensors, states, strict=True):
@@ -145,7 +146,7 @@ class TensorDependencyMode(DispatchMode):
         if len(data) == 1 and data[0].dim():
             self._forward.record_input(data, torch.is_grad_enabled())
 
-    def _classify_operator(
+    def _record_operator_properties(
         self, op: OperatorSignature, arguments: Mapping[str, Any], outputs: list[Tensor], bits: int
     ) -> int:
         """Record the operator's precision, randomness and scalar result. Return the dependencies that it adds."""
@@ -153,32 +154,37 @@ class TensorDependencyMode(DispatchMode):
         step.epsilon = max(step.epsilon, _HALF_EPSILONS.get(output.dtype, 0.0))
         step.loss_scaled |= op.name == _UNSCALE_OP
         if op.is_random and _draws_random_numbers(op, arguments):
-            added |= self._record_draw(op, output)
+            added |= self._record_random_op(op, output)
         if bits & GRADIENT:
             narrows = op.name == "_to_copy" and (output.element_size() == 1 or not output.is_floating_point())
             is_lossy = (op.name.removesuffix("_") in _LOSSY_OPS or narrows) and output.dim() > 0
             if is_lossy and not self._forward.depth and not in_derivative_formula():
                 added |= LOSSY
-        elif bits & DATA and _mixes_samples(op, arguments, output, self._tracker):
+        elif bits & DATA and _computes_batch_statistic(op, arguments, output, self._tracker):
             added |= BATCH_STATISTICS
         elif not bits & MODEL and op.name in _DATA_STATISTIC_OPS and output.is_floating_point():
             digest = hash_tensors(outputs)
-            added |= self._tracker.add_source(lambda: step.data_statistics.add(digest))
+            added |= self._tracker.new_dependency_bit(lambda: step.data_statistics.add(digest))
         step.eval_is_random |= bool(added and self._forward.depth and not torch.is_grad_enabled())
-        if bits & EVALUATION and bits & MODEL and output.numel() == 1 and (value := local_array(output)) is not None:
+        if (
+            bits & EVALUATION
+            and bits & MODEL
+            and output.numel() == 1
+            and (value := local_shard_to_numpy(output)) is not None
+        ):
             step.eval_scalars.setdefault((op.name, current_script_location()), []).append(float(value.flat[0]))
         return added
 
-    def _record_draw(self, op: OperatorSignature, output: Tensor) -> int:
+    def _record_random_op(self, op: OperatorSignature, output: Tensor) -> int:
         step, digest = self._tracker.step, hash_tensors([output])
         if op.name == "randperm":
             record_shuffle(self._writer, step.index, output.numel(), digest)
-        return self._tracker.add_source(lambda: step.random_draws.add(digest))
+        return self._tracker.new_dependency_bit(lambda: step.random_draws.add(digest))
 
-    def _write_outputs(self, op: OperatorSignature, outputs: list[Tensor], bits: int, last_comm: int) -> None:
+    def _set_output_dependencies(self, op: OperatorSignature, outputs: list[Tensor], bits: int, last_comm: int) -> None:
         overwrites = op.name in _OVERWRITING_OPS or "out" in op.written
         for tensor in outputs:
-            state = self._tracker.state_of(tensor)
+            state = self._tracker.storage_state_of(tensor)
             if overwrites and has_plain_storage(tensor) and tensor.nbytes == raw_storage(tensor).nbytes():
                 state.bits = MODEL if state.is_parameter else 0
             state.bits |= bits
@@ -209,7 +215,7 @@ def _draws_random_numbers(op: OperatorSignature, arguments: Mapping[str, Any]) -
     return all(arguments.get(name) for name in ("dropout_p", "dropout") if name in op.arguments)
 
 
-def _mixes_samples(
+def _computes_batch_statistic(
     op: OperatorSignature, arguments: Mapping[str, Any], output: Tensor, tracker: TensorDependencyTracker
 ) -> bool:
     """Return whether an operator computes a statistic over the batch, other than a scalar sum or mean."""

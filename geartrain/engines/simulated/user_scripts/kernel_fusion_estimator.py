@@ -42,7 +42,7 @@ class _FusedTensor(NamedTuple):
     device_index: int
 
 
-class CompileFusion:
+class KernelFusionEstimator:
     """Fuses the operators of one rank's compiled regions. `charge` queues a kernel on the current stream."""
 
     def __init__(self, memory: FakeCudaMemory, charge: Callable[[OpCost], None]) -> None:
@@ -52,8 +52,8 @@ class CompileFusion:
         self._fused_gradients: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
         self._loaded_offsets: weakref.WeakKeyDictionary[Any, set[int]] = weakref.WeakKeyDictionary()
 
-    def run_region(self, function: Callable[[], Any]) -> Any:
-        """Call a compiled function."""
+    def run_compiled_function(self, function: Callable[[], Any]) -> Any:
+        """Call a function compiled with `torch.compile`, timing its operators as fused kernels."""
         if self._in_region or not torch.cuda.is_initialized():
             return function()
         del self._region_bounds[:-_MAX_REGION_BOUNDS]
@@ -61,7 +61,7 @@ class CompileFusion:
         self._in_region = True
         try:
             result = function()
-            self.store_tensors(iter_tensors(tree_leaves(result)))
+            self.materialize_tensors(iter_tensors(tree_leaves(result)))
             return result
         finally:
             self._in_region = False
@@ -77,31 +77,31 @@ class CompileFusion:
             if not self._region_bounds or compute_accounting.is_op_timing_paused():
                 return kernel(*args, **kwargs)
             inputs = list(iter_tensors((args, tuple(kwargs.values()))))
-            if not self._is_compiled():
+            if not self._in_compiled_region():
                 for storage in list(self._fused_gradients):
-                    self._store_storage(storage)
+                    self._materialize_storage(storage)
             elif fusible and all(map(_can_fuse_input, inputs)) and str(kwargs.get("device")) != "cpu":
                 with compute_accounting.uncharged(), self._memory.untracked():
                     result = kernel(*args, **kwargs)
-                self._fuse_outputs(op, inputs, result)
+                self._mark_outputs_fused(op, inputs, result)
                 return result
-            self.store_tensors(inputs)
+            self.materialize_tensors(inputs)
             return kernel(*args, **kwargs)
 
         return run
 
-    def store_tensors(self, tensors: Iterable[Tensor]) -> None:
-        """Write the fused ones among `tensors` to memory, which ends the current fused kernel."""
+    def materialize_tensors(self, tensors: Iterable[Tensor]) -> None:
+        """Count the memory and write time of any fused intermediates in `tensors`, ending the current fused kernel."""
         if self._region_bounds:
             for tensor in tensors:
                 for storage in tensor_storages(tensor):
-                    self._store_storage(storage)
+                    self._materialize_storage(storage)
             self._loaded_offsets.clear()
 
-    def _is_compiled(self) -> bool:
+    def _in_compiled_region(self) -> bool:
         return self._in_region or bisect_right(self._region_bounds, running_autograd_node_number()) % 2 == 1
 
-    def _fuse_outputs(self, op: Any, inputs: list[Tensor], result: Any) -> None:
+    def _mark_outputs_fused(self, op: Any, inputs: list[Tensor], result: Any) -> None:
         if op.overloadpacket.__name__.endswith("_like") or op.overloadpacket.__name__.startswith("new_"):
             inputs = []
         stored: _StoredInputs = {}
@@ -113,30 +113,30 @@ class CompileFusion:
         for output in iter_tensors(result):
             (storage,) = tensor_storages(output)
             if any(output is tensor for tensor in inputs) and not hasattr(storage, "fused"):
-                self._charge_kernel(stored, output.nbytes)
+                self._add_fused_kernel_time(stored, output.nbytes)
                 continue
             storage.fused = _FusedTensor(stored, output.get_device())
             if output.numel() < largest_input or sum(stored.values()) > _MAX_RECOMPUTE_RATIO * output.nbytes:
-                self._store_storage(storage)
+                self._materialize_storage(storage)
             elif not self._in_region and not torch.is_grad_enabled():
                 self._fused_gradients[storage] = None
 
-    def _store_storage(self, storage: Any) -> None:
+    def _materialize_storage(self, storage: Any) -> None:
         fused = vars(storage).pop("fused", None)
         if fused is not None:
             self._fused_gradients.pop(storage, None)
             self._memory.track_storage(storage, fused.device_index, storage.nbytes())
-            self._charge_kernel(fused.inputs, storage.nbytes())
+            self._add_fused_kernel_time(fused.inputs, storage.nbytes())
             self._loaded_offsets[storage] = {0}
 
-    def _charge_kernel(self, inputs: _StoredInputs, written_bytes: int) -> None:
-        """Charge a write, and the reads of those inputs that the current fused kernel has not loaded yet."""
+    def _add_fused_kernel_time(self, inputs: _StoredInputs, written_bytes: int) -> None:
+        """Add the GPU time of a fused kernel's write, and of reading the inputs that it has not loaded yet."""
         nbytes = written_bytes
         for (storage, offset), size in inputs.items():
             loaded = self._loaded_offsets.setdefault(storage, set())
             nbytes += size * (offset not in loaded)
             loaded.add(offset)
-        self._charge(_memory_pass_cost(nbytes))
+        self._charge(_memory_bound_op_cost(nbytes))
 
 
 def _can_fuse_input(tensor: Tensor) -> bool:
@@ -145,5 +145,5 @@ def _can_fuse_input(tensor: Tensor) -> bool:
 
 
 @functools.lru_cache(maxsize=4096)
-def _memory_pass_cost(nbytes: int) -> OpCost:
+def _memory_bound_op_cost(nbytes: int) -> OpCost:
     return OpCost(name=FUSED_OP_NAME, flop=0.0, nbytes=float(nbytes), key=(FUSED_OP_NAME, ((nbytes,),), ("uint8",)))
