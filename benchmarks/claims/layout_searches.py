@@ -8,8 +8,8 @@ import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.uniform_layouts import LayoutExperiment
 from geartrain.perf.cluster import load_cluster, typical_cluster
-from geartrain.strategies.model_parallel.layout_choices import LayoutSpace
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout
+from geartrain.strategies.model_parallel.layout_search_space import LayoutSearchSpace
 
 QUICK_MODEL = "gpt2:num_layers=2,hidden_size=128,num_heads=8,vocab_size=512,seq_len=32"
 
@@ -48,7 +48,7 @@ def galvatron(quick: bool) -> Outputs:
     """A GPT of BERT-Huge's size on 8 PCIe GPUs."""
     size = "num_layers=32,hidden_size=1280,num_heads=16,vocab_size=30528,seq_len=512"
     model, ranks = (QUICK_MODEL, 2) if quick else (f"gpt2:{size},dtype=fp32,attention=explicit", 8)
-    one_kind = LayoutSpace(
+    one_kind = LayoutSearchSpace(
         shardings=("zero3",),
         checkpoints=("none",),
         schedules=(),
@@ -72,7 +72,7 @@ def osdp(quick: bool) -> Outputs:
         layouts = [
             experiment.search(gt.PaRO(sharding="GGG")),  # FSDP with the largest micro-batches that fit
             experiment.search(gt.OSDP()),
-            experiment.best_uniform(LayoutSpace(supports=lambda mesh: not mesh.splits_model)),
+            experiment.best_uniform(LayoutSearchSpace(supports=lambda mesh: not mesh.uses_model_parallelism)),
         ]
         uniform = format_with_options(experiment.best_uniform())
         yield f"{layers} x {width}, {limit_gib} GiB", *map(format_seconds, layouts), uniform

@@ -32,7 +32,9 @@ def count_variables(level: int) -> int:
 
 def steps_within_budget(strategy: gt.MsANN, budget: int) -> int:
     """Return how many steps update no more variables than `budget` ordinary steps do."""
-    totals = itertools.accumulate(count_variables(strategy.level_of_step(step)) for step in itertools.count())
+    totals = itertools.accumulate(
+        count_variables(strategy.resolution_level_at_step(step)) for step in itertools.count()
+    )
     return next(step for step, total in enumerate(totals) if total > budget * count_variables(0))
 
 

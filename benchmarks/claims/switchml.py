@@ -18,7 +18,7 @@ from geartrain.distributed.collectives.ring import ring_all_reduce
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.perf.cluster import LinkSpec, Placement, ServicePlacement
 from geartrain.strategies.servers.switchml import SwitchML
-from geartrain.strategies.servers.switchml.protocol.transport import SwitchAllReduce, serve
+from geartrain.strategies.servers.switchml.protocol.transport import SwitchAllReduce, run_switch
 from geartrain.training.core.context import Context
 
 SWITCH = (ServicePlacement("switch", "switch"),)
@@ -36,7 +36,7 @@ class AllReduceTimer:
     def __call__(self, ctx: Context) -> list[float]:
         control = ctx.group(range(ctx.world_size))
         if ctx.role != "worker":
-            ctx.spawn(lambda: serve(ctx, self.strategy.protocol_config), "serve", daemon=True)
+            ctx.spawn(lambda: run_switch(ctx, self.strategy.protocol_config), "serve", daemon=True)
             for worker in range(ctx.num_workers):
                 dist.recv(torch.zeros(1), group=control, group_src=worker)
             return []

@@ -11,9 +11,9 @@ from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import StrategyError
 from geartrain.models import get_workload
 from geartrain.perf.cluster import Cluster
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice, LayoutSpace, divisors
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch, default_memory_limit
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
+from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout, LayoutSearchSpace, divisors
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 
@@ -39,25 +39,25 @@ class LayoutExperiment:
         search.propose_layouts(evaluator)
         return evaluator.best
 
-    def best_uniform(self, space: LayoutSpace | None = None) -> EvaluatedLayout | None:
+    def best_uniform(self, space: LayoutSearchSpace | None = None) -> EvaluatedLayout | None:
         """Return the best layout of a grid over degrees, ZeRO stages, schedules, checkpointing and micro-batches."""
-        evaluator, space = self.new_evaluator(), space or LayoutSpace()
+        evaluator, space = self.new_evaluator(), space or LayoutSearchSpace()
         for layout in filter(space.supports, self._enumerate_grid(space)):
             counts = [count for count in divisors(layout.batch // layout.dp) if count >= layout.pp]
             for checkpoint in space.checkpoints if counts else ():
-                strategy = replace(layout, activation_checkpoint=checkpoint).to_parallel()
+                strategy = replace(layout, activation_checkpoint=checkpoint).to_parallel_strategy()
                 with suppress(StrategyError):  # the model's heads or blocks do not divide
                     if _tune_microbatches(strategy, counts, evaluator):
                         break
         return evaluator.best
 
-    def _enumerate_grid(self, space: LayoutSpace) -> Iterator[LayoutChoice]:
+    def _enumerate_grid(self, space: LayoutSearchSpace) -> Iterator[CandidateLayout]:
         ranks, per_node = self._spec.ranks, self._spec.cluster.nodes[0].devices_per_node
         for pp, tp in product([1, 2, 4, 8, 16], divisors(max(2, per_node))):
             dp, remainder = divmod(ranks, pp * tp)
             if remainder:
                 continue
-            mesh = LayoutChoice(ranks=ranks, batch=self._spec.batch, pp=pp, tp=tp, sequence_parallel=tp > 1)
+            mesh = CandidateLayout(ranks=ranks, batch=self._spec.batch, pp=pp, tp=tp, sequence_parallel=tp > 1)
             if pp > 1:
                 for schedule in (*space.schedules, "gpipe"):
                     yield replace(mesh, dp_shard=dp, schedule=schedule, virtual_stages=1 + (schedule == "interleaved"))
@@ -73,10 +73,10 @@ def _tune_microbatches(strategy: Parallel, counts: list[int], evaluator: LayoutE
     for count in counts:
         variant = replace(strategy, num_microbatches=count)
         seconds = evaluator.evaluate(variant).seconds
-        always_fit &= evaluator.fits(variant) or seconds > evaluator.best_seconds
+        always_fit &= evaluator.fits_in_memory(variant) or seconds > evaluator.best_step_seconds
         is_slowing = strategy.pp == 1 or (previous is not None and seconds > previous)
         # With at least one micro-batch per stage, more of them can at most halve the step.
-        if seconds >= evaluator.best_seconds * (1 if is_slowing else 2):
+        if seconds >= evaluator.best_step_seconds * (1 if is_slowing else 2):
             break
         previous = seconds
     return always_fit

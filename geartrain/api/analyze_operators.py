@@ -16,7 +16,7 @@ from geartrain.common.units import format_time
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.perf.cluster.device import Device, load_device
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, Roofline
-from geartrain.strategies.model_parallel.inter_op import scheduling
+from geartrain.strategies.model_parallel.inter_op import kernel_scheduling
 from geartrain.strategies.model_parallel.inter_op.operator_graph import (
     OperatorGraph,
     RecordedOperator,
@@ -37,12 +37,12 @@ class OperatorAnalysis:
     graph: OperatorGraph
     work: float
     span: float
-    schedule: Sequence[scheduling.ScheduledKernel]
+    schedule: Sequence[kernel_scheduling.ScheduledKernel]
 
     @property
     def seconds(self) -> float:
         """The estimated seconds to run all operators when independent ones run on concurrent streams."""
-        return scheduling.schedule_seconds(self.schedule)
+        return kernel_scheduling.schedule_makespan(self.schedule)
 
     def __repr__(self) -> str:
         return (
@@ -76,19 +76,24 @@ def analyze_operators(
     device, graph = load_device(gpu), _record_on_meta_device(model, inputs, backward)
     if max_workspace is None:
         candidates = [
-            [scheduling.estimate_demand(op.cost, op.numel, device, DEFAULT_COMPUTE)] for op in graph.operators
+            [kernel_scheduling.estimate_resource_usage(op.cost, op.numel, device, DEFAULT_COMPUTE)]
+            for op in graph.operators
         ]
     else:
         candidates = [_candidate_algorithms(op, device) for op in graph.operators]
     dependencies = [op.dependencies for op in graph.operators]
-    durations = [demand.seconds for demand in scheduling.fastest_algorithms(candidates, max_workspace or 0)]
+    durations = [
+        demand.seconds for demand in kernel_scheduling.fastest_algorithm_per_kernel(candidates, max_workspace or 0)
+    ]
     if not any(durations):
         raise ConfigurationError("the model launches no kernels on these inputs, so there is nothing to schedule")
     return OperatorAnalysis(
         graph=graph,
         work=sum(durations),
-        span=max(scheduling.remaining_path_lengths(dependencies, durations)),
-        schedule=scheduling.select_algorithms_jointly(dependencies, candidates, streams, max_workspace or 0),
+        span=max(kernel_scheduling.critical_path_lengths(dependencies, durations)),
+        schedule=kernel_scheduling.select_algorithms_for_concurrency(
+            dependencies, candidates, streams, max_workspace or 0
+        ),
     )
 
 
@@ -109,12 +114,16 @@ def _record_on_meta_device(model: nn.Module, inputs: Sequence[Any], backward: bo
         return record_operators(run_model, list(tensors_in(meta_inputs)))
 
 
-def _candidate_algorithms(op: RecordedOperator, device: Device) -> list[scheduling.KernelDemand]:
+def _candidate_algorithms(op: RecordedOperator, device: Device) -> list[kernel_scheduling.KernelResourceUsage]:
     conv = _plain_convolution_shape(op)
     if conv is None:
-        return [scheduling.estimate_demand(op.cost, op.numel, device, Roofline())]
+        return [kernel_scheduling.estimate_resource_usage(op.cost, op.numel, device, Roofline())]
     return [
-        replace(scheduling.estimate_demand(cost, op.numel, device, Roofline()), workspace=nbytes, algorithm=cost.name)
+        replace(
+            kernel_scheduling.estimate_resource_usage(cost, op.numel, device, Roofline()),
+            workspace=nbytes,
+            algorithm=cost.name,
+        )
         for cost, nbytes in algorithm_costs(conv)
     ]
 

@@ -36,7 +36,7 @@ from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import LAYOUTS_BY_FRAMEWORK, LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.training.task.definition import Task
 
 _DEFAULT_CLUSTER, _DEFAULT_CLUSTER_WORKERS = "ethernet-10g", 8
@@ -208,10 +208,10 @@ class PlanOptions:
         return default_lm_batch_size(workload, workers, self.tokens) if reads_tokens else None
 
 
-def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> LayoutSpace:
+def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> LayoutSearchSpace:
     """Return the parallel layouts to search: those that the export target `emit`, or else the framework, supports."""
     if emit is None:
-        return LAYOUTS_BY_FRAMEWORK.get(framework, LayoutSpace())
+        return LAYOUTS_BY_FRAMEWORK.get(framework, LayoutSearchSpace())
     EMIT_TARGETS[emit].check_workload(emit, workload)
     return EMIT_TARGETS[emit].layout_space(workload)
 

@@ -20,7 +20,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster import typical_cluster
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.strategies import FRAMEWORK_CONFIG_SUFFIXES
-from geartrain.strategies.model_parallel.config_import import ImportedConfig, read_framework_config
+from geartrain.strategies.model_parallel.deepspeed_accelerate_config import ParsedFrameworkConfig, read_framework_config
 from geartrain.training.core.strategy_parse import split_strategy_list
 
 _DEFAULT_WORKER_COUNTS = (1, 2, 4, 8)
@@ -116,7 +116,7 @@ def build_prediction_specs(
     return _shrink_batch_for_long_sequences(specs) if has_default_batch else specs
 
 
-def _warn_if_node_sizes_differ(configs: list[ImportedConfig], specs: list[RunSpec]) -> None:
+def _warn_if_node_sizes_differ(configs: list[ParsedFrameworkConfig], specs: list[RunSpec]) -> None:
     configured = {config.gpus_per_node for config in configs if config.gpus_per_node}
     for expected, actual in product(configured, {spec.cluster.nodes[0].devices_per_node for spec in specs}):
         if expected != actual:
@@ -133,7 +133,7 @@ def _shrink_batch_for_long_sequences(specs: list[RunSpec]) -> list[RunSpec]:
     return [replace(spec, batch=local_batch * spec.ranks) for spec in specs]
 
 
-def _read_framework_configs(strategies: object) -> list[ImportedConfig]:
+def _read_framework_configs(strategies: object) -> list[ParsedFrameworkConfig]:
     """Read the DeepSpeed and Accelerate config files in a list, or comma-separated string, of strategies."""
     items = split_strategy_list(strategies) if isinstance(strategies, str) else strategies
     if not isinstance(items, list):

@@ -222,7 +222,9 @@ def parse(text: str) -> Strategy:
         return _load_user_strategy(Path(path + ".py"), rest)
     name, options = split_name_and_options(text)
     if name.endswith(FRAMEWORK_CONFIG_SUFFIXES):
-        from geartrain.strategies.model_parallel.config_import import strategy_from_framework_config  # slow to import
+        from geartrain.strategies.model_parallel.deepspeed_accelerate_config import (
+            strategy_from_framework_config,  # slow to import
+        )
 
         return strategy_from_framework_config(Path(name), options)
     return (

@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.perf.cluster.placement import ServicePlacement
-from geartrain.strategies.servers.switchml.protocol.transport import ProtocolConfig, SwitchAllReduce, serve
+from geartrain.strategies.servers.switchml.protocol.transport import ProtocolConfig, SwitchAllReduce, run_switch
 
 SWITCH = (ServicePlacement("switch", "switch"),)
 
@@ -41,7 +41,7 @@ class SwitchSumProgram:
     def __call__(self, ctx):
         control = ctx.group(range(ctx.world_size))
         if ctx.role != "worker":
-            ctx.spawn(lambda: serve(ctx, self.settings), "serve", daemon=True)
+            ctx.spawn(lambda: run_switch(ctx, self.settings), "serve", daemon=True)
             for worker in range(ctx.num_workers):
                 dist.recv(torch.zeros(1), group=control, group_src=worker)
             return None

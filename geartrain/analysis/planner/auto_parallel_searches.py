@@ -87,8 +87,10 @@ class AutoParallelSearchRunner:
             problem = str(error).splitlines()[0]
         strategies = [_without_default_split_points(evaluator.best.strategy, evaluator)] if evaluator.best else []
         if isinstance(search, DTFM):
-            for mesh in [mesh.to_parallel() for mesh in self._meshes if mesh.pp > 1][:_MAX_PLACED_MESHES]:
-                strategies += [replace(mesh, rank_order=order) for order in search.search_rank_orders(mesh, evaluator)]
+            for mesh in [mesh.to_parallel_strategy() for mesh in self._meshes if mesh.pp > 1][:_MAX_PLACED_MESHES]:
+                strategies += [
+                    replace(mesh, rank_order=order) for order in search.search_device_placements(mesh, evaluator)
+                ]
         candidates = [
             PlanCandidate(analytical=prediction, found_by=search.name, best_uniform=self._uniform)
             for strategy in strategies
@@ -117,4 +119,4 @@ class AutoParallelSearchRunner:
 
 def _without_default_split_points(strategy: Parallel, evaluator: LayoutEvaluator) -> Parallel:
     shorter = replace(strategy, split_points=None)
-    return shorter if evaluator.resolve(shorter) == strategy else strategy
+    return shorter if evaluator.resolve_strategy_options(shorter) == strategy else strategy

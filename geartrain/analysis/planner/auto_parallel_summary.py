@@ -61,7 +61,7 @@ def _describe_block_plan(plan: BlockPlan, layout: ParallelLayout) -> str:
 
 def describe_link_use(candidate: PlanCandidate) -> str | None:
     """Say which links carry activations and which carry gradients, for a layout on a network with unequal links."""
-    strategy = candidate.layout.to_parallel() if candidate.layout else candidate.strategy
+    strategy = candidate.layout.to_parallel_strategy() if candidate.layout else candidate.strategy
     spec = candidate.analytical.spec
     if not isinstance(strategy, Parallel) or not is_irregular_cluster(spec.cluster):
         return None

@@ -20,7 +20,11 @@ from geartrain.analysis.predict.prediction import Prediction
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.layout import schedule_accepts_microbatches
 from geartrain.perf.memory import TIGHT_MEMORY_FRACTION
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice, divisors, pipeline_round_counts
+from geartrain.strategies.model_parallel.layout_search_space import (
+    CandidateLayout,
+    candidate_accumulation_rounds,
+    divisors,
+)
 
 _MAX_PIPELINE_STAGES = 16
 _MAX_CONTEXT_PARALLEL_DEGREE = 32
@@ -44,7 +48,7 @@ class MeshSearch:
         self._workload = predict.request.workload
         self._devices_per_node = predict.request.cluster.nodes[0].devices_per_node
         self._degrees = self._valid_parallel_degrees()
-        self._fitting = dict[LayoutChoice, PlanCandidate]()
+        self._fitting = dict[CandidateLayout, PlanCandidate]()
 
     def run(self) -> list[PlanCandidate]:
         """Return the best layout found for each device mesh, best first. The list is empty if nothing fits."""
@@ -95,16 +99,16 @@ class MeshSearch:
         ]
         return {axis: values if axis in axes else [1] for axis, values in degrees.items()}
 
-    def _initial_layouts(self) -> Iterator[LayoutChoice]:
+    def _initial_layouts(self) -> Iterator[CandidateLayout]:
         """Yield a layout for each tensor and pipeline degree, with the least context parallelism that works."""
         return self._layouts_with_first_valid_cp(self._degrees["cp"])
 
-    def _long_context_layouts(self) -> Iterator[LayoutChoice]:
+    def _long_context_layouts(self) -> Iterator[CandidateLayout]:
         """Yield a layout for each tensor and pipeline degree, with as much context parallelism as possible."""
         return self._layouts_with_first_valid_cp(self._degrees["cp"][:0:-1])
 
-    def _layouts_with_first_valid_cp(self, cp_degrees: Sequence[int]) -> Iterator[LayoutChoice]:
-        base = LayoutChoice(ranks=self._ranks, batch=self._batch, sharding=self._space.shardings[0])
+    def _layouts_with_first_valid_cp(self, cp_degrees: Sequence[int]) -> Iterator[CandidateLayout]:
+        base = CandidateLayout(ranks=self._ranks, batch=self._batch, sharding=self._space.shardings[0])
         for pp, tp in product(self._degrees["pp"], self._degrees["tp"]):
             meshes = (
                 self._with_parallel_degrees(base, tp=tp, pp=pp, cp=cp, ep=ep)
@@ -113,7 +117,7 @@ class MeshSearch:
             if layout := next(filter(None, meshes), None):
                 yield layout
 
-    def _with_parallel_degrees(self, layout: LayoutChoice, **degrees: Any) -> LayoutChoice | None:
+    def _with_parallel_degrees(self, layout: CandidateLayout, **degrees: Any) -> CandidateLayout | None:
         """Change parallel degrees, and reset the options that depend on them. Return None if the mesh is invalid."""
         mesh = replace(layout, **degrees)
         if self._ranks % (mesh.tp * mesh.cp * mesh.pp) or mesh.dp > self._batch or mesh.dp % mesh.ep:
@@ -133,11 +137,11 @@ class MeshSearch:
             virtual_stages=mesh.virtual_stages if mesh.pp > 1 else 1,
         )
 
-    def _best_initial_candidates(self, layouts: Iterable[LayoutChoice]) -> list[PlanCandidate]:
+    def _best_initial_candidates(self, layouts: Iterable[CandidateLayout]) -> list[PlanCandidate]:
         """Return the best data-parallel, the best other non-pipelined and the best pipelined layout that fit."""
         best = dict[tuple[bool, bool], PlanCandidate]()
         for layout in layouts:
-            kind = (layout.pp > 1, layout.splits_model)
+            kind = (layout.pp > 1, layout.uses_model_parallelism)
             if candidate := self._fit_in_memory(layout, best.get(kind)):
                 best[kind] = candidate
         return list(best.values())
@@ -155,14 +159,14 @@ class MeshSearch:
                 return best
             best = faster
 
-    def _find_faster_layout(self, layouts: Iterable[LayoutChoice], to_beat: PlanCandidate) -> PlanCandidate | None:
+    def _find_faster_layout(self, layouts: Iterable[CandidateLayout], to_beat: PlanCandidate) -> PlanCandidate | None:
         """Return the fastest of `layouts` that fits in memory, or None if none is faster than `to_beat`."""
         best = None
         for layout in layouts:
             best = self._fit_in_memory(layout, best or to_beat) or best
         return best
 
-    def _neighbors_by_swapping_degrees(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_swapping_degrees(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
         """Yield `layout` with one parallel degree lowered and another raised to make up for the memory."""
         for lowered, raised in permutations(("tp", "cp", "pp"), 2):
             smaller = [degree for degree in self._degrees[lowered] if degree < getattr(layout, lowered)]
@@ -171,7 +175,7 @@ class MeshSearch:
                 if changed := self._with_parallel_degrees(layout, **{lowered: low, raised: high}):
                     yield changed
 
-    def _neighbors_by_parallel_degree(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_parallel_degree(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
         """Yield `layout` with the next smaller or larger degree of each kind of model parallelism."""
         for axis, degrees in self._degrees.items():
             # All-to-alls get much faster once they stay within a node, which small steps of ep may not reach.
@@ -179,7 +183,7 @@ class MeshSearch:
                 if changed := self._with_parallel_degrees(layout, **{axis: degree}):
                     yield changed
 
-    def _neighbors_by_option(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_option(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
         """Yield `layout` with another sharding, micro-batch size or pipeline schedule."""
         if layout.pp > 1:
             yield from self._neighbors_by_pipeline_schedule(layout)
@@ -188,7 +192,7 @@ class MeshSearch:
         for count in _adjacent_values(self._microbatch_counts(layout), layout.num_microbatches):
             yield replace(layout, num_microbatches=count)
 
-    def _neighbors_by_sharding(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_sharding(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
         """Yield `layout` with other numbers of shards and other ZeRO stages."""
         in_node = divisors(layout.dp, max(2, self._devices_per_node // (layout.tp * layout.cp)))[-1]
         nearby = _adjacent_values(divisors(layout.dp, layout.dp), layout.dp_shard)
@@ -197,12 +201,12 @@ class MeshSearch:
         for sharding in self._space.shardings:
             yield replace(layout, sharding=sharding, dp_shard=layout.dp_shard if layout.dp_shard > 1 else layout.dp)
 
-    def _neighbors_by_pipeline_schedule(self, layout: LayoutChoice) -> Iterator[LayoutChoice]:
+    def _neighbors_by_pipeline_schedule(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
         for schedule in self._space.schedules:
             for chunks in range(2, _MAX_VIRTUAL_STAGES + 1) if schedule == "interleaved" else (1,):
                 yield replace(layout, schedule=schedule, virtual_stages=chunks)
 
-    def _fit_in_memory(self, layout: LayoutChoice, to_beat: PlanCandidate | None) -> PlanCandidate | None:
+    def _fit_in_memory(self, layout: CandidateLayout, to_beat: PlanCandidate | None) -> PlanCandidate | None:
         """Choose micro-batches and activation checkpointing so that `layout` fits.
 
         Returns None if it cannot fit, or is no faster than `to_beat`.
@@ -221,7 +225,7 @@ class MeshSearch:
                     break
         return best
 
-    def _shrink_microbatches(self, layout: LayoutChoice) -> Iterator[PlanCandidate]:
+    def _shrink_microbatches(self, layout: CandidateLayout) -> Iterator[PlanCandidate]:
         """Predict `layout` with ever smaller micro-batches until it fits in memory with room to spare.
 
         A pipeline that does not fit with the smallest micro-batches is then split into more and more rounds.
@@ -243,10 +247,10 @@ class MeshSearch:
             else:
                 return
 
-    def _microbatch_counts(self, layout: LayoutChoice) -> list[int]:
+    def _microbatch_counts(self, layout: CandidateLayout) -> list[int]:
         return divisors(self._batch // layout.dp, _MAX_MICROBATCHES)
 
-    def _predict_layout(self, layout: LayoutChoice) -> Prediction | None:
+    def _predict_layout(self, layout: CandidateLayout) -> Prediction | None:
         """Return the predicted step cost, or None if the layout is invalid or the framework cannot run it."""
         if layout.dp_shard % layout.ep or layout.num_microbatches < layout.pp or not self._space.supports(layout):
             return None
@@ -254,7 +258,7 @@ class MeshSearch:
             return None
         if layout.schedule == "zero_bubble" and layout.activation_checkpoint == "selective":
             return None
-        return self._predict(layout.to_parallel(), self._ranks, self._batch)
+        return self._predict(layout.to_parallel_strategy(), self._ranks, self._batch)
 
     def _fits_host_memory(self, prediction: Prediction) -> bool:
         """Return whether CPU-offloaded state fits in host memory. A rented GPU gets only its share of the host's."""
@@ -265,7 +269,7 @@ class MeshSearch:
         return sum(memory.host.values()) <= memory.host_limit * rented_fraction
 
 
-def _estimate_pipeline_rounds_to_fit(layout: LayoutChoice, prediction: Prediction) -> int | None:
+def _estimate_pipeline_rounds_to_fit(layout: CandidateLayout, prediction: Prediction) -> int | None:
     """Return into how many pipeline runs to split a step so that receive buffers fit in memory, or None if futile."""
     memory = prediction.peak_memory
     buffers = memory.kinds.get("buffers", 0)
@@ -273,7 +277,7 @@ def _estimate_pipeline_rounds_to_fit(layout: LayoutChoice, prediction: Predictio
     if not (prediction.spec.framework_profile.keeps_receive_buffers and 0 < available < buffers):
         return None
     needed = layout.pipeline_rounds * buffers / available
-    counts = pipeline_round_counts(layout.num_microbatches, layout.pp)
+    counts = candidate_accumulation_rounds(layout.num_microbatches, layout.pp)
     return next((rounds for rounds in counts if rounds >= needed), None)
 
 

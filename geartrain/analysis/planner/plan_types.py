@@ -13,7 +13,7 @@ from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice, LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout, LayoutSearchSpace
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.optimizer_shardability import updates_whole_tensors
 from geartrain.training.core.strategy import Strategy
@@ -58,7 +58,7 @@ class PlanRequest:
     statistics: ConvergenceStats | None = None
     allow_recompute: bool = False
     framework: str | None = None
-    layout_space: LayoutSpace = field(default_factory=LayoutSpace)
+    layout_space: LayoutSearchSpace = field(default_factory=LayoutSearchSpace)
     layouts_only: bool = False
     uniform_only: bool = False
     gpu: str | None = None
@@ -121,7 +121,7 @@ class PlanCandidate:
 
     analytical: Prediction
     checkpointing: str = DEFAULT_CHECKPOINTING
-    layout: LayoutChoice | None = None
+    layout: CandidateLayout | None = None
     found_by: str | None = None
     best_uniform: PlanCandidate | None = None
     simulated: Prediction | None = None
@@ -174,7 +174,9 @@ class PlanCandidate:
     def label(self) -> str:
         """A short name for tables: the parallel degrees of a layout, otherwise the strategy with its options."""
         if self.found_by and isinstance(found := self.strategy, Parallel):
-            mesh = LayoutChoice(ranks=self.ranks, batch=self.batch, tp=found.tp, cp=found.cp, pp=found.pp, ep=found.ep)
+            mesh = CandidateLayout(
+                ranks=self.ranks, batch=self.batch, tp=found.tp, cp=found.cp, pp=found.pp, ep=found.ep
+            )
             return f"{mesh.describe_mesh()} by {self.found_by}"
         return self.layout.describe_mesh() if self.layout else str(self.strategy)
 

@@ -39,7 +39,7 @@ from geartrain.analysis.predict.memory_remedy import required_accumulation_facto
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.strategies.model_parallel.layout_choices import over_sharded_replicas
+from geartrain.strategies.model_parallel.layout_search_space import list_hybrid_sharding_variants
 from geartrain.training.core.strategy import Strategy
 
 _MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
@@ -141,7 +141,7 @@ def _search_at_batch_sizes(
 def _as_named_preset(candidate: PlanCandidate) -> PlanCandidate:
     """Replace the general `parallel` strategy by an equivalent named one, such as `fsdp`, if there is one."""
     assert candidate.layout is not None
-    spec = replace(candidate.analytical.spec, strategy=candidate.layout.to_named_strategy())
+    spec = replace(candidate.analytical.spec, strategy=candidate.layout.to_preset_strategy())
     return replace(candidate, analytical=replace(candidate.analytical, spec=spec))
 
 
@@ -377,7 +377,7 @@ def _evaluate_convergence_changing_strategy(
     candidate = _evaluate_candidate(predict, strategy, *size, factor)
     if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
         return candidate
-    sharded = over_sharded_replicas(strategy, best.ranks, predict.request.cluster.nodes[0].devices_per_node)
+    sharded = list_hybrid_sharding_variants(strategy, best.ranks, predict.request.cluster.nodes[0].devices_per_node)
     return next(filter(None, (_evaluate_candidate(predict, variant, *size) for variant in sharded)), None)
 
 

@@ -17,7 +17,7 @@ from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.sparse.table_wise_embeddings import TableWise
-from geartrain.strategies.sparse.table_wise_embeddings.cost import traced_tables
+from geartrain.strategies.sparse.table_wise_embeddings.cost import embedding_table_specs
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parse import with_options
@@ -86,7 +86,7 @@ def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strate
 def embedding_sharding_strategies(ranks: int, workload: Workload) -> list[Strategy]:
     """Return the strategies that shard the workload's embedding tables by table and by row, if it has any."""
     by_row = [] if workload.sparse_gradient_modules else [Parallel(dp_shard=ranks, ep=ranks)]
-    return [TableWise(), *by_row] if ranks > 1 and traced_tables(workload) else []
+    return [TableWise(), *by_row] if ranks > 1 and embedding_table_specs(workload) else []
 
 
 def supports_world_size(strategy: Strategy, ranks: int) -> bool:

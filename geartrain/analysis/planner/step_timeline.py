@@ -25,7 +25,7 @@ _MAX_INTERVALS = 8_000
 
 def step_timeline_figure(candidate: PlanCandidate) -> FigureView:
     """Return a figure of when the ranks compute, communicate and wait during one step."""
-    strategy = candidate.layout.to_parallel() if candidate.layout else candidate.strategy
+    strategy = candidate.layout.to_parallel_strategy() if candidate.layout else candidate.strategy
     if candidate.simulated:
         spec = candidate.simulated.spec
         record = run_on_meta_tensors(spec, steps=2)

@@ -15,7 +15,7 @@ from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.what_if_clusters import with_unlimited_nodes
 from geartrain.common.errors import ConfigurationError
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.strategies.model_parallel.layout_choices import LAYOUTS_BY_FRAMEWORK, LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
 from geartrain.strategies.model_parallel.zero import ZeRO1
@@ -80,8 +80,8 @@ def _memory_saving_strategies(spec: RunSpec) -> Iterator[Strategy]:
             yield with_options(base, {"activation_checkpoint": mode})
 
 
-def _layouts_supported_by_framework(spec: RunSpec) -> LayoutSpace:
-    return LAYOUTS_BY_FRAMEWORK.get(spec.framework_profile.name, LayoutSpace())
+def _layouts_supported_by_framework(spec: RunSpec) -> LayoutSearchSpace:
+    return LAYOUTS_BY_FRAMEWORK.get(spec.framework_profile.name, LayoutSearchSpace())
 
 
 def _sharded_strategies(spec: RunSpec) -> list[Strategy]:

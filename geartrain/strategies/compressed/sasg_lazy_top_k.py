@@ -49,7 +49,7 @@ _UNUSED_GENERATORS = CodecRandomGenerators(torch.Generator(), torch.Generator())
 
 @dataclass(frozen=True, kw_only=True)
 class SASG(Strategy):
-    """Workers skip uploads that would change little, and otherwise send only their largest gradient values.
+    """Workers send top-k gradients to a server, and skip the upload if their gradient has barely changed.
 
         g_i  = gradient of worker i's samples at w
         h_i  = gradient of the same samples at the weights of its last upload
@@ -113,7 +113,7 @@ class SASG(Strategy):
         return _SASGServer(self, ctx, bucket_layouts(trainable_parameters(model), None))
 
     def make_codec(self) -> Codec:
-        """Return the codec that compresses an upload."""
+        """Return the codec that compresses the gradients that a worker sends to the server."""
         return Dense() if self.density == 1 else ErrorFeedback(inner=TopKCodec(density=self.density))
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
@@ -136,7 +136,7 @@ class SASG(Strategy):
         )
 
 
-class _UploadHeader(IntEnum):
+class _GradientUploadStatus(IntEnum):
     """The byte that a worker sends to the server in each step, before any gradient."""
 
     SKIP = 0
@@ -157,25 +157,25 @@ class _SASGServer(Service):
         self._remote_workers = [rank for rank in range(ctx.num_workers) if rank != ctx.rank]
         self._payload_templates = [
             self._codec.encode(zeros, spec, self._codec.init_state(spec), _UNUSED_GENERATORS)[0].sent
-            for zeros, spec in zip(self._allocate_sums(), self._specs, strict=True)
+            for zeros, spec in zip(self._allocate_gradient_sums(), self._specs, strict=True)
         ]
         self.uploads = [
             [pack_bytes(template).clone() for template in self._payload_templates] for _ in range(ctx.num_workers)
         ]
 
-    def _allocate_sums(self) -> list[Tensor]:
+    def _allocate_gradient_sums(self) -> list[Tensor]:
         return [torch.zeros(spec.numel, dtype=spec.dtype, device=spec.device) for spec in self._specs]
 
     def run(self) -> None:
-        sums = self._allocate_sums()
-        while self.receive_uploads():
+        sums = self._allocate_gradient_sums()
+        while self.receive_compressed_gradients():
             step = self._step
             self._step += 1  # before replying, so that a checkpoint sees it
             self._ctx.mark_step(step, "begin")
             self.send_gradient_sums(sums)
             self._ctx.mark_step(step, "end")
 
-    def receive_uploads(self) -> bool:
+    def receive_compressed_gradients(self) -> bool:
         """Receive this step's compressed gradients. Return False if a worker has shut down."""
         group = self._ctx.everyone
         headers = torch.zeros(self._ctx.num_workers, 1, dtype=torch.uint8, device=self._ctx.device)
@@ -183,10 +183,10 @@ class _SASGServer(Service):
         upload_works: list[dist.Work] = []
         for rank, works in header_works.items():
             wait_all(works)
-            if headers[rank].item() == _UploadHeader.UPLOAD:
+            if headers[rank].item() == _GradientUploadStatus.UPLOAD:
                 upload_works += [work for upload in self.uploads[rank] for work in post_recv(upload, rank, group)]
         wait_all(upload_works)
-        return _UploadHeader.SHUTDOWN not in headers.flatten().tolist()
+        return _GradientUploadStatus.SHUTDOWN not in headers.flatten().tolist()
 
     def send_gradient_sums(self, sums: Sequence[Tensor]) -> None:
         """Sum the latest uploads into `sums`, one flat tensor per bucket, and send these to the workers."""
@@ -268,7 +268,7 @@ class _SASGHooks(GradientSyncHooks):
         for index, parameter in enumerate(self._parameters):
             parameter.data, self._upload_weights[index] = self._upload_weights[index], parameter.data
 
-    def _encode(self, index: int, flat: Tensor) -> tuple[Tensor, ...]:
+    def _compress_bucket(self, index: int, flat: Tensor) -> tuple[Tensor, ...]:
         with self._ctx.trace.span("compress"), cache_op_costs(self, "encode", index):
             encoded = self._codec.encode(flat, self._specs[index], self._residuals[index], _UNUSED_GENERATORS)
         payload, self._residuals[index] = encoded
@@ -280,21 +280,21 @@ class _SASGHooks(GradientSyncHooks):
             saved.copy_(parameter)
         self._age = 0
         self._ctx.trace.count("uploads", 1)
-        return [pack_bytes(self._encode(index, flat)) for index, flat in enumerate(self._buckets.flat_buffers)]
+        return [pack_bytes(self._compress_bucket(index, flat)) for index, flat in enumerate(self._buckets.flat_buffers)]
 
     def _exchange_with_server(self, upload: Sequence[Tensor]) -> None:
         """Send `upload`, which is empty in a skipped step, and receive the summed gradients into the buckets."""
         buckets = self._buckets.flat_buffers
         if self._local_server is None:
-            self._send_to_server(_UploadHeader.UPLOAD if upload else _UploadHeader.SKIP, upload)
+            self._send_to_server(_GradientUploadStatus.UPLOAD if upload else _GradientUploadStatus.SKIP, upload)
             wait_all([work for flat in buckets for work in post_recv(flat, self._server_rank, self._ctx.everyone)])
             return
         for index, payload in enumerate(upload):
             self._local_server.uploads[self._ctx.rank][index].copy_(payload)
-        self._local_server.receive_uploads()
+        self._local_server.receive_compressed_gradients()
         self._local_server.send_gradient_sums(buckets)
 
-    def _send_to_server(self, header: _UploadHeader, upload: Sequence[Tensor] = ()) -> None:
+    def _send_to_server(self, header: _GradientUploadStatus, upload: Sequence[Tensor] = ()) -> None:
         messages = [torch.full((1,), header.value, dtype=torch.uint8, device=self._ctx.device), *upload]
         wait_all([work for message in messages for work in post_send(message, self._server_rank, self._ctx.everyone)])
 
@@ -321,7 +321,7 @@ class _SASGHooks(GradientSyncHooks):
 
     def close(self) -> None:
         if self._has_dedicated_server:
-            self._send_to_server(_UploadHeader.SHUTDOWN)
+            self._send_to_server(_GradientUploadStatus.SHUTDOWN)
         super().close()
 
 

@@ -110,7 +110,7 @@ class ABSSGD(Strategy):
                 f"min_microbatches={self.min_microbatches}; give {self.min_microbatches} or more"
             )
 
-    def microbatch_limit(self, batch: int, num_workers: int) -> int:
+    def max_microbatches_per_step(self, batch: int, num_workers: int) -> int:
         """Return the most micro-batches that a worker runs per round, given the global batch size."""
         if self.max_microbatches is not None:
             return self.max_microbatches
@@ -142,15 +142,17 @@ class ABSSGD(Strategy):
         seconds, gradient_traffic = native_collective_cost(placement, "all_reduce", nbytes, workload.element_size)
         vote_seconds, vote_traffic = native_collective_cost(placement, "all_reduce", 8, 4)
         update = cost_terms.slowest_worker_compute(workload, placement, workers, compute_model).update
-        limit = self.microbatch_limit(batch, workers)
+        limit = self.max_microbatches_per_step(batch, workers)
         # A worker votes at the end of a micro-batch; the result arrives during the next one.
         vote_starts = [
-            _count_microbatches(max(seconds, self.min_microbatches * microbatch_time), microbatch_time, limit)
+            _num_microbatches_within_time(max(seconds, self.min_microbatches * microbatch_time), microbatch_time, limit)
             * microbatch_time
             for microbatch_time in microbatch_times
         ]
         vote_end = max(seconds, *vote_starts) + vote_seconds
-        counts = [_count_microbatches(vote_end, microbatch_time, limit) for microbatch_time in microbatch_times]
+        counts = [
+            _num_microbatches_within_time(vote_end, microbatch_time, limit) for microbatch_time in microbatch_times
+        ]
         ends = [count * microbatch_time for count, microbatch_time in zip(counts, microbatch_times, strict=True)]
         end = max(vote_end, *ends)
         exposed = max(0.0, seconds - min(ends))
@@ -161,7 +163,9 @@ class ABSSGD(Strategy):
             hidden_communication=seconds - exposed,
             sent=tuple(gradients + votes for gradients, votes in zip(gradient_traffic, vote_traffic, strict=True)),
             memory=cost_terms.worker_memory(workload, self.microbatch_size, sent=workload.gradient_bytes),
-            notes=(f"a step is one round, in which the workers process {self._format_samples(counts)} samples",),
+            notes=(
+                f"a step is one round, in which the workers process {self._format_local_batch_sizes(counts)} samples",
+            ),
         )
 
     def _microbatch_time(
@@ -171,11 +175,11 @@ class ABSSGD(Strategy):
         times = step_times(workload, placement.device(rank), self.microbatch_size, compute_model)
         return (sum(times.forward) + sum(times.backward)) / placement.speed(rank)
 
-    def _format_samples(self, counts: Sequence[int]) -> str:
+    def _format_local_batch_sizes(self, counts: Sequence[int]) -> str:
         return " + ".join(str(count * self.microbatch_size) for count in counts)
 
 
-def _count_microbatches(seconds: float, microbatch_time: float, limit: int) -> int:
+def _num_microbatches_within_time(seconds: float, microbatch_time: float, limit: int) -> int:
     """Return how many micro-batches a worker starts within `seconds`, at most `limit`."""
     return min(limit, math.ceil(seconds / microbatch_time * (1 - 1e-9)))
 
@@ -231,7 +235,7 @@ class _ABSSGDWorker(Worker):
         self._strategy, self._ctx, self._task = strategy, ctx, task
         self.model = task.build_model(ctx.seed).to(ctx.device)
         parameters = trainable_parameters(self.model)
-        self._check_parameter_dtypes(parameters)
+        self._reject_half_precision_parameters(parameters)
         self._nonfinite_flag_param = find_nonfinite_flag_param(self.model)
         self._optimizer = OptimizerStep(task, self.model, lr_scale=strategy.lr_scale)
         self._accumulating, self._in_flight = _GradientAccumulator(parameters), _GradientAccumulator(parameters)
@@ -246,7 +250,7 @@ class _ABSSGDWorker(Worker):
             [self._make_background_all_reduce_queue(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
         )
 
-    def _check_parameter_dtypes(self, parameters: Sequence[nn.Parameter]) -> None:
+    def _reject_half_precision_parameters(self, parameters: Sequence[nn.Parameter]) -> None:
         half = next((p.dtype for p in parameters if p.element_size() < 4), None)
         if half is not None:
             raise StrategyError(
@@ -290,7 +294,7 @@ class _ABSSGDWorker(Worker):
                 total += 0.0 if self._ctx.uses_meta_tensors else loss.item() * items
                 self._items += items
                 count += 1
-            vote_pending, ended = self._poll_end_of_accumulation(count, vote_pending)
+            vote_pending, ended = self._poll_stop_accumulating_vote(count, vote_pending)
         self._has_gradients = True
         return None if self._ctx.uses_meta_tensors else total / (self._items or 1), count * strategy.microbatch_size
 
@@ -298,7 +302,9 @@ class _ABSSGDWorker(Worker):
         """Accumulate one micro-batch's gradients. Return its mean loss and its number of samples or tokens."""
         size = self._strategy.microbatch_size
         batch = batches.take(size).to(self._ctx.device)
-        self._microbatch_limit = self._strategy.microbatch_limit(round(size / batch.weight), self._ctx.num_workers)
+        self._microbatch_limit = self._strategy.max_microbatches_per_step(
+            round(size / batch.weight), self._ctx.num_workers
+        )
         with cache_op_costs_if_static_graph(self._task, self.model, batch):
             loss = self._task.compute_loss(self.model, batch)
             items = size if loss.items is None else loss.items
@@ -307,7 +313,7 @@ class _ABSSGDWorker(Worker):
         self._accumulating.signal_nonfinite_loss(self._nonfinite_flag_param, detached - detached)
         return detached, items
 
-    def _poll_end_of_accumulation(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
+    def _poll_stop_accumulating_vote(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
         """Poll the workers' vote to stop accumulating gradients. Return (vote is pending, vote has passed).
 
         A worker votes once its all-reduce has finished and it has run enough micro-batches. It keeps computing until

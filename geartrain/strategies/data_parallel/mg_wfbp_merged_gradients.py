@@ -108,7 +108,7 @@ class MGWFBP(Strategy):
 
         order = [k for k in reversed(range(len(workload.parameters))) if workload.parameters[k].numel]
         nbytes = [workload.parameters[k].numel * size for k in order]
-        ready = _running_max(cost_terms.grad_ready_times(compute, workload, [[k] for k in order]))
+        ready = _make_ready_times_monotonic(cost_terms.grad_ready_times(compute, workload, [[k] for k in order]))
         min_seconds, max_seconds = (
             native_collective_cost(placement, "all_reduce", n, size)[0] for n in (size, sum(nbytes))
         )
@@ -138,7 +138,7 @@ def _fit_latency_and_time_per_byte(
     return min_seconds, max(0.0, max_seconds - min_seconds) / sum(nbytes)
 
 
-def _running_max(ready_times: Sequence[float]) -> list[float]:
+def _make_ready_times_monotonic(ready_times: Sequence[float]) -> list[float]:
     """Return the running maximum of gradient-ready times, because gradients are all-reduced in a fixed order."""
     return list(accumulate(ready_times, max))
 
@@ -159,7 +159,7 @@ class _GradientFusionProfiler:
     def on_grad_ready(self, parameter: nn.Parameter) -> None:
         self._ready_times[parameter] = self._ctx.clock.now()
 
-    def layouts(self) -> list[BucketLayout]:
+    def choose_bucket_layouts(self) -> list[BucketLayout]:
         """Merge gradients into all-reduce buckets based on the measured times. All workers get the same buckets."""
         latest = max(self._ready_times.values(), default=0.0)
         ready_times = [self._ready_times.get(parameter, latest) for parameter in self._order]
@@ -172,7 +172,9 @@ class _GradientFusionProfiler:
         min_seconds, max_seconds, *ready = [total / self._ctx.num_workers for total in totals.tolist()]
         self.costs = (min_seconds, max_seconds)
         groups = fuse_tensors(
-            _running_max(ready), nbytes, *_fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes)
+            _make_ready_times_monotonic(ready),
+            nbytes,
+            *_fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes),
         )
         layouts = [part for group in groups for part in _split_by_dtype_and_device([self._order[k] for k in group])]
         return [*layouts, *(BucketLayout((parameter,), (0, 0)) for parameter in self._empty)]
@@ -250,7 +252,7 @@ class _MGWFBPHooks(StepHooks):
     def after_step(self) -> None:
         self._steps += 1
         if self._steps <= NUM_PROFILED_STEPS:
-            self._set_bucket_layouts(self._profiler.layouts(), overlap=True)
+            self._set_bucket_layouts(self._profiler.choose_bucket_layouts(), overlap=True)
             self._profiler.reset()
 
     def state_dict(self) -> dict[str, Any]:

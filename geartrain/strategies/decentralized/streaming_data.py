@@ -107,7 +107,7 @@ class Streams(Strategy):
         return replace(self, arrival_rate=placement.cluster.arrival_rate) if self.arrival_rate is None else self
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        stream = _SampleStream(ctx, self.arrival_rate)
+        stream = _FixedRateDataStream(ctx, self.arrival_rate)
         return TaskWorker(ctx, task, partial(_StreamsHooks, self, stream), stream.take)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -183,7 +183,7 @@ class Streams(Strategy):
         )
 
 
-class _SampleStream:
+class _FixedRateDataStream:
     """Models data that arrive at a fixed rate: waits for each batch, and counts samples that training misses.
 
     Attributes:
@@ -213,7 +213,7 @@ class _SampleStream:
             self._since = self._clock.now() - state.get("elapsed", 0.0)
 
 
-class _ConsensusExchange(BucketExchange):
+class _GossipGradientExchange(BucketExchange):
     """Averages gradients with neighbours for several rounds, preserving the global mean."""
 
     def __init__(self, ctx: Context, graph: gossip_graphs.GossipGraphName, rounds: int) -> None:
@@ -242,21 +242,21 @@ class _ConsensusExchange(BucketExchange):
 class _StreamsHooks(GradientSyncHooks):
     owns_step = True
 
-    def __init__(self, strategy: Streams, stream: _SampleStream, ctx: Context, loop: TrainingLoop) -> None:
+    def __init__(self, strategy: Streams, stream: _FixedRateDataStream, ctx: Context, loop: TrainingLoop) -> None:
         self._strategy, self._stream, self._ctx, self._loop = strategy, stream, ctx, loop
         self._models_differ = strategy.rounds > 0 and ctx.num_workers > 1
         layouts = bucket_layouts(trainable_parameters(loop.model), None)
-        super().__init__(loop, layouts, self._make_exchange(), ctx.workers, overlap=False)
+        super().__init__(loop, layouts, self._make_gradient_exchange(), ctx.workers, overlap=False)
         self._flat = FlatModel(loop.model, loop.optimizer)
         self._step = 0
         self._w = self._v = self._flat.values() if strategy.accelerated else []
 
-    def _make_exchange(self) -> BucketExchange:
+    def _make_gradient_exchange(self) -> BucketExchange:
         if self._ctx.num_workers == 1:
             return BucketExchange()
         if not self._strategy.rounds:
             return make_grad_reducer(self._ctx, "native", overlap=False)
-        return _ConsensusExchange(self._ctx, self._strategy.graph, self._strategy.rounds)
+        return _GossipGradientExchange(self._ctx, self._strategy.graph, self._strategy.rounds)
 
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
         return None if self._models_differ else ctx.workers

@@ -95,7 +95,7 @@ class CoCoDSGD(ModelAveraging):
                 f"{self} measures the speed of the workers, which needs real training.\n"
                 "  use sampling=equal, or a task with data (--task) in place of a workload"
             )
-        shares = BatchBalancer(ctx)
+        shares = LocalBatchSizeBalancer(ctx)
         return TaskWorker(ctx, task, partial(_CoCoDHooks, self, shares), shares.take)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
@@ -125,7 +125,9 @@ class CoCoDSGD(ModelAveraging):
 class _CoCoDHooks(AveragingHooks):
     saved = (*AveragingHooks.saved, "_shares")
 
-    def __init__(self, strategy: CoCoDSGD, shares: BatchBalancer | None, ctx: Context, loop: TrainingLoop) -> None:
+    def __init__(
+        self, strategy: CoCoDSGD, shares: LocalBatchSizeBalancer | None, ctx: Context, loop: TrainingLoop
+    ) -> None:
         super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period, delay=strategy.period), keep_sent=True)
         self._shares = shares
 
@@ -138,12 +140,12 @@ class _CoCoDHooks(AveragingHooks):
         if self._average.in_flight:
             self._average.wait()
             self._average.apply_delta()
-        if self._shares is not None and not self._shares.is_balanced:
+        if self._shares is not None and not self._shares.has_measured_speeds:
             self._shares.rebalance(self._average.members)
         self._average.start()
 
 
-class BatchBalancer:
+class LocalBatchSizeBalancer:
     """Chooses this worker's local batch size. Sizes are equal until speeds have been measured."""
 
     def __init__(self, ctx: Context) -> None:
@@ -186,7 +188,7 @@ class BatchBalancer:
         self._num_samples = split_proportionally(round(sum(samples)), speeds)[members.ranks.index(self._ctx.rank)]
 
     @property
-    def is_balanced(self) -> bool:
+    def has_measured_speeds(self) -> bool:
         """Whether the batch sizes have been set from measured speeds."""
         return self._num_samples is not None
 

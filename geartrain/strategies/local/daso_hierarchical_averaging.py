@@ -129,9 +129,9 @@ class DASO(Strategy):
         return self.period
 
     @property
-    def initial_schedule(self) -> PlateauSchedule:
-        """The communication schedule before any adaptation to the loss."""
-        return PlateauSchedule(self.period, self.delay, self.local_skip)
+    def initial_sync_schedule(self) -> LossAdaptiveSyncSchedule:
+        """The intervals between model averages at the start of training, before they adapt to the loss."""
+        return LossAdaptiveSyncSchedule(self.period, self.delay, self.local_skip)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.steps_per_epoch and ctx.uses_meta_tensors:
@@ -157,7 +157,7 @@ class DASO(Strategy):
         inter_node_seconds, broadcast_seconds = averaging.inter_node_time, averaging.broadcast_time
         reducing_steps = self.period
         if averaging.num_nodes > 1:
-            reducing_steps = sum(map(self.initial_schedule.reduces_gradients, range(self.period)))
+            reducing_steps = sum(map(self.initial_sync_schedule.should_all_reduce_gradients, range(self.period)))
         inter_node_exposed = max(0.0, inter_node_seconds - self.delay * step)
         exposed = (reducing_steps * intra_node_exposed + inter_node_exposed + broadcast_seconds) / self.period
         intra_node_seconds = reducing_steps * sum(seconds for seconds, _ in all_reduces)
@@ -199,7 +199,7 @@ class DASO(Strategy):
 
 
 @dataclass(frozen=True)
-class PlateauSchedule:
+class LossAdaptiveSyncSchedule:
     """DASO's communication intervals, adjusted when the loss reaches a plateau.
 
     Attributes:
@@ -214,12 +214,12 @@ class PlateauSchedule:
     best: float = math.inf
     num_bad_epochs: int = 0
 
-    def reduces_gradients(self, step: int) -> bool:
+    def should_all_reduce_gradients(self, step: int) -> bool:
         """Return whether a node all-reduces its gradients in the `step`-th step after a blocking model average."""
         position = step % self.period  # an inter-node average starts at 0 and is merged at `delay`
         return position <= self.delay or position % self.local_skip == 0
 
-    def after_epoch(self, loss: float, max_period: int) -> PlateauSchedule:
+    def after_epoch(self, loss: float, max_period: int) -> LossAdaptiveSyncSchedule:
         """Return the schedule for the next epoch, given this epoch's mean `loss`."""
         if loss < _PLATEAU_LOSS_RATIO * self.best:
             return replace(self, best=loss, num_bad_epochs=0)
@@ -232,7 +232,7 @@ class PlateauSchedule:
             period = max_period
             delay = local_skip = max_period // 4
         delay = min(max(delay, 1), period) if self.delay else 0
-        return PlateauSchedule(period, delay, max(local_skip, 1), self.best)
+        return LossAdaptiveSyncSchedule(period, delay, max(local_skip, 1), self.best)
 
 
 class _DASOHooks(GradientSyncHooks):
@@ -251,7 +251,7 @@ class _DASOHooks(GradientSyncHooks):
             average.local_group,
             overlap=True,
         )
-        self._schedule = strategy.initial_schedule
+        self._schedule = strategy.initial_sync_schedule
         self._loss: Tensor | None = None  # of this worker, summed over the epoch
         self._step = 0
         self._last_sync_step = 0  # all models were equal after it; periods are counted from it
@@ -268,14 +268,14 @@ class _DASOHooks(GradientSyncHooks):
     def _start_bucket(self, bucket: Bucket) -> None:
         step = self._step + 1
         # A single node never broadcasts, so its workers would not agree again after a skipped all-reduce.
-        must_reduce = self._average.num_nodes == 1 or self._has_blocking_average(step)
-        if must_reduce or self._schedule.reduces_gradients(step - self._last_sync_step):
+        must_reduce = self._average.num_nodes == 1 or self._is_blocking_model_average_step(step)
+        if must_reduce or self._schedule.should_all_reduce_gradients(step - self._last_sync_step):
             super()._start_bucket(bucket)
 
     def _is_epoch_end(self, step: int) -> bool:
         return self._strategy.steps_per_epoch > 0 and step % self._strategy.steps_per_epoch == 0
 
-    def _has_blocking_average(self, step: int) -> bool:
+    def _is_blocking_model_average_step(self, step: int) -> bool:
         """Return whether `step`, counted from 1, ends with a blocking average of all models."""
         return step <= self._strategy.warmup or 0 < self._strategy.cooldown <= step or self._is_epoch_end(step)
 
@@ -289,7 +289,7 @@ class _DASOHooks(GradientSyncHooks):
         step, delay = self._step, self._schedule.delay
         if self._is_epoch_end(step):
             self._adapt_averaging_period_to_loss()
-        if self._has_blocking_average(step):
+        if self._is_blocking_model_average_step(step):
             self.finish()
             return
         if self._average.in_flight and step == self._average_start_step + delay:
@@ -333,5 +333,5 @@ class _DASOHooks(GradientSyncHooks):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._step, self._last_sync_step = state["step"], state["last_sync_step"]
         self._average_start_step = state["average_start_step"]
-        self._schedule, self._loss = PlateauSchedule(**state["schedule"]), state["loss"]
+        self._schedule, self._loss = LossAdaptiveSyncSchedule(**state["schedule"]), state["loss"]
         self._placement_changed = not self._average.load_state_dict(state["average"])

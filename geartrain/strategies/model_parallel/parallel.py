@@ -36,13 +36,13 @@ from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.layout_options import (
-    expand_sub_axes,
-    factor_axis,
-    format_list,
-    format_overrides,
-    parse_axes,
-    parse_overrides,
+from geartrain.strategies.model_parallel.layout_option_parsing import (
+    expand_mesh_sub_axes,
+    factorize_mesh_axis,
+    format_block_overrides,
+    format_option_value,
+    parse_block_overrides,
+    parse_mesh_axes,
     parse_rank_order,
 )
 from geartrain.training.core.context import Context
@@ -172,9 +172,9 @@ class Parallel(Strategy):
         options = vars(self)
         for key in ("param_shard", "grad_shard", "optim_shard", "split_points", "rank_order"):
             if isinstance(options[key], list | tuple | range):
-                options[key] = format_list(options[key])
+                options[key] = format_option_value(options[key])
         if isinstance(self.overrides, Mapping):
-            options["overrides"] = format_overrides(self.overrides) or None
+            options["overrides"] = format_block_overrides(self.overrides) or None
         if isinstance(options["replicate"], str):  # the registry imports this module, so it is looked up late
             options["replicate"] = import_module("geartrain.strategies").parse(unnest_options(options["replicate"]))
         super().__post_init__()
@@ -333,9 +333,9 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         )
     sizes["dp_shard"] //= options.ep
     default = BlockPlan(
-        param_shard=parse_axes(str(options.param_shard)),
-        grad_shard=parse_axes(str(options.grad_shard)),
-        optim_shard=parse_axes(str(options.optim_shard)),
+        param_shard=parse_mesh_axes(str(options.param_shard)),
+        grad_shard=parse_mesh_axes(str(options.grad_shard)),
+        optim_shard=parse_mesh_axes(str(options.optim_shard)),
         tensor=("tp",),
         context=("cp",),
         expert=("ep",),
@@ -347,15 +347,15 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         activation_offload=options.activation_offload,
         weight_slices=options.weight_slices,
     )
-    overrides = parse_overrides(str(options.overrides), default) if options.overrides else ()
+    overrides = parse_block_overrides(str(options.overrides), default) if options.overrides else ()
     mesh = dict[str, int]()
     for axis in ("pp", "dp_replicate", "dp_shard", "ep", "cp", "tp"):
         uses_sub_axes = axis in ("dp_shard", "tp") and re.search(rf"[=+]{axis}\.\d", str(options.overrides))
-        mesh |= factor_axis(axis, sizes[axis]) if uses_sub_axes and sizes[axis] > 1 else {axis: sizes[axis]}
+        mesh |= factorize_mesh_axis(axis, sizes[axis]) if uses_sub_axes and sizes[axis] > 1 else {axis: sizes[axis]}
     layout = ParallelLayout(
         mesh=tuple(mesh.items()),
-        default=expand_sub_axes(default, mesh),
-        overrides=tuple((pattern, expand_sub_axes(plan, mesh)) for pattern, plan in overrides),
+        default=expand_mesh_sub_axes(default, mesh),
+        overrides=tuple((pattern, expand_mesh_sub_axes(plan, mesh)) for pattern, plan in overrides),
         split_points=tuple(str(options.split_points).split("+")) if options.split_points else (),
         schedule=options.schedule,
         num_microbatches=options.num_microbatches or options.pp,

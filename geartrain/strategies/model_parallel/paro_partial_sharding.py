@@ -51,7 +51,7 @@ class PaRO(LayoutSearch):
     Use it with gradient accumulation if links between nodes are slow and `hsdp` does not fit.
 
     Example:
-        >>> str(PaRO().layout_for("IIG", group_size=8, num_groups=4))
+        >>> str(PaRO().build_sharding_layout("IIG", group_size=8, num_groups=4))
         'parallel:dp_shard=8,optim_shard=dp_replicate+dp_shard'
     """
 
@@ -74,7 +74,7 @@ class PaRO(LayoutSearch):
             raise StrategyError(f"paro: group_size={self.group_size} does not divide the {num_workers} worker(s)")
         return Roles()
 
-    def layout_for(self, sharding: PaROSharding, group_size: int, num_groups: int) -> Parallel:
+    def build_sharding_layout(self, sharding: PaROSharding, group_size: int, num_groups: int) -> Parallel:
         """Return the layout for one choice of parameter, gradient and optimizer sharding, with flat collectives."""
         intra_group = Parallel.param_shard if group_size > 1 else "off"
         axes = {"N": "off", "I": intra_group, "G": "dp_replicate+dp_shard" if num_groups > 1 else intra_group}
@@ -89,12 +89,14 @@ class PaRO(LayoutSearch):
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
         workers = evaluator.placement.num_workers
         group_size = self.group_size or math.gcd(*evaluator.placement.workers_per_node.values())
-        counts = self.microbatch_counts(evaluator.batch // workers)
+        counts = self.candidate_microbatch_counts(evaluator.batch // workers)
         for sharding in [self.sharding] if self.sharding else get_args(PaROSharding):
             has_global_collectives = 1 < group_size < workers and sharding[2] != "I" and sharding != "IIG"
             allowed = [chunks for name, chunks in _CHUNKS_BY_COLLECTIVE.items() if self.collectives in (None, name)]
             first, *others = allowed if has_global_collectives else [0]
-            layout = replace(self.layout_for(sharding, group_size, workers // group_size), two_level_chunks=first)
+            layout = replace(
+                self.build_sharding_layout(sharding, group_size, workers // group_size), two_level_chunks=first
+            )
             if fitting := evaluator.fit_with_fewest_microbatches(layout, counts):
                 for chunks in others:
                     evaluator.evaluate(replace(fitting, two_level_chunks=chunks))

@@ -143,7 +143,7 @@ class SPP(UnevenPipelineStrategy):
         if self.order is not None and self.schedule != "list":
             raise StrategyError(f"spp: schedule={self.schedule} defines its own order; leave out order={self.order}")
         if self.order is not None:
-            self._check_schedule_order(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
+            self._check_order_matches_stage_count(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
         if self.plan is not None:
             self._check_stage_plan(parse_plan(self.plan))
         elif self.split_points:
@@ -159,7 +159,7 @@ class SPP(UnevenPipelineStrategy):
         if not self.replicate and any(len(stage.ranks) > 1 for stage in plan.stages):
             raise StrategyError(f"spp: plan={plan} has replicated stages, but replicate=false")
 
-    def _check_schedule_order(self, ordered: int) -> None:
+    def _check_order_matches_stage_count(self, ordered: int) -> None:
         planned = self.pp if self.plan is None else len(parse_plan(self.plan).stages)
         if planned not in (None, ordered):
             raise StrategyError(
@@ -180,7 +180,7 @@ class SPP(UnevenPipelineStrategy):
             return self
         costs = self._cost_model(workload, placement, batch, compute_model)
         plan = parse_plan(self.plan) if self.plan else self._search_stage_plan(costs)
-        _check_plan_fits(plan, costs.num_blocks, placement.num_workers)
+        _check_plan_matches_model_and_cluster(plan, costs.num_blocks, placement.num_workers)
         self._check_microbatch_size(plan, batch)
         split_points = name_split_points(costs.workload, plan.chunks) or None
         if self.split_points not in (None, split_points):
@@ -190,7 +190,7 @@ class SPP(UnevenPipelineStrategy):
         resolved = replace(self, plan=str(plan), split_points=split_points)
         if self.schedule != "list":
             return resolved
-        table = self._schedule_table(len(plan.stages), SynchronousPipelineCost(costs, plan).times)
+        table = self._build_pipeline_schedule(len(plan.stages), SynchronousPipelineCost(costs, plan).times)
         return replace(resolved, order=table.compact_string)
 
     def _cost_model(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> WorkloadStageCosts:
@@ -217,7 +217,7 @@ class SPP(UnevenPipelineStrategy):
         order: Sequence[int] = range(devices)
         if self.device_order == "min_cut":
             order = min_cut_order(_bandwidth_matrix(costs.placement))
-        requested = self._requested_stages
+        requested = self._requested_num_stages
         counts = (
             [requested]
             if requested
@@ -248,7 +248,7 @@ class SPP(UnevenPipelineStrategy):
         The partitioner's objective omits the time to fill and drain the pipeline, which matters with few micro-batches.
         """
         for boundary in range(1, len(plan.stages)):
-            for candidate in _plans_with_moved_boundary(plan, boundary):
+            for candidate in _plans_with_shifted_split_point(plan, boundary):
                 fits = all(costs.stage_fits(blocks, candidate.ranks_of(i)) for i, blocks in enumerate(candidate.chunks))
                 if fits and (step_time := self._plan_cost(costs, candidate).step_time) < seconds:
                     seconds, plan = step_time, candidate
@@ -270,9 +270,9 @@ class SPP(UnevenPipelineStrategy):
 
     def _plan_cost(self, costs: WorkloadStageCosts, plan: StagePlan) -> Cost:
         model = SynchronousPipelineCost(costs, plan)
-        return model.step_cost(self._schedule_table(len(plan.stages), model.times))
+        return model.step_cost(self._build_pipeline_schedule(len(plan.stages), model.times))
 
-    def _schedule_table(self, stages: int, times: MicrobatchTimes | None = None) -> ScheduleTable:
+    def _build_pipeline_schedule(self, stages: int, times: MicrobatchTimes | None = None) -> ScheduleTable:
         """Return each stage's order of forward and backward passes. Without `times`, list scheduling becomes 1F1B."""
         match self.schedule:
             case "gpipe":
@@ -289,7 +289,7 @@ class SPP(UnevenPipelineStrategy):
 
     def chunk_layout(self, num_workers: int) -> ChunkLayout:
         if self.plan is None:  # the model cannot be traced, so there are no costs to plan with
-            num_stages = self._requested_stages or min(2, num_workers)
+            num_stages = self._requested_num_stages or min(2, num_workers)
             stages = split_sample_ranges(num_workers if self.replicate else num_stages, num_stages)
             return ChunkLayout((), tuple(map(tuple, stages)) * self.virtual_stages)
         layout = parse_plan(self.plan).chunk_layout(self.split_points)
@@ -301,13 +301,15 @@ class SPP(UnevenPipelineStrategy):
         return layout
 
     @property
-    def _requested_stages(self) -> int | None:
+    def _requested_num_stages(self) -> int | None:
         return self.pp if self.order is None else len(self.order.split("/"))
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         self.roles(ctx.num_workers)
         layout = self.chunk_layout(ctx.num_workers)
-        return SynchronousStageWorker(ctx, task, layout, self._schedule_table(len(layout.ranks) // self.virtual_stages))
+        return SynchronousStageWorker(
+            ctx, task, layout, self._build_pipeline_schedule(len(layout.ranks) // self.virtual_stages)
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         single_stage = SPP(pp=1, num_microbatches=1, allow_idle=False)
@@ -328,7 +330,7 @@ class SPP(UnevenPipelineStrategy):
         return replace(resolved._plan_cost(costs, parse_plan(resolved.plan)), notes=(note,))
 
 
-def _plans_with_moved_boundary(plan: StagePlan, boundary: int) -> Iterator[StagePlan]:
+def _plans_with_shifted_split_point(plan: StagePlan, boundary: int) -> Iterator[StagePlan]:
     """Yield the plans in which the stage with index `boundary` starts a few blocks earlier or later."""
     before, after = plan.stages[boundary - 1 : boundary + 1]
     for shift in range(-_MAX_BOUNDARY_SHIFT, _MAX_BOUNDARY_SHIFT + 1):
@@ -339,7 +341,7 @@ def _plans_with_moved_boundary(plan: StagePlan, boundary: int) -> Iterator[Stage
             yield StagePlan(tuple(stages))
 
 
-def _check_plan_fits(plan: StagePlan, num_blocks: int, num_workers: int) -> None:
+def _check_plan_matches_model_and_cluster(plan: StagePlan, num_blocks: int, num_workers: int) -> None:
     if plan.num_blocks != num_blocks or max(max(stage.ranks) for stage in plan.stages) >= num_workers:
         raise StrategyError(
             f"spp: plan={plan} is for a model of {plan.num_blocks} block(s), but this one has {num_blocks}, "

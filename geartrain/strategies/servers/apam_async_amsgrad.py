@@ -110,7 +110,7 @@ class APAM(AsyncServerStrategy):
         return ModelHistory(self.max_delay, ctx.rng("delays")) if self.max_delay else None
 
     def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
-        return _ScheduledAdaptiveUpdate(self, optimizer)
+        return _AMSGradServerOptimizer(self, optimizer)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         return (f"the task's optimizer and its parameter groups are replaced by {self.rule} with lr={self.lr:g}",)
@@ -138,7 +138,7 @@ class APAM(AsyncServerStrategy):
         )
 
 
-class AdaptiveUpdate(Stateful):
+class AMSGradUpdateRule(Stateful):
     """Applies AMSGrad, Adam, momentum or SGD updates to the parameter server's flat parameter tensor."""
 
     saved = ("_k", "m", "v", "vhat")
@@ -176,14 +176,14 @@ class AdaptiveUpdate(Stateful):
         return alpha * second / (1 - s.beta1**k)
 
 
-class _ScheduledAdaptiveUpdate(Stateful):
-    """Server optimizer that adds the task's gradient clipping and relative LR schedule to `AdaptiveUpdate`."""
+class _AMSGradServerOptimizer(Stateful):
+    """Server optimizer that adds the task's gradient clipping and relative LR schedule to `AMSGradUpdateRule`."""
 
     saved = ("_rule", "_task_optimizer")
 
     def __init__(self, strategy: APAM, task_optimizer: ShardOptimizer) -> None:
         flat, self.gradient = task_optimizer.shards[0]
-        self._rule, self._task_optimizer = AdaptiveUpdate(strategy, flat, self.gradient), task_optimizer
+        self._rule, self._task_optimizer = AMSGradUpdateRule(strategy, flat, self.gradient), task_optimizer
 
     def apply(self, staleness: Sequence[int]) -> None:
         optimizer = self._task_optimizer

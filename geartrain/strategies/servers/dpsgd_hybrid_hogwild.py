@@ -118,7 +118,7 @@ class DPSGDHybrid(Strategy):
         if machine is not None:
             return _HogwildWorker(self, ctx, task, machine)
         _, _, flat = build_flat_model(ctx, task)
-        return AsyncServerService(_SERVER_CONFIG, ctx, flat, _AddDeltaUpdate(flat))
+        return AsyncServerService(_SERVER_CONFIG, ctx, flat, _DeltaSumServerOptimizer(flat))
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -150,7 +150,7 @@ class DPSGDHybrid(Strategy):
         return replace(server_cost, memory=memory)
 
 
-class _AddDeltaUpdate(Stateful):
+class _DeltaSumServerOptimizer(Stateful):
     """Server update rule that adds each received delta to the model."""
 
     def __init__(self, flat: Tensor) -> None:

@@ -17,9 +17,9 @@ from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.compute_models import OpCost
 from geartrain.perf.compute.offload import host_loop_cost, host_resources_per_rank
-from geartrain.strategies.sparse.linear.strategy import SparseLinearStrategy
-from geartrain.strategies.sparse.linear.worker import (
-    SgdUpdateRule,
+from geartrain.strategies.sparse.linear_models.strategy import SparseLinearStrategy
+from geartrain.strategies.sparse.linear_models.worker import (
+    SgdHyperparameters,
     SparseBatchShard,
     SparseLinearWorker,
     count_sgd_multiply_adds,
@@ -94,7 +94,7 @@ class HybridSGD(SparseLinearStrategy):
 
     def estimate_step_seconds(self, problem: SparseLinearProblem, placement: Placement, batch: int) -> float:
         """Return the time for one global batch, if the nonzeros are spread evenly over the workers."""
-        replicas, unroll = self.resolved_grid_options(placement.num_workers)
+        replicas, unroll = self.num_replicas_and_unroll_steps(placement.num_workers)
         grid = np.arange(placement.num_workers).reshape(replicas, -1)
         samples = math.ceil(min(batch, problem.num_samples) / replicas)
         updates = min(self.period or samples, samples)
@@ -111,7 +111,7 @@ class HybridSGD(SparseLinearStrategy):
         weighting = host.seconds(host_loop_cost(0, num_weights if replicas > 1 else 0)) or 0
         return compute + exchange + weighting + _all_reduce_seconds(placement, grid.T, num_weights)
 
-    def resolved_grid_options(self, num_workers: int) -> tuple[int, int]:
+    def num_replicas_and_unroll_steps(self, num_workers: int) -> tuple[int, int]:
         """Return the number of model replicas and of mini-batches per all-reduce.
 
         Raises `StrategyError` if they have yet to be chosen for the cluster.
@@ -123,7 +123,7 @@ class HybridSGD(SparseLinearStrategy):
         return self.replicas, self.unroll
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return HybridSGDWorker(ctx, task, *self.resolved_grid_options(ctx.num_workers), self.period)
+        return HybridSGDWorker(ctx, task, *self.num_replicas_and_unroll_steps(ctx.num_workers), self.period)
 
 
 def _unrolled_updates_cost(rows: float, row_pairs: float, nonzeros_per_row: float, outputs: int) -> OpCost:
@@ -153,14 +153,14 @@ class HybridSGDWorker(SparseLinearWorker):
         if ctx.num_workers > 1:
             self.notes = (f"grid: {replicas} replica(s) x {feature_shards} feature shard(s), unroll={unroll}",)
 
-    def _local_positions(self, global_batch_size: int) -> list[range]:
+    def _local_sample_ranges(self, global_batch_size: int) -> list[range]:
         return [shard_range(global_batch_size, self._across_replicas.size(), self._across_replicas.rank())]
 
-    def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdUpdateRule) -> float:
+    def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdHyperparameters) -> float:
         (shard,) = shards
         samples = len(shard.positions)
         updates = min(self._period or samples, samples)
-        total_decay = rule.decay_after(updates)
+        total_decay = rule.cumulative_weight_decay(updates)
         if self._feature_shards == 1 and updates == samples:
             loss = self._run_per_sample_sgd(shard, self.weights, rule)
         else:
@@ -174,18 +174,18 @@ class HybridSGDWorker(SparseLinearWorker):
         return loss
 
     def _run_unrolled_updates(
-        self, shard: SparseBatchShard, rule: SgdUpdateRule, scale: float, bounds: NDArray[np.int64]
+        self, shard: SparseBatchShard, rule: SgdHyperparameters, scale: float, bounds: NDArray[np.int64]
     ) -> float:
         """Train on the mini-batches between the row numbers `bounds` with one all-reduce. Return the summed loss."""
         kernels, weights = self._kernels, self.weights
-        products = kernels.compute_row_products(shard.csr, weights, bounds, self._scratch)
+        products = kernels.compute_scores_and_gram_matrix(shard.csr, weights, bounds, self._scratch)
         rows, nonzeros_per_row = int(bounds[-1] - bounds[0]), shard.num_nonzeros / len(shard.positions)
         add_simulated_op_time(
             _unrolled_updates_cost(rows, len(products) - rows * len(weights), nonzeros_per_row, len(weights))
         )
         self._all_reduce_in_place(products, self._within_replica)
         return float(
-            kernels.run_sgd_from_products(shard.csr, shard.targets, weights, tuple(rule), scale, bounds, products)
+            kernels.run_sgd_from_gram_matrix(shard.csr, shard.targets, weights, tuple(rule), scale, bounds, products)
         )
 
     def _all_reduce_in_place(self, values: NDArray[np.float64], group: dist.ProcessGroup) -> None:

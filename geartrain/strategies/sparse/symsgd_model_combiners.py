@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from geartrain.models.tasks.sparse_linear.task import SparseLinearProblem, SparseLinearTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.compute.offload import host_loop_cost
-from geartrain.strategies.sparse.linear.strategy import SparseLinearStrategy
-from geartrain.strategies.sparse.linear.worker import SgdUpdateRule, SparseBatchShard, SparseLinearWorker
+from geartrain.strategies.sparse.linear_models.strategy import SparseLinearStrategy
+from geartrain.strategies.sparse.linear_models.worker import SgdHyperparameters, SparseBatchShard, SparseLinearWorker
 from geartrain.training.strategy_api import Batches, Context, Count, Paper, Range, StrategyError, Task, Worker
 from geartrain.training.task.batch import shard_range
 
@@ -69,11 +69,11 @@ class SymSGD(SparseLinearStrategy):
         if self.projection_dim != _DEFAULT_PROJECTION_DIM and self.combiner != "projected":
             raise StrategyError(f"symsgd: projection_dim has no effect with combiner={self.combiner}; leave it out")
 
-    def count_jacobians(self, problem: SparseLinearProblem) -> int:
+    def num_tracked_jacobians(self, problem: SparseLinearProblem) -> int:
         """Return how many Jacobians a worker tracks: one per output, or none if they are the identity."""
         return 0 if self.combiner == "identity" or problem.loss == "hinge" else problem.num_outputs
 
-    def estimate_stable_period(self, problem: SparseLinearProblem, lr: float, num_workers: int) -> int:
+    def estimate_max_stable_sync_period(self, problem: SparseLinearProblem, lr: float, num_workers: int) -> int:
         """Return the samples per worker at which the error of merging parallel SGD runs about equals the update."""
         has_full_jacobian = self.combiner == "full" or problem.num_columns <= self.projection_dim
         if num_workers == 1 or (problem.loss == "squared" and self.combiner != "identity" and has_full_jacobian):
@@ -83,7 +83,7 @@ class SymSGD(SparseLinearStrategy):
         periods = np.arange(1.0, problem.num_samples + 1)
         # J - I is about -step_size * sum(outer(x, x)) over the samples. Its norm follows from their dot products.
         shared_part = periods**2 * problem.pair_overlap
-        if self.count_jacobians(problem):  # the variances of the workers' projections add up
+        if self.num_tracked_jacobians(problem):  # the variances of the workers' projections add up
             squared_error = (num_workers - 1) * (shared_part + periods * problem.self_overlap) / self.projection_dim
         else:  # the omitted corrections add up, in the directions that the workers share
             squared_error = (num_workers - 1) ** 2 * shared_part
@@ -91,7 +91,7 @@ class SymSGD(SparseLinearStrategy):
 
     def check_task(self, task: Task, num_workers: int) -> None:
         problem = task.unwrap(SparseLinearTask).problem
-        nbytes = 8 * self.count_jacobians(problem) * problem.num_columns**2
+        nbytes = 8 * self.num_tracked_jacobians(problem) * problem.num_columns**2
         if self.combiner == "full" and num_workers > 1 and nbytes > _MAX_FULL_JACOBIAN_BYTES:
             raise StrategyError(
                 f"symsgd: combiner=full needs up to {nbytes / 2**30:,.1f} GiB per worker for "
@@ -135,12 +135,14 @@ class SymSGDWorker(SparseLinearWorker):
     def __init__(self, ctx: Context, task: Task, options: SymSGD) -> None:
         super().__init__(ctx, task)
         self._options = options
-        self._num_jacobians = options.count_jacobians(self._problem) if ctx.rank > 0 else 0
+        self._num_jacobians = options.num_tracked_jacobians(self._problem) if ctx.rank > 0 else 0
         base_lr = self._optimizer.optimizer.defaults["lr"] * task.lr_scale
-        self._period = options.period or options.estimate_stable_period(self._problem, base_lr, ctx.num_workers)
+        self._period = options.period or options.estimate_max_stable_sync_period(
+            self._problem, base_lr, ctx.num_workers
+        )
         self._projection_rows = np.empty((0, 0))
 
-    def _local_positions(self, global_batch_size: int) -> list[range]:
+    def _local_sample_ranges(self, global_batch_size: int) -> list[range]:
         num_workers = self._ctx.num_workers
         count = num_workers * math.ceil(global_batch_size / (num_workers * self._period))
         return [shard_range(global_batch_size, count, index) for index in range(self._ctx.rank, count, num_workers)]
@@ -159,23 +161,29 @@ class SymSGDWorker(SparseLinearWorker):
             rng = np.random.default_rng([self._ctx.seed, self._ctx.rank])
             self._projection_rows = sample_sparse_projection(rng, num_rows, self._options.projection_dim)
 
-    def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdUpdateRule) -> float:
-        total_decay, loss = rule.decay_after(shards[0].global_batch_size), 0.0
+    def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdHyperparameters) -> float:
+        total_decay, loss = rule.cumulative_weight_decay(shards[0].global_batch_size), 0.0
         for shard in shards:
             if shard.columns is None:  # a single worker has nothing to combine
-                loss += self._run_per_sample_sgd(shard, self.weights, rule, rule.decay_after(shard.positions.start))
+                loss += self._run_per_sample_sgd(
+                    shard, self.weights, rule, rule.cumulative_weight_decay(shard.positions.start)
+                )
             else:
                 with np.errstate(over="ignore", invalid="ignore"):  # the trainer reports divergence
-                    loss += self._train_and_combine(shard, shard.columns, rule)
+                    loss += self._run_local_sgd_and_merge(shard, shard.columns, rule)
         self._scale_weights(total_decay)
         return loss
 
-    def _train_and_combine(self, shard: SparseBatchShard, features: NDArray[np.int64], rule: SgdUpdateRule) -> float:
+    def _run_local_sgd_and_merge(
+        self, shard: SparseBatchShard, features: NDArray[np.int64], rule: SgdHyperparameters
+    ) -> float:
         initial = self.weights.take(features, axis=1)
-        local, projection = initial.copy(), self._choose_projection(len(features))
+        local, projection = initial.copy(), self._choose_random_projection(len(features))
         jacobians = np.repeat(projection[None], self._num_jacobians, axis=0)
         add_simulated_op_time(host_loop_cost(local.size, jacobians.size))
-        loss = self._run_per_sample_sgd(shard, local, rule, rule.decay_after(shard.positions.start), jacobians)
+        loss = self._run_per_sample_sgd(
+            shard, local, rule, rule.cumulative_weight_decay(shard.positions.start), jacobians
+        )
         changed = features
         if self._ctx.rank > 0:
             received = self._receive_weights(dist.recv, self._ctx.rank - 1)
@@ -184,10 +192,10 @@ class SymSGDWorker(SparseLinearWorker):
             changed = np.concatenate([received, features[np.isin(features, received, invert=True, kind="table")]])
             add_simulated_op_time(host_loop_cost(local.size + len(changed), 3 * jacobians.size))
         self._set_weights(features, local)
-        self._pass_weights_on(changed)
+        self._send_weights_to_next_rank(changed)
         return loss
 
-    def _choose_projection(self, num_features: int) -> NDArray[np.float64]:
+    def _choose_random_projection(self, num_features: int) -> NDArray[np.float64]:
         if not self._num_jacobians:
             return np.empty((0, 0))
         if self._options.combiner == "full" or num_features <= self._options.projection_dim:
@@ -201,7 +209,7 @@ class SymSGDWorker(SparseLinearWorker):
             output_weights[features] = output_values
         add_simulated_op_time(host_loop_cost(values.size))
 
-    def _pass_weights_on(self, features: NDArray[np.int64]) -> None:
+    def _send_weights_to_next_rank(self, features: NDArray[np.int64]) -> None:
         """Send the weights of `features` to the next rank, and take the final weights from the last rank."""
         ctx, last_rank = self._ctx, self._ctx.num_workers - 1
         payload = np.vstack([features, self.weights.take(features, axis=1)])

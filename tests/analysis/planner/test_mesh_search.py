@@ -11,7 +11,7 @@ from geartrain.analysis.planner.plan_types import PlanRequest
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.models import get_workload
 from geartrain.perf.cluster import typical_cluster
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice
+from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout
 
 LLAMA = "llama3-8b:num_layers=8,seq_len=4096"
 
@@ -32,7 +32,7 @@ def all_layouts(ranks, batch):
             )
         mesh = {"ranks": ranks, "batch": batch, "tp": tp, "cp": cp, "pp": pp, "dp_shard": dp_shard}
         for options, mode in product(variants, ("none", "selective", "full")):
-            yield LayoutChoice(
+            yield CandidateLayout(
                 **mesh, **options, sequence_parallel=tp > 1, num_microbatches=count, activation_checkpoint=mode
             )
 
@@ -42,7 +42,7 @@ def all_layouts(ranks, batch):
 def test_search_is_close_to_exhaustive_optimum(gpu):
     predict = make_predictor(LLAMA, gpu, 4)
     best = MeshSearch(predict, 4, 8).run()[0]
-    steps = [predict(layout.to_parallel(), 4, 8) for layout in all_layouts(4, 8)]
+    steps = [predict(layout.to_parallel_strategy(), 4, 8) for layout in all_layouts(4, 8)]
     assert len(steps) > 250
     assert best.step_time <= 1.02 * min(step.step_time for step in steps if step and step.verdict == "fits")
 
@@ -55,10 +55,10 @@ def test_large_megatron_job_is_close_to_the_best_of_a_grid(ranks):
     predict, batch, steps = Predictor(plan.request), plan.best.batch, []
     for tp, cp, pp, chunks in product((2, 4, 8), (1, 2, 4), (2, 4, 8), (1, 2, 5)):
         if dp := ranks // (tp * cp * pp):
-            mesh = LayoutChoice(ranks=ranks, batch=batch, tp=tp, cp=cp, pp=pp, dp_shard=dp, sequence_parallel=True)
+            mesh = CandidateLayout(ranks=ranks, batch=batch, tp=tp, cp=cp, pp=pp, dp_shard=dp, sequence_parallel=True)
             schedule = {"schedule": "interleaved", "virtual_stages": chunks} if chunks > 1 else {}
             layout = replace(mesh, sharding="zero1", num_microbatches=batch // dp, **schedule)
-            steps.append(predict(layout.to_parallel(), ranks, batch))
+            steps.append(predict(layout.to_parallel_strategy(), ranks, batch))
     assert plan.best.step_time <= 1.02 * min(step.step_time for step in steps if step and step.verdict == "fits")
 
 
@@ -75,8 +75,8 @@ def test_large_experts_stay_in_place_and_tokens_move():
 
 @pytest.mark.parametrize(("dp_shard", "sharding"), [(1, "zero3"), (4, "zero3_no_reshard"), (2, "zero2"), (4, "zero1")])
 def test_named_strategy_is_the_same_layout(dp_shard, sharding):
-    layout = LayoutChoice(ranks=4, batch=8, dp_shard=dp_shard, sharding=sharding, num_microbatches=2)
+    layout = CandidateLayout(ranks=4, batch=8, dp_shard=dp_shard, sharding=sharding, num_microbatches=2)
     predict = make_predictor(LLAMA, "h100", 4)
-    named, general = predict(layout.to_named_strategy(), 4, 8), predict(layout.to_parallel(), 4, 8)
+    named, general = predict(layout.to_preset_strategy(), 4, 8), predict(layout.to_parallel_strategy(), 4, 8)
     assert named.spec.strategy.name != "parallel"
     assert (named.step_time, named.memory) == (general.step_time, general.memory)

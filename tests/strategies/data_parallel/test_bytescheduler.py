@@ -3,7 +3,7 @@
 import pytest
 
 import geartrain as gt
-from geartrain.strategies.data_parallel.bytescheduler.cost import priority_finish_times
+from geartrain.strategies.data_parallel.bytescheduler.cost import bucket_all_reduce_finish_times
 from tests.strategies.data_parallel.test_dear_decoupled_all_reduce import Deep, equal, weights
 
 
@@ -15,11 +15,11 @@ def test_partitions_and_their_order_do_not_change_the_weights(options):
 
 @pytest.mark.parametrize(("credit", "expected"), [(1, [2, 5]), (2, [3, 5]), (4, [5, 4])])
 def test_first_layer_overtakes_all_partitions_but_those_in_flight(credit, expected):
-    assert priority_finish_times([0.5, 0], [[1], [1] * 4], credit, 0) == expected
+    assert bucket_all_reduce_finish_times([0.5, 0], [[1], [1] * 4], credit, 0) == expected
 
 
 def test_infinite_bandwidth_reduces_each_gradient_as_soon_as_it_is_ready():
-    assert priority_finish_times([3, 2, 1], [[0, 0]] * 3, 1, 0) == [3, 2, 1]
+    assert bucket_all_reduce_finish_times([3, 2, 1], [[0, 0]] * 3, 1, 0) == [3, 2, 1]
 
 
 def test_simulated_priority_beats_first_in_first_out_as_predicted():

@@ -12,7 +12,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import ConstantCompute
 from geartrain.strategies import parse
-from geartrain.strategies.decentralized.pc_asgd_stale_gossip import predict_model, stale_models
+from geartrain.strategies.decentralized.pc_asgd_stale_gossip import extrapolate_stale_weights, stale_models
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import StepRunner, run
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
@@ -90,15 +90,15 @@ def test_prediction_is_exact_with_curvature_and_second_order_without():
         models = sgd_trajectory(3.0, rate, 2.0, 5)
         change = models[1] - models[0]
         moved = sum(x - models[0] for x in models[:5])
-        exact = predict_model(models[0], change, moved, 5, float(rate * 2.0 / change.square()))
+        exact = extrapolate_stale_weights(models[0], change, moved, 5, float(rate * 2.0 / change.square()))
         torch.testing.assert_close(exact, models[5], **EXACT)
-        errors.append((predict_model(models[0], change, moved, 5, 0.0) - models[5]).abs().item())
+        errors.append((extrapolate_stale_weights(models[0], change, moved, 5, 0.0) - models[5]).abs().item())
     assert 3.5 < errors[0] / errors[1] < 4.5
 
 
 def test_theta_zero_ignores_stale_models(monkeypatch):
     clean = history("pc_asgd:delay=2,theta=0.0", FOUR, 5, cluster=PAIRS)
-    take = stale_models._PeerChannel.receive_delayed_step
+    take = stale_models._PeerChannel.receive_stale_weights_and_update
 
     def poisoned(link):
         step = take(link)
@@ -106,7 +106,7 @@ def test_theta_zero_ignores_stale_models(monkeypatch):
             step.model = [torch.full_like(flat, float("nan")) for flat in step.model]
         return step
 
-    monkeypatch.setattr(stale_models._PeerChannel, "receive_delayed_step", poisoned)
+    monkeypatch.setattr(stale_models._PeerChannel, "receive_stale_weights_and_update", poisoned)
     assert same(history("pc_asgd:delay=2,theta=0.0", FOUR, 5, cluster=PAIRS), clean)
     assert history("pc_asgd:delay=2,theta=0.5", FOUR, 5, cluster=PAIRS).x[0][-1].isnan().all()
 

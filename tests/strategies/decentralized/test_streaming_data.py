@@ -15,7 +15,7 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
 from geartrain.strategies import parse
-from geartrain.strategies.decentralized.streaming_data import _ConsensusExchange
+from geartrain.strategies.decentralized.streaming_data import _GossipGradientExchange
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import resume, train
@@ -77,7 +77,7 @@ def test_stream_resumes_exactly():
 def test_gossip_rounds_preserve_mean_and_reduce_spread(graph):
     def main(ctx):
         flat = torch.arange(3.0).double() + ctx.rank**2
-        _ConsensusExchange(ctx, graph, 5).start(flat)
+        _GossipGradientExchange(ctx, graph, 5).start(flat)
         return flat
 
     mixed = torch.stack(SIMULATED.run(main, CLUSTER, workers=6).results) / 6

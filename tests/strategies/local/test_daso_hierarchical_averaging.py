@@ -10,7 +10,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.strategies.local.daso_hierarchical_averaging import PlateauSchedule
+from geartrain.strategies.local.daso_hierarchical_averaging import LossAdaptiveSyncSchedule
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import StepRunner, predicted_traffic, run, sent_per_step
 from tests.conformance.tasks import CurveFitTask
@@ -103,17 +103,17 @@ def test_node_leaders_rotate():
 
 def test_schedule_changes_on_loss_plateau():
     """One epoch to see the first loss, then a change after every third in which it does not fall."""
-    schedule, seen = PlateauSchedule(period=4, delay=1), []
+    schedule, seen = LossAdaptiveSyncSchedule(period=4, delay=1), []
     for _ in range(22):
         schedule = schedule.after_epoch(1.0, max_period=8)
         seen.append((schedule.period, schedule.delay, schedule.local_skip))
     assert seen[::3] == [(4, 1, 1), (2, 1, 1), (1, 1, 1), (8, 2, 2)] * 2
-    assert PlateauSchedule(4, 1, best=1.0, num_bad_epochs=2).after_epoch(0.94, max_period=8) == PlateauSchedule(
-        4, 1, best=0.94
-    )
-    assert PlateauSchedule(4, 0, best=1.0, num_bad_epochs=2).after_epoch(0.96, max_period=8) == PlateauSchedule(
-        2, 0, best=1.0
-    )
+    assert LossAdaptiveSyncSchedule(4, 1, best=1.0, num_bad_epochs=2).after_epoch(
+        0.94, max_period=8
+    ) == LossAdaptiveSyncSchedule(4, 1, best=0.94)
+    assert LossAdaptiveSyncSchedule(4, 0, best=1.0, num_bad_epochs=2).after_epoch(
+        0.96, max_period=8
+    ) == LossAdaptiveSyncSchedule(2, 0, best=1.0)
 
 
 def test_machines_average_more_often_on_loss_plateau():

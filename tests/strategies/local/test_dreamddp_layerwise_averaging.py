@@ -16,9 +16,9 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 from geartrain.strategies.local.dreamddp_layerwise_averaging.layer_schedule import (
+    add_all_reduces_in_idle_time,
     exposed_all_reduce_time,
-    fill_idle_time,
-    search_schedule,
+    search_layer_to_step_assignment,
 )
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
@@ -106,9 +106,9 @@ def expected_period_time(ratio, schedule):
     """Return a period's duration in step times, for equal layers and forward taking a third of a step."""
     ready = [2 / 3 * (layer + 1) / LAYERS for layer in range(LAYERS)]
     wire = [ratio / LAYERS] * LAYERS
-    turns = search_schedule(ready, wire, PERIOD)
+    turns = search_layer_to_step_assignment(ready, wire, PERIOD)
     if schedule == "filled":
-        turns = fill_idle_time(turns, ready, wire)
+        turns = add_all_reduces_in_idle_time(turns, ready, wire)
     return PERIOD + sum(exposed_all_reduce_time(turn, ready, wire) for turn in turns)
 
 

@@ -13,7 +13,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
 from geartrain.strategies import parse
-from geartrain.strategies.local.kaldi_natural_gradient.natural_gradient import NaturalGradient, OnlineFisher
+from geartrain.strategies.local.kaldi_natural_gradient.natural_gradient import NaturalGradient, OnlineFisherEstimate
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
 from geartrain.training.task.sharded_batches import ShardedBatches
@@ -32,7 +32,7 @@ def random_values(*shape, seed=0):
 
 def warmed_up_fisher(num_calls, dim=12, rank=4, alpha=4.0):
     """An estimate after some calls with rows whose columns have unequal sizes."""
-    fisher = OnlineFisher(rank, alpha)
+    fisher = OnlineFisherEstimate(rank, alpha)
     for call in range(num_calls):
         fisher.precondition(random_values(64, dim, seed=call) * torch.logspace(0, -2, dim))
     return fisher
@@ -92,7 +92,7 @@ def test_estimate_preserves_trace_and_applies_smoothed_inverse():
 def test_estimate_finds_top_eigenvalues_of_stationary_data():
     true = torch.cat([torch.tensor([50.0, 40.0, 30.0, 20.0, 10.0]), torch.ones(25)]).double()
     turned = torch.linalg.qr(random_values(30, 30)).Q
-    fisher = OnlineFisher(5, 4.0)
+    fisher = OnlineFisherEstimate(5, 4.0)
     for call in range(400):
         fisher.precondition(random_values(128, 30, seed=call) * true.sqrt() @ turned)
     torch.testing.assert_close((fisher.scales + fisher.rest).sort(descending=True).values, true[:5], rtol=0.1, atol=0)
@@ -100,12 +100,12 @@ def test_estimate_finds_top_eigenvalues_of_stationary_data():
 
 
 def test_zero_rows_and_single_column_are_unchanged():
-    fisher, zeros = OnlineFisher(4, 4.0), torch.zeros(8, 12, dtype=torch.float64)
+    fisher, zeros = OnlineFisherEstimate(4, 4.0), torch.zeros(8, 12, dtype=torch.float64)
     for _ in range(12):
         assert torch.equal(fisher.precondition(zeros)[0], zeros)
     assert fisher.rest >= 1e-10
     column = random_values(8, 1)
-    assert torch.equal(OnlineFisher(4, 4.0).precondition(column)[0], column)
+    assert torch.equal(OnlineFisherEstimate(4, 4.0).precondition(column)[0], column)
 
 
 SIZES = torch.logspace(0, -1.5, 8)
@@ -191,7 +191,7 @@ def test_gradient_matches_preconditioned_rows():
     torch.autograd.backward([model(x[:8]), model(x[8:])], [seeds[:8], seeds[8:]])
     rows = torch.cat([x, torch.ones(20, 1).double()], 1)
     order = [*range(8, 20), *range(8)]  # backward begins with the last call
-    inputs, outputs = OnlineFisher(3, 4.0), OnlineFisher(2, 4.0)  # of half of the columns
+    inputs, outputs = OnlineFisherEstimate(3, 4.0), OnlineFisherEstimate(2, 4.0)  # of half of the columns
     natural = outputs.precondition(20 * seeds[order])[0].T / 20 @ inputs.precondition(rows[order])[0]
     torch.testing.assert_close(torch.cat([model.weight.grad, model.bias.grad[:, None]], 1), natural, **EXACT)
     optimizer.close()

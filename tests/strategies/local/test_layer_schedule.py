@@ -6,12 +6,12 @@ import random
 import pytest
 
 from geartrain.strategies.local.dreamddp_layerwise_averaging.layer_schedule import (
-    even_schedule,
+    add_all_reduces_in_idle_time,
+    assign_buckets_to_steps,
+    assign_layers_to_steps_evenly,
     exposed_all_reduce_time,
-    fill_idle_time,
-    merge_layers,
-    schedule_messages,
-    search_schedule,
+    group_layers_into_buckets,
+    search_layer_to_step_assignment,
 )
 
 READY, COMM_TIMES = [1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2]
@@ -25,7 +25,7 @@ def total_exposed_time(turns, ready, wire):
     ("turns", "wait"), [([[0, 1, 2, 3, 4, 5]], 8), ([[0, 1], [2, 3, 4, 5]], 5), ([[0, 1], [2], [3, 4, 5]], 3)]
 )
 def test_search_matches_worked_example(turns, wait):
-    assert search_schedule(READY, COMM_TIMES, len(turns)) == turns
+    assert search_layer_to_step_assignment(READY, COMM_TIMES, len(turns)) == turns
     assert total_exposed_time(turns, READY, COMM_TIMES) == wait
 
 
@@ -40,24 +40,29 @@ def cases():
 
 def test_search_matches_exhaustive_optimum():
     for ready, wire, period in cases():
-        turns, count = search_schedule(ready, wire, period), len(ready)
+        turns, count = search_layer_to_step_assignment(ready, wire, period), len(ready)
         assert len(turns) == period and [*itertools.chain(*turns)] == [*range(count)]
         cuts = itertools.combinations_with_replacement(range(count + 1), period - 1)
         rows = ([range(*ends) for ends in itertools.pairwise((0, *cut, count))] for cut in cuts)
         assert total_exposed_time(turns, ready, wire) == min(total_exposed_time(row, ready, wire) for row in rows)
-        assert total_exposed_time(turns, ready, wire) <= total_exposed_time(even_schedule(count, period), ready, wire)
+        assert total_exposed_time(turns, ready, wire) <= total_exposed_time(
+            assign_layers_to_steps_evenly(count, period), ready, wire
+        )
 
 
 def test_communication_within_backward_is_not_exposed():
-    assert total_exposed_time(search_schedule([1, 2, 3, 9], [2, 2, 2, 0], 1), [1, 2, 3, 9], [2, 2, 2, 0]) == 0
+    assert (
+        total_exposed_time(search_layer_to_step_assignment([1, 2, 3, 9], [2, 2, 2, 0], 1), [1, 2, 3, 9], [2, 2, 2, 0])
+        == 0
+    )
 
 
 def test_filling_makes_no_step_wait_longer():
     """Layers are averaged more often then, the first that backward reaches most of all."""
     more = 0
     for ready, wire, period in cases():
-        turns = search_schedule(ready, wire, period)
-        filled = fill_idle_time(turns, ready, wire)
+        turns = search_layer_to_step_assignment(ready, wire, period)
+        filled = add_all_reduces_in_idle_time(turns, ready, wire)
         assert [exposed_all_reduce_time(turn, ready, wire) for turn in filled] == [
             exposed_all_reduce_time(turn, ready, wire) for turn in turns
         ]
@@ -68,13 +73,13 @@ def test_filling_makes_no_step_wait_longer():
 
 
 def test_even_schedule_handles_indivisible_layer_count():
-    assert even_schedule(5, 3) == [[0, 1], [2, 3], [4]]
-    assert even_schedule(2, 4) == [[0], [1], [], []]
+    assert assign_layers_to_steps_evenly(5, 3) == [[0, 1], [2, 3], [4]]
+    assert assign_layers_to_steps_evenly(2, 4) == [[0], [1], [], []]
 
 
 def test_merged_layers_reach_minimum_duration():
     for _, wire, _ in cases():
-        groups = merge_layers([0.5 + seconds for seconds in wire], 0.5, min_seconds=5)
+        groups = group_layers_into_buckets([0.5 + seconds for seconds in wire], 0.5, min_seconds=5)
         assert [*itertools.chain(*groups)] == [*range(len(wire))]
         assert len(groups) == 1 or all(sum(wire[layer] for layer in group) >= 5 for group in groups)
 
@@ -83,7 +88,7 @@ def test_merged_layers_reach_minimum_duration():
 def test_higher_latency_merges_more_layers(start, sizes):
     """The wait never exceeds that of one message for the full model. The 20 layers take 10 s in total."""
     ready, wire = [0.1 * (layer + 1) for layer in range(20)], [0.5 + start] * 20
-    turns = schedule_messages(ready, wire, start, 5, fill=False)
+    turns = assign_buckets_to_steps(ready, wire, start, 5, fill=False)
     messages = [message for turn in turns for message in turn]
     assert {len(message) for message in messages} <= sizes
     assert [*itertools.chain(*messages)] == [*range(20)]

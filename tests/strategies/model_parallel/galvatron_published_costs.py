@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from geartrain.strategies.model_parallel.galvatron.decision_tree import enumerate_layer_parallelism
-from geartrain.strategies.model_parallel.layout_search.dynamic_program import LayerwiseOptimum
+from geartrain.strategies.model_parallel.galvatron.layer_parallelism import enumerate_layer_parallelism
+from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
 
 NUM_LAYERS, LAYER_MB, HIDDEN_SIZE = 32, 76.98, 1280
 MS_PER_MB = {  # by number of stages and group size: for strided and for adjacent ranks
@@ -92,11 +92,15 @@ def best_plans(model, allowed, budgets_gb=(8, 12, 16, 20)):
             seconds = [[layer_seconds(model, pp, leaf, batch) for leaf in leaves]] * layers
             memory = [[layer_mb(model, leaf, batch) for leaf in leaves]] * layers
             switch = np.array([[switch_seconds(pp, source, target, batch) for target in leaves] for source in leaves])
-            optimum = LayerwiseOptimum(seconds, memory, switch, max_budget=room, max_levels=2**15)
-            if optimum.index_within(room) < 0:
+            optimum = PerLayerKnapsackSolver(seconds, memory, switch, max_budget=room, max_levels=2**15)
+            if optimum.memory_budget_index(room) < 0:
                 break
             for budget in budgets_gb:
-                index = optimum.index_within(1024 * budget - other_mb)
+                index = optimum.memory_budget_index(1024 * budget - other_mb)
                 if index >= 0 and (throughput := batch / (pp * optimum.seconds[index])) > best[budget][0]:
-                    best[budget] = throughput, batch, Counter(leaves[option] for option in optimum.choices(index))
+                    best[budget] = (
+                        throughput,
+                        batch,
+                        Counter(leaves[option] for option in optimum.best_option_per_layer(index)),
+                    )
     return list(best.values())

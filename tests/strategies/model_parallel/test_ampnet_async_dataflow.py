@@ -16,10 +16,10 @@ from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.compute.compute_models import Roofline
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import trace_calls
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import trace_submodule_calls
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.executor import DataflowExecutor
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.messages import MessageKind
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import NodePlacement
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import SubmodulePlacement
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER, StepRunner, plain_loop
@@ -99,27 +99,27 @@ def test_any_interleaving_gives_autograd_gradients_and_answers_every_message(mak
     model, batch = task.build_model(0), task.example_batch(12)
     if make_task is sequences:
         assert any(len(digits) == 0 for digits, _ in batch.data)
-    placement = NodePlacement(task, model)
-    placement.distribute(3, 1, CPU)
+    placement = SubmodulePlacement(task, model)
+    placement.assign_to_ranks(3, 1, CPU)
     in_transit, delivered = [], []
     options = {
-        "graphs": [trace_calls(task, model, placement.module_names, part) for part in batch.split(8)],
+        "graphs": [trace_submodule_calls(task, model, placement.module_names, part) for part in batch.split(8)],
         "max_in_flight": max_in_flight,
         "send": lambda *addressed: in_transit.append(addressed),
         "on_gradient": lambda *_: None,
         "priority": lambda *_: rng.random(),
     }
     executors = [DataflowExecutor(placement=placement, rank=rank, device=CPU, **options) for rank in range(3)]
-    while (ready := [executor for executor in executors if executor.has_ready_call]) or in_transit:
+    while (ready := [executor for executor in executors if executor.has_runnable_node]) or in_transit:
         if in_transit and (not ready or rng.random() < 0.3):
             rank, message = in_transit.pop(rng.randrange(len(in_transit)))
             executors[rank].receive(message)
             delivered.append(message)
         else:
-            rng.choice(ready).run_next_call()
+            rng.choice(ready).run_next_ready_node()
         assert len({microbatch for executor in executors for microbatch, _ in executor.saved}) <= max_in_flight
 
-    assert all(executor.is_drained and not executor.saved for executor in executors)
+    assert all(executor.has_finished_step and not executor.saved for executor in executors)
     forward = Counter((m.microbatch, m.source, m.target) for m in delivered if m.kind == MessageKind.FORWARD)
     backward = Counter((m.microbatch, m.target, m.source) for m in delivered if m.kind == MessageKind.BACKWARD)
     assert forward == backward and set(forward.values()) == {1}
@@ -193,7 +193,7 @@ def loop_over_activation_shapes(model, x):
 def test_shape_inference_leaves_buffers_unchanged():
     model = Wired(loop_over_activation_shapes)
     model.first = nn.BatchNorm1d(8)
-    trace_calls(vectors(), model, ["first", "cell"], vectors().example_batch(4))
+    trace_submodule_calls(vectors(), model, ["first", "cell"], vectors().example_batch(4))
     torch.testing.assert_close(model.first.state_dict(), nn.BatchNorm1d(8).state_dict())
 
 

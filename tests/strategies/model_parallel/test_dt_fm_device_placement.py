@@ -12,14 +12,14 @@ from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.perf.cluster import Placement, load_cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
 from geartrain.strategies.model_parallel.dt_fm_device_placement.genetic_search import (
-    evolve_partition,
-    locality_partitions,
+    evolve_stage_assignment,
+    initial_stage_assignments,
 )
 from geartrain.strategies.model_parallel.dt_fm_device_placement.placement_cost import (
     StagePlacementCost,
     bottleneck_matching,
-    shortest_open_path,
-    symmetric_link_tables,
+    pairwise_latency_and_bandwidth,
+    shortest_hamiltonian_path,
 )
 from tests.conformance.harness import StepRunner, run
 from tests.strategies.model_parallel.layout_searches import linked_by, nodes_of, small_llama
@@ -44,7 +44,7 @@ def test_matching_and_path_equal_brute_force(size):
     bottleneck, columns = bottleneck_matching(costs)
     assert bottleneck == costs[range(size), columns].max() == costs[range(size), orders].max(axis=1).min()
     distances = random_symmetric(size, size)
-    length, path = shortest_open_path(distances)
+    length, path = shortest_hamiltonian_path(distances)
     assert sorted(path) == sorted(columns) == list(range(size))
     assert length == pytest.approx(min(sum(distances[edge] for edge in pairwise(order)) for order in orders))
 
@@ -63,7 +63,9 @@ def test_search_reaches_the_exhaustive_optimum_under_any_labels(seed):
     optimum = min(original.total_seconds(np.array(stages)) for stages in pairings(list(range(8))))
     for labels in (np.arange(8), np.random.default_rng(seed).permutation(8)):
         cost = StagePlacementCost(latency[np.ix_(labels, labels)], bandwidth[np.ix_(labels, labels)], 4, 3.0, 1.0)
-        grid = cost.arrange_pipelines(evolve_partition(cost, locality_partitions(cost), gt.DTFM.trials, seed))
+        grid = cost.order_devices_into_pipelines(
+            evolve_stage_assignment(cost, initial_stage_assignments(cost), gt.DTFM.trials, seed)
+        )
         assert grid.shape == (4, 2) and sorted(grid.ravel()) == list(range(8))
         assert cost.total_seconds(grid) == pytest.approx(optimum)
 
@@ -80,7 +82,7 @@ def test_search_reaches_the_exhaustive_optimum_under_any_labels(seed):
 )
 def test_reference_costs_of_the_published_scenarios(scenario, gigabits_in_code, as_stages, as_pipelines):
     """The presets follow the paper's text. Its code, which gives these costs, has other bandwidths in three cases."""
-    latency, bandwidth = symmetric_link_tables(Placement(load_cluster(f"dtfm-{scenario}"), 64))
+    latency, bandwidth = pairwise_latency_and_bandwidth(Placement(load_cluster(f"dtfm-{scenario}"), 64))
     for text, code in gigabits_in_code.items():
         bandwidth[bandwidth == text * 125e6] = code * 125e6
     cost, blocks = StagePlacementCost(latency, bandwidth, 8, 0.65e9, 0.4712e9), np.arange(64).reshape(8, 8)
@@ -89,12 +91,12 @@ def test_reference_costs_of_the_published_scenarios(scenario, gigabits_in_code, 
     )
     labels = np.ix_(*[np.random.default_rng(0).permutation(64)] * 2)
     shuffled = StagePlacementCost(latency[labels], bandwidth[labels], 8, 0.65e9, 0.4712e9)
-    best = shuffled.total_seconds(evolve_partition(shuffled, locality_partitions(shuffled), 5, 0))
+    best = shuffled.total_seconds(evolve_stage_assignment(shuffled, initial_stage_assignments(shuffled), 5, 0))
     assert best <= 1.005 * as_pipelines
     if scenario == "worldwide":
         grids = [np.random.default_rng(seed).permutation(64).reshape(8, 8) for seed in range(50)]
         pipeline_seconds = [cost.activation_seconds[grid[:-1], grid[1:]].max(axis=1).sum() for grid in grids]
-        random_mean = np.mean(pipeline_seconds) + np.mean([cost.data_parallel_seconds(grid) for grid in grids])
+        random_mean = np.mean(pipeline_seconds) + np.mean([cost.gradient_sync_seconds(grid) for grid in grids])
         assert random_mean == pytest.approx(171.99, rel=0.03) and random_mean > 3 * best
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import geartrain as gt
-from geartrain.strategies.model_parallel.galvatron.decision_tree import (
+from geartrain.strategies.model_parallel.galvatron.layer_parallelism import (
     LayerParallelism,
     build_per_layer_strategy,
     enumerate_layer_parallelism,

@@ -19,7 +19,7 @@ from geartrain.perf.compute.compute_models import ConstantCompute, Roofline
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.trace.time_breakdown import break_down_run
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import GearSchedule
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
 from geartrain.training.task.batch import Batch
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import real_engine
@@ -309,7 +309,7 @@ def test_small_batch_reduces_microbatch_count():
     task = MLPTask()
     close(weights("gear:speeds=1-8", task, batch=4), reference_loop(task, 4, batch=4))
     for speed, due in ((3, (2, 5, 8)), (10**12, tuple(range(1, 9)))):
-        assert GearSchedule(ranks=((0,),), speeds=(speed,)).update_points(0, 8) == due
+        assert MultiratePipelineSchedule(ranks=((0,),), speeds=(speed,)).optimizer_step_boundaries(0, 8) == due
 
 
 def test_linear_scaling_multiplies_the_rate_of_the_slow_gear():

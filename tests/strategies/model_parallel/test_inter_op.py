@@ -17,16 +17,20 @@ import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.models.zoo.googlenet import Inception, googlenet
 from geartrain.models.zoo.resnet import Bottleneck, resnet50
-from geartrain.strategies.model_parallel.inter_op.execution import CudaKernelStreams, GraphExecution, ThreadStreams
-from geartrain.strategies.model_parallel.inter_op.operator_graph import record_operators
-from geartrain.strategies.model_parallel.inter_op.scheduling import (
-    KernelDemand,
-    fastest_algorithms,
-    remaining_path_lengths,
-    schedule_kernels,
-    schedule_seconds,
-    select_algorithms_jointly,
+from geartrain.strategies.model_parallel.inter_op.graph_runners import (
+    CudaStreamGraphRunner,
+    GraphExecution,
+    ThreadedGraphRunner,
 )
+from geartrain.strategies.model_parallel.inter_op.kernel_scheduling import (
+    KernelResourceUsage,
+    critical_path_lengths,
+    fastest_algorithm_per_kernel,
+    schedule_kernels,
+    schedule_makespan,
+    select_algorithms_for_concurrency,
+)
+from geartrain.strategies.model_parallel.inter_op.operator_graph import record_operators
 from geartrain.strategies.model_parallel.inter_op.step_capture import record_training_step
 
 THREAD_CONTEXT = SimpleNamespace(
@@ -62,7 +66,7 @@ def make_task(forward=lambda model, images: model(images), **options):
 
 
 def random_schedule(graph, rng):
-    demands = [KernelDemand(rng.random() ** 8) for _ in graph.operators]
+    demands = [KernelResourceUsage(rng.random() ** 8) for _ in graph.operators]
     return schedule_kernels([op.dependencies for op in graph.operators], demands, streams=3)
 
 
@@ -97,7 +101,7 @@ def test_any_valid_order_equals_eager_bitwise():
 
 
 def test_threads_equal_eager_bitwise():
-    streams = ThreadStreams(THREAD_CONTEXT, 3)
+    streams = ThreadedGraphRunner(THREAD_CONTEXT, 3)
     assert_replays_equal_eager(lambda execution, rng: streams.run(execution, random_schedule(execution.graph, rng)))
 
 
@@ -128,7 +132,7 @@ class DeferredStream:
 def test_cuda_events_cover_every_dependency(monkeypatch):
     """Uses real streams if there is a GPU, and otherwise a model of their ordering rules."""
     if torch.cuda.is_available():
-        streams = CudaKernelStreams(torch.device("cuda"), 3)
+        streams = CudaStreamGraphRunner(torch.device("cuda"), 3)
         assert_replays_equal_eager(lambda run, rng: streams.run(run, random_schedule(run.graph, rng)), "cuda", 1e-4)
         return
 
@@ -143,14 +147,14 @@ def test_cuda_events_cover_every_dependency(monkeypatch):
     monkeypatch.setattr(torch, "Stream", DeferredStream)
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda: caller)
     execution = CheckedExecution(graph, task.example_batch(4).tensors())
-    CudaKernelStreams(torch.device("cuda"), 3).run(execution, random_schedule(graph, random.Random(0)))
+    CudaStreamGraphRunner(torch.device("cuda"), 3).run(execution, random_schedule(graph, random.Random(0)))
     assert len(caller.finished) == len(graph.operators)
 
 
 def test_failed_operator_stops_all_threads():
     table, first, second = torch.ones(2), torch.tensor([0]), torch.tensor([1])
     graph = record_operators(lambda: table[first] + table[second], [first, second])
-    streams, schedule = ThreadStreams(THREAD_CONTEXT, 3), random_schedule(graph, random.Random(0))
+    streams, schedule = ThreadedGraphRunner(THREAD_CONTEXT, 3), random_schedule(graph, random.Random(0))
     for inputs in ([first + 9, second], [first, second + 9]):
         with pytest.raises(IndexError):
             streams.run(GraphExecution(graph, inputs), schedule)
@@ -213,10 +217,10 @@ def analyze_convolutions(make_model, backward):
 def test_work_and_span_match_the_architecture(make_model, count, levels, work, span, training_ratio):
     dependencies, macs = analyze_convolutions(make_model, backward=False)
     is_conv = list(map(bool, macs))
-    assert (sum(is_conv), max(remaining_path_lengths(dependencies, is_conv))) == (count, levels)
-    assert (sum(macs), max(remaining_path_lengths(dependencies, macs))) == pytest.approx((work, span), abs=1e-3)
+    assert (sum(is_conv), max(critical_path_lengths(dependencies, is_conv))) == (count, levels)
+    assert (sum(macs), max(critical_path_lengths(dependencies, macs))) == pytest.approx((work, span), abs=1e-3)
     dependencies, macs = analyze_convolutions(make_model, backward=True)
-    assert sum(macs) / max(remaining_path_lengths(dependencies, macs)) == pytest.approx(training_ratio, abs=0.01)
+    assert sum(macs) / max(critical_path_lengths(dependencies, macs)) == pytest.approx(training_ratio, abs=0.01)
 
 
 def test_chain_gains_nothing_in_forward():
@@ -243,13 +247,15 @@ def test_workspace_limit_decides_convolution_algorithm(max_workspace, algorithm)
     [((0.1, 0.1), (0.1, 0.1), 1.0, 2.0), ((0.5, 0.5), (0.5, 0.5), 0.5, 1.0), ((0.9, 0.2), (0.2, 0.9), 0.5, 1.1)],
 )
 def test_two_kernels_share_the_device(first, second, occupancy, seconds):
-    demands = [KernelDemand(1.0, (*utilization, 0), occupancy) for utilization in (first, second)]
-    assert schedule_seconds(schedule_kernels([(), ()], demands, 2)) == pytest.approx(seconds)
+    demands = [KernelResourceUsage(1.0, (*utilization, 0), occupancy) for utilization in (first, second)]
+    assert schedule_makespan(schedule_kernels([(), ()], demands, 2)) == pytest.approx(seconds)
 
 
 def test_joint_selection_prefers_slower_algorithms_that_fit_together():
-    options = [KernelDemand(1.0, occupancy=1.0), KernelDemand(1.2, occupancy=0.5)]
-    assert schedule_seconds(select_algorithms_jointly([(), ()], [options, options], 2, 0)) == pytest.approx(1.2)
+    options = [KernelResourceUsage(1.0, occupancy=1.0), KernelResourceUsage(1.2, occupancy=0.5)]
+    assert schedule_makespan(select_algorithms_for_concurrency([(), ()], [options, options], 2, 0)) == pytest.approx(
+        1.2
+    )
 
 
 def random_dependencies(rng, size):
@@ -261,10 +267,13 @@ def test_joint_schedule_is_valid_and_no_slower_than_fastest_algorithms(max_works
     for rng in map(random.Random, range(10)):
         dependencies = random_dependencies(rng, 10)
         candidates = [
-            [KernelDemand(rng.random(), (rng.random(), rng.random(), 0), rng.random(), size) for size in (0, 3, 5)]
+            [
+                KernelResourceUsage(rng.random(), (rng.random(), rng.random(), 0), rng.random(), size)
+                for size in (0, 3, 5)
+            ]
             for _ in dependencies
         ]
-        schedule = select_algorithms_jointly(dependencies, candidates, 3, max_workspace)
+        schedule = select_algorithms_for_concurrency(dependencies, candidates, 3, max_workspace)
         ends = {kernel.index: kernel.end for kernel in schedule}
         assert len(ends) == len(dependencies)
         for kernel in schedule:
@@ -273,11 +282,11 @@ def test_joint_schedule_is_valid_and_no_slower_than_fastest_algorithms(max_works
             assert len({other.stream for other in running}) == len(running) <= 3
             assert sum(other.demand.workspace for other in running) <= max_workspace
             assert sum(other.demand.occupancy for other in running) <= 1
-        fastest = fastest_algorithms(candidates, max_workspace)
+        fastest = fastest_algorithm_per_kernel(candidates, max_workspace)
         durations = [demand.seconds for demand in fastest]
-        separately = schedule_seconds(schedule_kernels(dependencies, fastest, 3, max_workspace))
-        span = max(remaining_path_lengths(dependencies, durations))
-        assert span - 1e-9 <= schedule_seconds(schedule) <= separately <= sum(durations) + 1e-9
+        separately = schedule_makespan(schedule_kernels(dependencies, fastest, 3, max_workspace))
+        span = max(critical_path_lengths(dependencies, durations))
+        assert span - 1e-9 <= schedule_makespan(schedule) <= separately <= sum(durations) + 1e-9
 
 
 def seconds_in_order(order, dependencies, durations, streams):
@@ -297,7 +306,7 @@ def test_list_schedule_is_within_grahams_bound_of_the_optimum(streams):
         optimum = min(
             seconds_in_order(order, dependencies, durations, streams) for order in itertools.permutations(range(8))
         )
-        seconds = schedule_seconds(schedule_kernels(dependencies, list(map(KernelDemand, durations)), streams))
+        seconds = schedule_makespan(schedule_kernels(dependencies, list(map(KernelResourceUsage, durations)), streams))
         assert optimum - 1e-9 <= seconds <= (2 - 1 / streams) * optimum
 
 

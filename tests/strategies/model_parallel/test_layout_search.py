@@ -10,7 +10,7 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.layout_search.dynamic_program import LayerwiseOptimum
+from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER
 from tests.distributed.parallel.apply_layout.test_layouts import InTurn
@@ -26,7 +26,7 @@ def test_dynamic_program_equals_brute_force(layers, options, switching, seed):
     rng = np.random.default_rng(seed)
     seconds, memory = rng.random((layers, options)).tolist(), rng.integers(1, 12, (layers, options)).tolist()
     switch = rng.random((options, options)) * switching
-    optimum = LayerwiseOptimum(seconds, memory, switch if switching else None, max_budget=80)
+    optimum = PerLayerKnapsackSolver(seconds, memory, switch if switching else None, max_budget=80)
 
     def totals(plan):
         time = sum(seconds[layer][option] for layer, option in enumerate(plan))
@@ -35,8 +35,8 @@ def test_dynamic_program_equals_brute_force(layers, options, switching, seed):
 
     plans = [totals(plan) for plan in product(range(options), repeat=layers)]
     for budget in range(81):
-        index = optimum.index_within(budget)
-        time, used = totals(optimum.choices(index)) if index >= 0 else (math.inf, 0)
+        index = optimum.memory_budget_index(budget)
+        time, used = totals(optimum.best_option_per_layer(index)) if index >= 0 else (math.inf, 0)
         assert used <= budget
         assert time == pytest.approx(min((time for time, size in plans if size <= budget), default=math.inf))
 

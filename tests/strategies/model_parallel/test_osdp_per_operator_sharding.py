@@ -12,7 +12,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.strategies.model_parallel.layout_search.dynamic_program import LayerwiseOptimum
+from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, run
 from tests.distributed.parallel.reference import Recipe, mlp_recipe
@@ -113,6 +113,8 @@ def test_larger_batches_shard_more_and_the_best_is_found():
 )
 def test_reference_plans_from_the_published_profile(milliseconds, memory, limit, layers_by_level, seconds):
     layers = sum(layers_by_level.values())
-    optimum = LayerwiseOptimum([milliseconds] * layers, [memory] * layers, max_budget=limit - 800, max_levels=limit)
-    assert Counter(optimum.choices(-1)) == layers_by_level
+    optimum = PerLayerKnapsackSolver(
+        [milliseconds] * layers, [memory] * layers, max_budget=limit - 800, max_levels=limit
+    )
+    assert Counter(optimum.best_option_per_layer(-1)) == layers_by_level
     assert optimum.seconds[-1] / 1000 == pytest.approx(seconds, abs=1e-3)

@@ -26,7 +26,7 @@ PLACEMENT = nodes_of(2)
 
 
 def layout(sharding, num_microbatches=2, **options):
-    return replace(gt.PaRO().layout_for(sharding, 2, 2), num_microbatches=num_microbatches, **options)
+    return replace(gt.PaRO().build_sharding_layout(sharding, 2, 2), num_microbatches=num_microbatches, **options)
 
 
 @cache

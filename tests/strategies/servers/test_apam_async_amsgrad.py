@@ -14,7 +14,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.strategies import parse
-from geartrain.strategies.servers.apam_async_amsgrad import APAM, AdaptiveUpdate
+from geartrain.strategies.servers.apam_async_amsgrad import APAM, AMSGradUpdateRule
 from geartrain.training.trainer import Trainer
 from tests.conformance import harness
 from tests.conformance.tasks import CurveFitTask
@@ -145,9 +145,9 @@ def test_server_state_resumes_exactly():
     """Saved after each gradient and loaded into another master, it gives the same bits as one that was never saved."""
     log = torch.randn(20, 7, generator=torch.Generator().manual_seed(1))
     x, y = torch.zeros(7), torch.zeros(7)
-    update = AdaptiveUpdate(APAM(), x)
+    update = AMSGradUpdateRule(APAM(), x)
     for g in log:
-        other = AdaptiveUpdate(APAM(), y)
+        other = AMSGradUpdateRule(APAM(), y)
         other.load_state_dict(update.state_dict())
         for one in (update, other):
             one.gradient.copy_(g)

@@ -66,7 +66,7 @@ def test_float_sums_are_within_bound_and_identical_on_all_workers(shape, network
     assert all((rounds[0] == found).all() for rounds in results)
     for begin in range(0, numel, width):
         part = slice(begin, begin + width)
-        own = [numbers.exponents(x[None, part]) for x in given_]
+        own = [numbers.scale_exponents(x[None, part]) for x in given_]
         factor = float(numbers.scale_factors(np.max(own, axis=0))[0])
         # And the sum is rounded to a float32.
         bound = workers / (2 * factor) + np.abs(exact[part]) * 2.0**-24
@@ -170,7 +170,7 @@ def test_maximal_values_do_not_overflow(workers, exponent):
     largest = np.float32(math.ldexp(1 - 2.0**-24, exponent))
     chunk = np.array([[largest, -largest]], np.float32)
     numbers = BlockFloatingPoint(workers)
-    agreed = numbers.exponents(chunk)
+    agreed = numbers.scale_exponents(chunk)
     assert agreed[0] == exponent  # 2^e > max|x| >= 2^(e - 1)
     total = numbers.quantize(chunk, agreed).astype(np.int64) * workers
     assert np.abs(total).max() <= INT32_MAX
@@ -186,11 +186,11 @@ def test_fixed_scale_does_not_overflow_and_is_within_bound(factor):
         draws = np.random.default_rng(workers).uniform(-most, most, (workers, 500))
         draws[:, :2] = np.nextafter(np.float32(most), np.float32(0)) * np.array([1, -1])
         chunks = draws.astype(np.float32)
-        assert (numbers.exponents(chunks) == NO_EXPONENT).all()
-        sums = sum(numbers.quantize(one[None], numbers.exponents(one[None])).astype(np.int64) for one in chunks)
+        assert (numbers.scale_exponents(chunks) == NO_EXPONENT).all()
+        sums = sum(numbers.quantize(one[None], numbers.scale_exponents(one[None])).astype(np.int64) for one in chunks)
         assert np.abs(sums).max() <= INT32_MAX
         exact = chunks.astype(np.float64).sum(0)
-        found = numbers.dequantize(sums.astype(np.int32), numbers.exponents(chunks[:1]))
+        found = numbers.dequantize(sums.astype(np.int32), numbers.scale_exponents(chunks[:1]))
         # And the sum is rounded to a float32.
         assert (np.abs(found - exact) <= workers / (2 * factor) + np.abs(exact) * 2.0**-23).all()
 
@@ -198,7 +198,7 @@ def test_fixed_scale_does_not_overflow_and_is_within_bound(factor):
 def test_a_chunk_of_zeros_and_denormals_has_a_finite_factor():
     numbers = BlockFloatingPoint(2)
     chunks = np.array([[0, 0], [1e-45, 0], [-1e-30, 1e-33]], np.float32)
-    agreed = numbers.exponents(chunks)
+    agreed = numbers.scale_exponents(chunks)
     assert agreed.tolist()[:2] == [MIN_EXPONENT, MIN_EXPONENT]
     with np.errstate(all="raise", under="ignore"):
         restored = numbers.dequantize(numbers.quantize(chunks, agreed), agreed)
@@ -212,7 +212,7 @@ def test_a_chunk_of_zeros_and_denormals_has_a_finite_factor():
 def test_outlier_reduces_precision_of_its_chunk_only():
     numbers = BlockFloatingPoint(4)
     chunks = np.array([[1e20, 1.0], [1.0, 2.0]], np.float32)
-    agreed = numbers.exponents(chunks)
+    agreed = numbers.scale_exponents(chunks)
     restored = numbers.dequantize(numbers.quantize(chunks, agreed), agreed)
     assert restored[0, 1] == 0 and restored[1].tolist() == [1, 2]
 
@@ -226,7 +226,7 @@ def test_nonfinite_value_makes_only_its_chunk_nan_on_all_workers(bad, make):
     results, *_ = aggregate(given_, make(2), network=LossyNetwork(1, loss=0.1), slots=2, width=3)
     for (found,) in results:
         assert np.isnan(found[3:6]).all() and np.isfinite(found[:3]).all() and np.isfinite(found[6:]).all()
-    assert make(2).exponents(given_[1][None, 3:6]).tolist() == [NONFINITE_EXPONENT]
+    assert make(2).scale_exponents(given_[1][None, 3:6]).tolist() == [NONFINITE_EXPONENT]
 
 
 def test_excessive_scale_raises():

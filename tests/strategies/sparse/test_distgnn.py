@@ -15,8 +15,8 @@ from geartrain.models.tasks.graph.data import build_node_graph
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
+from geartrain.strategies.sparse.distgnn.cross_partition_reduce import DelayedCrossPartitionReducer
 from geartrain.strategies.sparse.distgnn.partition import partition_graph
-from geartrain.strategies.sparse.distgnn.replica_exchange import DelayedReplicaReducer
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step
 from tests.graphs import SIMULATED, assert_matches_plain_loop, random_graph, tiny_graph_task
@@ -150,7 +150,7 @@ def test_delayed_aggregates_have_the_stated_age():
 
     def main(ctx):
         part = parts[ctx.rank]
-        reducer = DelayedReplicaReducer(part, ctx.workers, delay)
+        reducer = DelayedCrossPartitionReducer(part, ctx.workers, delay)
         num_leaves = part.num_replicas.unsqueeze(1) - 1
         for step in range(3 * delay):
             expected = one_hot[step].repeat(part.num_nodes, 1)

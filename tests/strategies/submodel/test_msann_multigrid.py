@@ -10,7 +10,10 @@ from torch.nn import functional as F
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.submodel.msann_multigrid.prolongation import MultilevelWeight, PairProlongation
+from geartrain.strategies.submodel.msann_multigrid.multiresolution_weight import (
+    MultiResolutionWeight,
+    OrthonormalUpsampler,
+)
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, plain_loop, run, train
 
@@ -22,7 +25,7 @@ def path_matrix(size):
 
 
 def dense_matrix(size, kind):
-    return PairProlongation(size, kind).prolong(torch.eye(-(-size // 2)).double(), 0)
+    return OrthonormalUpsampler(size, kind).upsample(torch.eye(-(-size // 2)).double(), 0)
 
 
 def autoencoder_task(weight_decay=0.0, wrap=lambda layer: layer, **options):
@@ -40,7 +43,7 @@ def test_maps_are_orthonormal_and_restriction_inverts_them(kind):
     for size in (1, 2, 7, 9, 16, 32):
         matrix, identity = dense_matrix(size, kind), torch.eye(-(-size // 2)).double()
         torch.testing.assert_close(matrix.T @ matrix, identity)
-        torch.testing.assert_close(PairProlongation(size, kind).restrict(matrix, 0), identity)
+        torch.testing.assert_close(OrthonormalUpsampler(size, kind).downsample(matrix, 0), identity)
 
 
 def test_maps_equal_published_matrices():
@@ -52,11 +55,11 @@ def test_maps_equal_published_matrices():
 
 
 def test_transfers_keep_effective_weight():
-    original, weight = SIGNALS.clone(), MultilevelWeight(SIGNALS, 2, "path")
-    weight.transfer(original, 0, 1)
+    original, weight = SIGNALS.clone(), MultiResolutionWeight(SIGNALS, 2, "path")
+    weight.move_between_resolutions(original, 0, 1)
     torch.testing.assert_close(weight.corrections[0], path_matrix(32).T @ SIGNALS @ path_matrix(8))
     for source, target in [(1, 2), (2, 1), (1, 0)]:
-        weight.transfer(original, source, target)
+        weight.move_between_resolutions(original, source, target)
         torch.testing.assert_close(weight(original), SIGNALS)
     assert not any(correction.any() for correction in weight.corrections)
 
@@ -95,7 +98,7 @@ def test_training_equals_plain_multigrid_loop():
 @pytest.mark.parametrize(("depth", "visits", "smoothing"), [(3, 3, 1), (2, 1, 4), (2, 0, 2)])
 def test_steps_per_level_follow_formula(depth, visits, smoothing):
     strategy = gt.MsANN(depth=depth, coarse_visits=visits, smoothing_steps=smoothing)
-    counts = Counter(strategy.level_of_step(depth + 1 + step) for step in range(strategy.steps_per_period))
+    counts = Counter(strategy.resolution_level_at_step(depth + 1 + step) for step in range(strategy.steps_per_period))
     expected = [visits**level * smoothing * (2 + visits) for level in range(depth)] + [2 * smoothing * visits**depth]
     assert [counts[level] for level in range(depth + 1)] == expected
 

@@ -10,16 +10,16 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from geartrain.strategies.submodel.msfusion_width_slices.width_slicing import WidthSlice, WidthSlicer
-from geartrain.strategies.submodel.msfusion_width_slices.windows import SlidingWindows
-from geartrain.strategies.submodel.msfusion_width_slices.worker import average_slices_into
+from geartrain.strategies.submodel.msfusion_width_slices.neuron_windows import RollingNeuronWindows
+from geartrain.strategies.submodel.msfusion_width_slices.width_slicing import SubmodelBuilder, SubmodelSlice
+from geartrain.strategies.submodel.msfusion_width_slices.worker import average_overlapping_slices_into
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, plain_loop, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
 
 IMAGES = torch.randn(16, 3, 4, 4, generator=torch.Generator().manual_seed(0))
 TOKENS = torch.arange(10).view(2, 5)
-SPREAD_WINDOWS = SlidingWindows(shift=0.02, initial_overlap=0.9, overlap_rounds=0)
+SPREAD_WINDOWS = RollingNeuronWindows(shift=0.02, initial_overlap=0.9, overlap_rounds=0)
 
 
 class ResidualCNN(nn.Module):
@@ -39,9 +39,9 @@ class ResidualCNN(nn.Module):
 
 
 def odd_units_submodel(model, inputs):
-    slicer = WidthSlicer(model, lambda module: module(inputs), [0.5])
+    slicer = SubmodelBuilder(model, lambda module: module(inputs), [0.5])
     assert not slicer.rejected
-    selection = WidthSlice(model, {group: torch.arange(1, group.num_units, 2) for group in slicer.groups})
+    selection = SubmodelSlice(model, {group: torch.arange(1, group.num_units, 2) for group in slicer.groups})
     submodel = slicer.build_submodel(0.5)
     selection.copy_to_submodel(model, submodel)
     return submodel, selection
@@ -95,7 +95,7 @@ def test_hard_coded_head_count_is_detected_and_left_whole():
             return F.scaled_dot_product_attention(heads, heads, heads).transpose(1, 2).flatten(2)
 
     model = nn.Sequential(nn.Embedding(10, 16), FourHeads(), nn.Linear(16, 6), nn.Linear(6, 2))
-    slicer = WidthSlicer(model, lambda module: module(TOKENS), [0.5])
+    slicer = SubmodelBuilder(model, lambda module: module(TOKENS), [0.5])
     assert [group.num_units for group in slicer.groups] == [6]
     assert "groups the features of 0.weight differently" in slicer.rejected[0]
 
@@ -103,7 +103,7 @@ def test_hard_coded_head_count_is_detected_and_left_whole():
 def test_windows_are_cyclic_cover_the_layer_and_visit_units_equally():
     widths, visits = [2, 4, 6], torch.zeros(3, 12)
     for round_index in range(12):
-        windows = SPREAD_WINDOWS.units_by_worker(12, widths, 1, round_index)
+        windows = SPREAD_WINDOWS.neuron_indices_by_worker(12, widths, 1, round_index)
         assert sorted(torch.cat(windows).tolist()) == list(range(12))
         for rank, window in enumerate(windows):
             assert len(window) == widths[rank] and (window.diff() % 12 == 1).all()
@@ -112,11 +112,16 @@ def test_windows_are_cyclic_cover_the_layer_and_visit_units_equally():
 
 
 def test_overlap_decays_and_square_matrices_are_fully_trained():
-    decaying = SlidingWindows(shift=0, initial_overlap=0.8, overlap_rounds=2)
-    assert [int(decaying.units_by_worker(20, [10, 10], 0, index)[1][0]) for index in range(4)] == [2, 8, 10, 10]
+    decaying = RollingNeuronWindows(shift=0, initial_overlap=0.8, overlap_rounds=2)
+    assert [int(decaying.neuron_indices_by_worker(20, [10, 10], 0, index)[1][0]) for index in range(4)] == [
+        2,
+        8,
+        10,
+        10,
+    ]
     trained = torch.zeros(16, 16)
     for round_index in range(16):
-        rows, columns = (SPREAD_WINDOWS.units_by_worker(16, [4] * 4, layer, round_index) for layer in (0, 1))
+        rows, columns = (SPREAD_WINDOWS.neuron_indices_by_worker(16, [4] * 4, layer, round_index) for layer in (0, 1))
         for row, column in zip(rows, columns, strict=True):
             trained[row[:, None], column] = 1
     assert trained.all()
@@ -126,7 +131,7 @@ def test_average_keeps_agreed_and_untrained_values():
     full = torch.tensor([9.0, 9.0, 9.0, 9.0])
     first = (torch.tensor([0, 1]),), torch.tensor([0.1, 1.0]), 3.0
     second = (torch.tensor([0, 1, 2]),), torch.tensor([0.1, 5.0, 0.7]), 1.0
-    average_slices_into(full, [first, second])
+    average_overlapping_slices_into(full, [first, second])
     assert torch.equal(full, torch.tensor([0.1, 2.0, 0.7, 9.0]))
 
 
@@ -188,7 +193,7 @@ def test_flops_and_bytes_fall_with_square_of_width(workers):
         return nn.Sequential(nn.Flatten(), nn.Linear(48, 64, False), nn.Linear(64, 64, False), nn.Linear(64, 4, False))
 
     num_weights = (48 + 4) * 64 / workers + 64 * 64 / workers**2
-    submodel = WidthSlicer(mlp(), lambda module: module(IMAGES), [1 / workers]).build_submodel(1 / workers)
+    submodel = SubmodelBuilder(mlp(), lambda module: module(IMAGES), [1 / workers]).build_submodel(1 / workers)
     with FlopCounterMode(display=False) as counter:
         submodel(IMAGES)
     assert counter.get_total_flops() == 2 * len(IMAGES) * num_weights

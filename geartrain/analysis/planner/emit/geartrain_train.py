@@ -13,7 +13,7 @@ from geartrain.analysis.planner.emit.target_framework import (
 )
 from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
-from geartrain.strategies.model_parallel.layout_choices import LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import LayoutSearchSpace
 from geartrain.training.core.strategy_parse import with_options
 
 
@@ -41,7 +41,7 @@ GEARTRAIN_TARGET: TargetFramework = TargetFramework(
     precisions=("bf16_mixed", "fp16_mixed", "bf16", "fp16", "tf32", "fp32"),
     tunings=("full", "lora"),
     # Built-in workloads call their layers block0, block1, ..., unlike the model that the user will train.
-    layout_space=lambda workload: LayoutSpace(
+    layout_space=lambda workload: LayoutSearchSpace(
         per_layer_plans=not any(block.contains("block0") for block in workload.blocks)
     ),
     render=_render_train_script,

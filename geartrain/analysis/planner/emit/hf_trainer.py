@@ -20,7 +20,7 @@ from geartrain.analysis.planner.emit.target_framework import (
 from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import LAYOUTS_BY_FRAMEWORK, LayoutChoice
+from geartrain.strategies.model_parallel.layout_search_space import LAYOUTS_BY_FRAMEWORK, CandidateLayout
 
 _TORCH_DTYPE_NAMES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}
 _CLASS_BY_CONFIG_FILE = {
@@ -52,7 +52,7 @@ def _render_accelerate_files(job: JobEstimate, names: ModelAndClusterNames) -> d
     return {"accelerate.yaml": yaml.safe_dump(config), **_render_trainer_files(job, arguments, command)}
 
 
-def _accelerate_fsdp_settings(layout: LayoutChoice) -> dict[str, Any]:
+def _accelerate_fsdp_settings(layout: CandidateLayout) -> dict[str, Any]:
     settings = {
         "distributed_type": "FSDP",
         "fsdp_config": {

@@ -20,7 +20,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.models.hf_configs import NAMED_CONFIGS
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import LAYOUTS_BY_FRAMEWORK, LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _FLAGS_BY_PRECISION: Mapping[str, dict[str, Any]] = {
     "bf16_mixed": {"bf16": True},
@@ -38,7 +38,7 @@ _HF_KEY_BY_MODEL_OPTION = {
 _LLAMA_LIKE_MODEL_TYPES = ("llama", "mixtral", "qwen3", "qwen3_moe")
 
 
-def _supported_layouts(workload: Workload) -> LayoutSpace:
+def _supported_layouts(workload: Workload) -> LayoutSearchSpace:
     if not workload.recipe.seq_len:
         raise ConfigurationError(f"--emit megatron needs a language model, which {workload.name} is not")
     return LAYOUTS_BY_FRAMEWORK["megatron"]

@@ -13,7 +13,7 @@ from geartrain.analysis.predict.assumptions import describe_training_settings
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice, LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout, LayoutSearchSpace
 
 LAUNCH_SCRIPT = "train.sh"
 NODE_RANK_ARGUMENT = '"${NODE_RANK:?set it to the index of this node}"'
@@ -34,7 +34,7 @@ class TargetFramework:
     framework: str
     precisions: tuple[str, ...] = ("bf16_mixed", "fp16_mixed", "fp32")
     tunings: tuple[str, ...] = ("full", "lora", "qlora")
-    layout_space: Callable[[Workload], LayoutSpace]
+    layout_space: Callable[[Workload], LayoutSearchSpace]
     render: Callable[[JobEstimate, ModelAndClusterNames], Mapping[str, str]]
 
     def check_workload(self, name: str, workload: Workload) -> None:
@@ -58,7 +58,7 @@ class TargetFramework:
             raise ConfigurationError("--emit chooses activation checkpointing itself; remove it from the workload")
 
 
-def planned_layout(job: JobEstimate) -> LayoutChoice:
+def planned_layout(job: JobEstimate) -> CandidateLayout:
     """Return the parallel layout that the planner chose for a third-party training framework."""
     assert job.plan.best.layout is not None, "other frameworks run only parallel layouts"
     return job.plan.best.layout

@@ -19,7 +19,7 @@ from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.common.errors import ConfigurationError
 from geartrain.models.hf_configs import NAMED_CONFIGS
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import LAYOUTS_BY_FRAMEWORK, LayoutSpace
+from geartrain.strategies.model_parallel.layout_search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
 _MODEL_AND_FLAVOR_BY_PRESET = {
     **{f"llama3.2-{size.lower()}": ("llama3", size) for size in ("1B", "3B")},
@@ -43,7 +43,7 @@ def _find_preset_name(workload: Workload) -> str:
     )
 
 
-def _supported_layouts(workload: Workload) -> LayoutSpace:
+def _supported_layouts(workload: Workload) -> LayoutSearchSpace:
     preset = _find_preset_name(workload)
     config = NAMED_CONFIGS[preset].config
     # torchtitan never splits an expert over tensor-parallel ranks, as the cost model does.

@@ -30,17 +30,17 @@ def priority_schedule_cost(
     counts = Counter(numel for bucket in partitions for numel in bucket)
 
     broadcast_seconds, sent = native_collective_cost(placement, "broadcast", _BUCKET_INDEX_BYTES, _BUCKET_INDEX_BYTES)
-    traffic = [_repeat_traffic(sent, counts.total())]
+    traffic = [_multiply_traffic(sent, counts.total())]
     seconds = {}
     for numel, count in counts.items():
         seconds[numel], sent = cost_terms.backend_all_reduce_cost(placement, numel, workload)
-        traffic.append(_repeat_traffic(sent, count))
+        traffic.append(_multiply_traffic(sent, count))
 
     durations = [[seconds[numel] for numel in bucket] for bucket in partitions]
     ready = cost_terms.grad_ready_times(compute, workload, buckets)
-    reduced = priority_finish_times(ready, durations, credit, broadcast_seconds)
+    reduced = bucket_all_reduce_finish_times(ready, durations, credit, broadcast_seconds)
     updates = [bucket_update_time(bucket, workload, placement, compute_model) for bucket in buckets]
-    needed = _bucket_use_times(compute, layers_by_group(workload, buckets), updates)
+    needed = _forward_start_times_by_bucket(compute, layers_by_group(workload, buckets), updates)
     exposed = max(0.0, *(end - use for end, use in zip(reduced, needed, strict=True)))
     return Cost(
         compute=compute.forward_backward + sum(updates),
@@ -52,7 +52,7 @@ def priority_schedule_cost(
     )
 
 
-def priority_finish_times(
+def bucket_all_reduce_finish_times(
     ready: Sequence[float], durations: Sequence[Sequence[float]], credit: int, broadcast_seconds: float
 ) -> list[float]:
     """Return when each gradient bucket finishes its all-reduce, if pieces of the earliest layers are sent first.
@@ -64,7 +64,7 @@ def priority_finish_times(
         broadcast_seconds: Time to agree on the next partition.
 
     Example:
-        >>> priority_finish_times([1.0, 0.0], [[1.0], [1.0, 1.0, 1.0]], credit=1, broadcast_seconds=0.0)
+        >>> bucket_all_reduce_finish_times([1.0, 0.0], [[1.0], [1.0, 1.0, 1.0]], credit=1, broadcast_seconds=0.0)
         [2.0, 4.0]
     """
     unreleased = list(ready)
@@ -83,7 +83,7 @@ def priority_finish_times(
     return finish_times
 
 
-def _bucket_use_times(
+def _forward_start_times_by_bucket(
     compute: cost_terms.StepComputeTimes, layers: Sequence[Sequence[int | None]], update_seconds: Sequence[float]
 ) -> list[float]:
     """Return when the next forward pass needs each parameter bucket if it never stalls, from this step's start."""
@@ -93,5 +93,5 @@ def _bucket_use_times(
     return [use + earlier for use, earlier in zip(in_order, accumulate(update_seconds, initial=0.0), strict=False)]
 
 
-def _repeat_traffic(sent: Sequence[Traffic], count: int) -> tuple[Traffic, ...]:
+def _multiply_traffic(sent: Sequence[Traffic], count: int) -> tuple[Traffic, ...]:
     return tuple(Traffic(nbytes=rank.nbytes * count, messages=rank.messages * count) for rank in sent)

@@ -67,7 +67,7 @@ class PriorityReducer(DeferredUpdateReducer):
             self._credits.get()
             if not self._collect_ready_buckets(unsent, required=None):
                 break
-            index = self._broadcast_bucket_index(min(unsent))
+            index = self._agree_on_next_bucket(min(unsent))
             if not self._collect_ready_buckets(unsent, required=index):
                 break
             self._chosen_partitions.put((index, unsent[index].pop()))
@@ -87,7 +87,7 @@ class PriorityReducer(DeferredUpdateReducer):
             unsent[index] = list(self._partitions[index])
         return True
 
-    def _broadcast_bucket_index(self, index: int) -> int:
+    def _agree_on_next_bucket(self, index: int) -> int:
         device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device
         with uncharged():
             message = torch.tensor([index], device=device)

@@ -20,7 +20,7 @@ from geartrain.distributed.cost_terms import queued_transfers_finish_time
 
 @dataclass(frozen=True)
 class DeARStepTime:
-    """Duration of one steady-state step.
+    """Predicted duration of one steady-state training step with DeAR.
 
     Attributes:
         seconds: Total step time.

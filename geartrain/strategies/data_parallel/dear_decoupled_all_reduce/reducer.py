@@ -75,7 +75,7 @@ def _ring_all_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
 
 
 @dataclass(frozen=True, eq=False)
-class _FusionGroup:
+class _GradientBucket:
     """A bucket of parameters whose gradients are communicated and applied together.
 
     `shard` is this rank's reduce-scatter output. It is None with ring collectives, which work in place on `flat`.
@@ -126,9 +126,9 @@ class DeARReducer(DeferredUpdateReducer):
         assert group is not None, "every worker is in it"
         self._queue = BackgroundCollectives(ctx, group, _ring_reduce_scatter, "halves")
         self._last_step_time: float | None = None
-        self._groups = self._build_groups()
+        self._groups = self._build_buckets()
 
-    def _build_groups(self) -> list[_FusionGroup]:
+    def _build_buckets(self) -> list[_GradientBucket]:
         """Allocate the gradient buckets and their reduce-scatter outputs, in forward order."""
         threshold = round(self.tuner.value) if self.tuner else self._bucket_size
         flats = self._allocate_buckets(None if self._modules_per_bucket else threshold, self._modules_per_bucket)
@@ -136,7 +136,7 @@ class DeARReducer(DeferredUpdateReducer):
         for flat, gradients in zip(flats, self._gradients, strict=True):
             is_native = self._uses_native_collectives([parameter for parameter, _ in gradients])
             shard = flat.new_empty(flat.numel() // self._ctx.num_workers) if is_native else None
-            groups.append(_FusionGroup(flat, shard))
+            groups.append(_GradientBucket(flat, shard))
         return groups
 
     def _uses_native_collectives(self, parameters: Sequence[nn.Parameter]) -> bool:
@@ -188,7 +188,7 @@ class DeARReducer(DeferredUpdateReducer):
         assert self.tuner is not None, "only asked for where there is one"
         self.tuner.set_current_value(value)
         self.buckets.close()
-        self._groups = self._build_groups()
+        self._groups = self._build_buckets()
 
     def close(self) -> None:
         super().close()

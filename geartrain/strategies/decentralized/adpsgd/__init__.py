@@ -51,10 +51,10 @@ from geartrain.distributed.collectives.surviving_ranks import average_over_survi
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, shard_layout
 from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
-from geartrain.strategies.decentralized.adpsgd.averagers import (
+from geartrain.strategies.decentralized.adpsgd.pairwise_averaging import (
     NO_PARTNERS,
     ActiveAverager,
-    PairAverager,
+    PairwiseModelAverager,
     PassiveAverager,
     SharedModel,
 )
@@ -212,7 +212,7 @@ class _ADPSGDWorker(Worker):
         self._averager = self._make_averager()
         self._members = ElasticGroup(ctx)
 
-    def _make_averager(self) -> PairAverager | None:
+    def _make_averager(self) -> PairwiseModelAverager | None:
         replica_group, ctx = self._replica_group, self._ctx
         group = ctx.group(replica_group.leader_ranks)  # reserved for the background task
         liveness_group = ctx.group(replica_group.leader_ranks) if self._step_limit else None

@@ -143,7 +143,7 @@ class _PCASGDHooks(StepHooks):
             predicted = _average_models(
                 self._start_model, [self._extrapolate_stale_neighbour_model(neighbour) for neighbour in neighbours]
             )
-            mixed = self._blend_candidate_models(predicted, mixed)
+            mixed = self._blend_candidate_model_averages(predicted, mixed)
         self._flat.set_parameters(mixed)
         self._mixed = mixed
 
@@ -158,11 +158,11 @@ class _PCASGDHooks(StepHooks):
             strict=True,
         )
         return [
-            predict_model(x, u, moved, neighbour.age, self._compensation / lr if lr else 0.0)
+            extrapolate_stale_weights(x, u, moved, neighbour.age, self._compensation / lr if lr else 0.0)
             for x, u, moved, lr in parts
         ]
 
-    def _blend_candidate_models(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
+    def _blend_candidate_model_averages(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
         pairs = zip(predicted, clipped, strict=True)
         if self._theta is not None:
             return [torch.lerp(c, p, self._theta) for p, c in pairs]
@@ -187,14 +187,14 @@ class _PCASGDHooks(StepHooks):
 
     @torch.no_grad()
     def after_step(self) -> None:
-        self._models.start_update_exchange(
+        self._models.start_weight_delta_exchange(
             [x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)]
         )
         self._start_model, self._mixed = [], []
 
     def finish(self) -> None:
         """At the end of training, replace this worker's model with the mean of all workers' models."""
-        self._models.drain()
+        self._models.wait_for_transfers()
         flats = self._flat.values()
         average_with_buffers(flats, self._loop.model, self._models.group)
         self._flat.set_parameters(flats)
@@ -212,7 +212,7 @@ def _staleness_steps_by_rank(ctx: Context, delay: int) -> list[int]:
     return [0 if node == nodes[ctx.rank] else delay for node in nodes]
 
 
-def predict_model(model: Tensor, change: Tensor, moved: Tensor, age: int, compensation: float) -> Tensor:
+def extrapolate_stale_weights(model: Tensor, change: Tensor, moved: Tensor, age: int, compensation: float) -> Tensor:
     """Estimate a neighbour's current weights from a copy `model` that is `age` steps old.
 
     The result is `model + age * change - compensation * change**2 * moved`, where `change` is the neighbour's last

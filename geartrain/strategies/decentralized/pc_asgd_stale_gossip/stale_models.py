@@ -37,7 +37,7 @@ FlatTensorList = list[Tensor]
 
 
 @dataclass(eq=False)
-class _StepMessages:
+class _PeerWeightsAndUpdate:
     """A neighboring worker's weights at the start of one training step, and its update in that step."""
 
     model: FlatTensorList
@@ -68,7 +68,7 @@ class NeighbourModel:
 
 
 class _PeerChannel:
-    """Queues the messages to and from one other worker.
+    """Queues the weights and weight updates that are sent to and received from one neighboring worker.
 
     Attributes:
         age: Delay in steps with which the peer's models are used.
@@ -79,24 +79,24 @@ class _PeerChannel:
     ):
         self._group, self._peer, self.age = group, peer, age
         self._sends, self.receives, self._changes = sends, receives, send_changes
-        self.steps: deque[_StepMessages] = deque()
+        self.steps: deque[_PeerWeightsAndUpdate] = deque()
 
     def start_model_exchange(self, model: FlatTensorList) -> None:
-        step = _StepMessages([])
-        step.model = self._exchange(model, step)
+        step = _PeerWeightsAndUpdate([])
+        step.model = self._start_send_recv(model, step)
         self.steps.append(step)
 
-    def start_update_exchange(self, change: FlatTensorList) -> None:
+    def start_weight_delta_exchange(self, change: FlatTensorList) -> None:
         if self._changes:
-            self.steps[-1].change = self._exchange(change, self.steps[-1])
+            self.steps[-1].change = self._start_send_recv(change, self.steps[-1])
 
-    def _exchange(self, local: FlatTensorList, step: _StepMessages) -> FlatTensorList:
+    def _start_send_recv(self, local: FlatTensorList, step: _PeerWeightsAndUpdate) -> FlatTensorList:
         received = [torch.empty_like(flat) for flat in local] if self.receives else []
         sent = local if self._sends else []
         step.works += post_exchange([(t, self._peer) for t in received], [(t, self._peer) for t in sent], self._group)
         return received
 
-    def receive_delayed_step(self) -> _StepMessages | None:
+    def receive_stale_weights_and_update(self) -> _PeerWeightsAndUpdate | None:
         """Wait for the model and update that the peer sent `age` steps ago. Return None if it had sent none yet."""
         while len(self.steps) > self.age + 1:
             self.steps.popleft().wait()
@@ -164,11 +164,13 @@ class StaleModelExchange:
         compute_time = self._now() - self._last_take_time
         for link in self._links:
             wait_start = self._now()
-            step = link.receive_delayed_step()
+            step = link.receive_stale_weights_and_update()
             if step is not None and link.receives:
                 age = len(link.steps) - 1
                 neighbours.append(
-                    NeighbourModel(age, step.model, step.change, self._local_model_drift(age) if step.change else [])
+                    NeighbourModel(
+                        age, step.model, step.change, self._summed_local_weight_drift(age) if step.change else []
+                    )
                 )
             if self._adaptive:
                 self._adapt_staleness_to_wait_time(link, self._now() - wait_start, compute_time)
@@ -178,7 +180,7 @@ class StaleModelExchange:
         self._last_take_time = self._now()
         return neighbours
 
-    def _local_model_drift(self, age: int) -> FlatTensorList:
+    def _summed_local_weight_drift(self, age: int) -> FlatTensorList:
         start, *later = islice(self._local_history, len(self._local_history) - 1 - age, len(self._local_history) - 1)
         drift = [torch.zeros_like(flat) for flat in start]
         for flats in later:
@@ -193,20 +195,20 @@ class StaleModelExchange:
         elif self._count % _SHORTER_DELAY_RETRY_STEPS == _SHORTER_DELAY_RETRY_STEPS - 1:
             link.age = max(link.age - 1, 0)
 
-    def start_update_exchange(self, change: FlatTensorList) -> None:
-        """Start exchanging this step's update of the model."""
+    def start_weight_delta_exchange(self, change: FlatTensorList) -> None:
+        """Start sending this step's weight change to the neighboring workers, and receiving theirs."""
         for link in self._links:
-            link.start_update_exchange(change)
+            link.start_weight_delta_exchange(change)
 
-    def drain(self) -> None:
+    def wait_for_transfers(self) -> None:
         """Wait for all messages in flight."""
         for link in self._links:
             for step in link.steps:
                 step.wait()
 
     def state_dict(self) -> dict[str, Any]:
-        """Wait for the messages in flight and return the state, including them."""
-        self.drain()
+        """Wait for pending model transfers, and return a checkpoint state that includes the received models."""
+        self.wait_for_transfers()
         # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
         dist.barrier(group=self.group)
         links = [
@@ -221,7 +223,7 @@ class StaleModelExchange:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state, or start afresh if it was saved with a different number of workers."""
+        """Restore the neighbors' stale models from a checkpoint, unless the number of workers has changed."""
         self._last_take_time = self._now()
         if state["workers"] != self._ctx.num_workers:
             return
@@ -230,7 +232,7 @@ class StaleModelExchange:
         for link, saved in zip(self._links, state["links"], strict=True):
             link.age = saved["age"]
             link.steps = deque(
-                _StepMessages(_to_device(device, model), _to_device(device, change), taken)
+                _PeerWeightsAndUpdate(_to_device(device, model), _to_device(device, change), taken)
                 for model, change, taken in saved["steps"]
             )
 

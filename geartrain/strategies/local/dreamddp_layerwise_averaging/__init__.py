@@ -28,8 +28,8 @@ from geartrain.perf.capture.compute_accounting import pause_op_cost_cache, uncha
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.dreamddp_layerwise_averaging.layer_schedule import (
     LayerSchedule,
-    even_schedule,
-    schedule_messages,
+    assign_buckets_to_steps,
+    assign_layers_to_steps_evenly,
 )
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.strategy import Paper
@@ -111,13 +111,13 @@ class DreamDDP(Strategy):
 
     @property
     def profiling_steps(self) -> int:
-        return self.period if self.uses_schedule_search else 0
+        return self.period if self.schedules_layers_by_profiling else 0
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         return NoOpHooks() if ctx.num_workers == 1 else _DreamDDPHooks(self, ctx, loop)
 
     @property
-    def uses_schedule_search(self) -> bool:
+    def schedules_layers_by_profiling(self) -> bool:
         """Whether timings, rather than an even split, decide which layers are averaged in which step."""
         return self.period > 1 and self.schedule in ("filled", "searched")
 
@@ -135,17 +135,21 @@ class DreamDDP(Strategy):
             return Cost(compute=step, sent=(Traffic(),), memory=memory)
         layers = _parameter_indices_by_layer(workload)
         ready = cost_terms.grad_ready_times(compute, workload, layers)
-        order = sorted(range(len(layers)), key=ready.__getitem__) if self.uses_schedule_search else range(len(layers))
+        order = (
+            sorted(range(len(layers)), key=ready.__getitem__)
+            if self.schedules_layers_by_profiling
+            else range(len(layers))
+        )
         ready, numels = [ready[k] for k in order], [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
 
         def all_reduce_cost(numel: int) -> tuple[float, tuple[Traffic, ...]]:
             return cost_terms.backend_all_reduce_cost(placement, numel, workload)
 
-        if self.uses_schedule_search:
+        if self.schedules_layers_by_profiling:
             comm_times, latency = [all_reduce_cost(numel)[0] for numel in numels], all_reduce_cost(1)[0]
-            schedule = schedule_messages(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
+            schedule = assign_buckets_to_steps(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
         else:
-            schedule = _even_layer_schedule(len(layers), self.period)
+            schedule = _even_layer_averaging_schedule(len(layers), self.period)
         exposed, seconds, sent = 0.0, 0.0, list[Sequence[Traffic]]()
         for step_messages in schedule:
             start_times = [
@@ -173,7 +177,7 @@ class DreamDDP(Strategy):
             memory=cost_terms.worker_memory(
                 workload, compute.max_local_batch_size, gradients="fresh", averaging=max(sizes) * workload.element_size
             ),
-            notes=(f"after step {self.period}",) if self.uses_schedule_search else (),
+            notes=(f"after step {self.period}",) if self.schedules_layers_by_profiling else (),
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -212,9 +216,9 @@ def _parameter_indices_by_layer(workload: Workload) -> list[list[int]]:
     return list(reversed(modules.values()))
 
 
-def _even_layer_schedule(count: int, period: int) -> list[LayerSchedule]:
+def _even_layer_averaging_schedule(count: int, period: int) -> list[LayerSchedule]:
     """Assign equally many of `count` layers to each of `period` steps for averaging, one all-reduce per layer."""
-    return [[[layer] for layer in turn] for turn in even_schedule(count, period)]
+    return [[[layer] for layer in turn] for turn in assign_layers_to_steps_evenly(count, period)]
 
 
 class _DreamDDPHooks(StepHooks):
@@ -231,7 +235,9 @@ class _DreamDDPHooks(StepHooks):
         self._layers = parameters_by_layer(loop.model)
         self._layer_of = {parameter: number for number, layer in enumerate(self._layers) for parameter in layer}
         self._turns = (
-            None if strategy.uses_schedule_search else _even_layer_schedule(len(self._layers), strategy.period)
+            None
+            if strategy.schedules_layers_by_profiling
+            else _even_layer_averaging_schedule(len(self._layers), strategy.period)
         )
         self._rounds = 0  # steps started so far
         self._open = self._apart = False  # whether this step's backward has begun; whether models may differ
@@ -241,7 +247,7 @@ class _DreamDDPHooks(StepHooks):
         self._ready: dict[int, float] = {}  # layer -> when it had all of them
         self._in_flight: list[tuple[FlatTensors, list[dist.Work]]] = []
 
-    def _begin(self) -> None:
+    def _begin_step(self) -> None:
         self._open, self._apart, self._share = True, True, self._loop.batch_weight()
         self._missing = [len(layer) for layer in self._layers]
         self._due = [] if self._turns is None else self._turns[self._rounds % self._period].copy()
@@ -256,7 +262,7 @@ class _DreamDDPHooks(StepHooks):
         if not last:
             return
         if not self._open:
-            self._begin()
+            self._begin_step()
         layer = self._layer_of[parameter]
         self._missing[layer] -= 1
         if self._missing[layer] or self._blocking:
@@ -277,7 +283,7 @@ class _DreamDDPHooks(StepHooks):
 
     def after_backward(self) -> None:
         if not self._open:
-            self._begin()
+            self._begin_step()
         self._open = False
         if self._is_profiling_step:
             self._turns = self._search_layer_averaging_schedule()
@@ -327,7 +333,7 @@ class _DreamDDPHooks(StepHooks):
         ready, comm_times, latency = times[: len(ready)], times[len(ready) + 1 :], times[len(ready)]
         order = sorted(range(len(ready)), key=ready.__getitem__)
         ready, comm_times = ([values[layer] for layer in order] for values in (ready, comm_times))
-        schedule = schedule_messages(ready, comm_times, latency, self._period, fill=self._fills)
+        schedule = assign_buckets_to_steps(ready, comm_times, latency, self._period, fill=self._fills)
         return [[[order[index] for index in message] for message in step_messages] for step_messages in schedule]
 
     def finish(self) -> None:

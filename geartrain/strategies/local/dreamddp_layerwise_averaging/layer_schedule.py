@@ -29,7 +29,7 @@ def exposed_all_reduce_time(step_layers: Sequence[int], ready: Sequence[float], 
     return max(0.0, end - ready[-1])
 
 
-def even_schedule(count: int, period: int) -> LayerSchedule:
+def assign_layers_to_steps_evenly(count: int, period: int) -> LayerSchedule:
     """Assign equally many consecutive layers to each of `period` steps, in which their weights are averaged.
 
     The last steps may get fewer layers or none.
@@ -38,7 +38,7 @@ def even_schedule(count: int, period: int) -> LayerSchedule:
     return [list(range(count))[step * size : (step + 1) * size] for step in range(period)]
 
 
-def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period: int) -> LayerSchedule:
+def search_layer_to_step_assignment(ready: Sequence[float], comm_times: Sequence[float], period: int) -> LayerSchedule:
     """Choose which consecutive layers to all-reduce in each step, minimizing the total wait after backward.
 
     A step takes all layers whose communication is hidden by backward. The only decision is whether the first exposed
@@ -51,7 +51,7 @@ def search_schedule(ready: Sequence[float], comm_times: Sequence[float], period:
         period: Number of steps, at least 1.
 
     Example:
-        >>> search_schedule([1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2], period=3)
+        >>> search_layer_to_step_assignment([1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2], period=3)
         [[0, 1], [2], [3, 4, 5]]
     """
     count, first_exposed = (
@@ -89,7 +89,9 @@ def _first_layer_not_overlapped(first: int, ready: Sequence[float], comm_times: 
     return len(ready), 0.0
 
 
-def fill_idle_time(schedule: LayerSchedule, ready: Sequence[float], comm_times: Sequence[float]) -> LayerSchedule:
+def add_all_reduces_in_idle_time(
+    schedule: LayerSchedule, ready: Sequence[float], comm_times: Sequence[float]
+) -> LayerSchedule:
     """Schedule extra layer all-reduces where the network would be idle, without making any step longer.
 
     Each step gains the layers that can be sent before backward reaches its first scheduled layer.
@@ -107,7 +109,7 @@ def fill_idle_time(schedule: LayerSchedule, ready: Sequence[float], comm_times: 
     return filled
 
 
-def merge_layers(comm_times: Sequence[float], latency: float, min_seconds: float) -> LayerSchedule:
+def group_layers_into_buckets(comm_times: Sequence[float], latency: float, min_seconds: float) -> LayerSchedule:
     """Group consecutive layers into messages that take at least `min_seconds`, excluding latency.
 
     Args:
@@ -115,7 +117,7 @@ def merge_layers(comm_times: Sequence[float], latency: float, min_seconds: float
         latency: Seconds for a nearly empty message.
 
     Example:
-        >>> merge_layers([1.5, 1.5, 30, 1.5, 11, 1.5], latency=1, min_seconds=10)
+        >>> group_layers_into_buckets([1.5, 1.5, 30, 1.5, 11, 1.5], latency=1, min_seconds=10)
         [[0, 1, 2], [3, 4, 5]]
     """
     groups: LayerSchedule = []
@@ -131,7 +133,7 @@ def merge_layers(comm_times: Sequence[float], latency: float, min_seconds: float
     return groups
 
 
-def schedule_messages(
+def assign_buckets_to_steps(
     ready: Sequence[float], comm_times: Sequence[float], latency: float, period: int, *, fill: bool
 ) -> list[LayerSchedule]:
     """Merge layers into all-reduce messages and assign these to steps, so that workers wait the least.
@@ -143,17 +145,17 @@ def schedule_messages(
 
     Args:
         latency: Seconds for a nearly empty message.
-        fill: Whether to apply `fill_idle_time`.
+        fill: Whether to apply `add_all_reduces_in_idle_time`.
     """
     best: tuple[float, list[LayerSchedule]] | None = None
     for min_seconds in (0.0, latency, 4 * latency, 16 * latency, 64 * latency, inf):
-        groups = merge_layers(comm_times, latency, min_seconds)
+        groups = group_layers_into_buckets(comm_times, latency, min_seconds)
         ends = [ready[group[-1]] for group in groups]
         sizes = [latency + sum(max(0.0, comm_times[layer] - latency) for layer in group) for group in groups]
-        schedule = search_schedule(ends, sizes, period)
+        schedule = search_layer_to_step_assignment(ends, sizes, period)
         wait = sum(exposed_all_reduce_time(step_layers, ends, sizes) for step_layers in schedule)
         if best is None or wait < best[0]:
-            schedule = fill_idle_time(schedule, ends, sizes) if fill else schedule
+            schedule = add_all_reduces_in_idle_time(schedule, ends, sizes) if fill else schedule
             best = wait, [[groups[number] for number in step_layers] for step_layers in schedule]
     assert best is not None, "some size was tried"
     return best[1]

@@ -132,7 +132,7 @@ class _KaldiNGSGDHooks(AveragingHooks):
 
     def __init__(self, strategy: KaldiNGSGD, ctx: Context, loop: TrainingLoop) -> None:
         super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period))
-        self._pace = SyncInterval(ctx, self._average.members, strategy.period, strategy.period_seconds)
+        self._pace = ModelAveragingTimer(ctx, self._average.members, strategy.period, strategy.period_seconds)
         self._natural: ModelPreconditioner | None = None
         if strategy.natural_gradient:
             s = strategy
@@ -152,7 +152,7 @@ class _KaldiNGSGDHooks(AveragingHooks):
             self._natural.close()
 
 
-class SyncInterval:
+class ModelAveragingTimer:
     """Counts the steps until the next model average, identically on all workers.
 
     Args:
@@ -182,13 +182,15 @@ class SyncInterval:
 
     def _agree_on_steps_per_interval(self, seconds: float) -> int:
         """Return the number of steps that the slowest worker takes in `seconds`."""
-        slowest = torch.tensor([self._elapsed / self.steps_taken], dtype=torch.float64, device=self._ctx.device)
+        slowest = torch.tensor(
+            [self._seconds_since_last_average / self.steps_taken], dtype=torch.float64, device=self._ctx.device
+        )
         if self._ctx.num_workers > 1:
             self._members.run_with_retry(lambda: dist.all_reduce(slowest, dist.ReduceOp.MAX, group=self._members.group))
         return max(1, round(min(seconds / max(slowest.item(), 1e-9), MAX_INT_OPTION)))
 
     @property
-    def _elapsed(self) -> float:
+    def _seconds_since_last_average(self) -> float:
         return self._restored_seconds + self._ctx.clock.now() - self._start_time
 
     def restart(self) -> None:
@@ -196,7 +198,7 @@ class SyncInterval:
         self.steps_taken, self._restored_seconds, self._start_time = 0, 0.0, self._ctx.clock.now()
 
     def state_dict(self) -> dict[str, Any]:
-        return {"steps": self._steps, "taken": self.steps_taken, "seconds": self._elapsed}
+        return {"steps": self._steps, "taken": self.steps_taken, "seconds": self._seconds_since_last_average}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._steps, self.steps_taken, self._restored_seconds = state["steps"], state["taken"], state["seconds"]

@@ -45,7 +45,7 @@ _preconditioned_layers: WeakSet[nn.Module] = WeakSet()
 
 
 @dataclass(frozen=True, eq=False)
-class InverseFisher:
+class InverseFisherPreconditioner:
     """Preconditions a layer's inputs or output gradients with the inverse of a low-rank Fisher factor.
 
     The smoothed factor is G = R^T diag(d) R + beta I, and each row is multiplied by scale * beta * G^-1.
@@ -64,7 +64,7 @@ class InverseFisher:
         return self.scale * (rows - (rows @ self.basis.T * self.damping) @ self.basis)
 
 
-class OnlineFisher:
+class OnlineFisherEstimate:
     """Running low-rank estimate of a Fisher factor: the second moment of a layer's inputs or output gradients.
 
     The estimate is R^T diag(d) R + rho I, where R has orthonormal rows. Recent samples have more weight.
@@ -84,7 +84,7 @@ class OnlineFisher:
     def __init__(self, rank: int, alpha: float) -> None:
         self._rank, self._alpha, self._calls = rank, alpha, 0
 
-    def precondition(self, rows: Tensor) -> tuple[Tensor, InverseFisher]:
+    def precondition(self, rows: Tensor) -> tuple[Tensor, InverseFisherPreconditioner]:
         """Multiply a layer's `(n, dim)` inputs or output gradients by the inverse Fisher factor.
 
         Returns the result and the inverse that was used. The rows also update the running estimate of the factor.
@@ -93,14 +93,16 @@ class OnlineFisher:
             self._initialize(rows)
         dim = rows.shape[1]
         beta = self.rest * (1 + self._alpha) + self._alpha / dim * self.scales.sum()
-        inverse = InverseFisher(self.basis, self.scales / (beta + self.scales), torch.ones_like(self.rest))
+        inverse = InverseFisherPreconditioner(
+            self.basis, self.scales / (beta + self.scales), torch.ones_like(self.rest)
+        )
         natural = inverse(rows)
         before, after = rows.norm(), natural.norm()
         scale = torch.where(after > 0, before / after, 1.0)
         if self._calls < _WARMUP_CALLS or self._calls % _FISHER_UPDATE_PERIOD == 0:
             self._update(rows)
         self._calls += 1
-        return natural.mul_(scale), InverseFisher(inverse.basis, inverse.damping, scale)
+        return natural.mul_(scale), InverseFisherPreconditioner(inverse.basis, inverse.damping, scale)
 
     def _initialize(self, rows: Tensor) -> None:
         """Initialize the low-rank Fisher estimate from the first batch of layer inputs or output gradients.
@@ -164,21 +166,21 @@ class _LinearPreconditioner:
         self._module, self._options, self._group = module, options, group
         ranks = (options.rank_in, module.in_features), (options.rank_out, module.out_features)
         self.inputs, self.outputs = (
-            OnlineFisher(min(max_rank, (dim + 1) // 2), options.alpha) for max_rank, dim in ranks
+            OnlineFisherEstimate(min(max_rank, (dim + 1) // 2), options.alpha) for max_rank, dim in ranks
         )
         self._has_bias = module.bias is not None and module.bias.requires_grad
         self._rows: list[tuple[Tensor, Tensor]] = []
-        self._weight_terms: tuple[InverseFisher, InverseFisher, Tensor] | None = None
+        self._weight_terms: tuple[InverseFisherPreconditioner, InverseFisherPreconditioner, Tensor] | None = None
         self._natural_bias_grad: Tensor | None = None
         # Holding a reference makes autograd always copy the gradient. Otherwise it copies only sometimes, and simulated
         # times differ between runs.
         self._held: list[Tensor] = []
         self._hooks = [
             module.register_forward_hook(self._on_forward),
-            module.weight.register_hook(self._weight_gradient),
+            module.weight.register_hook(self._precondition_weight_gradient),
         ]
         if self._has_bias:
-            self._hooks.append(module.bias.register_hook(self._bias_gradient))
+            self._hooks.append(module.bias.register_hook(self._precondition_bias_gradient))
         _preconditioned_layers.add(module)
 
     def _on_forward(self, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
@@ -196,7 +198,7 @@ class _LinearPreconditioner:
         return torch.promote_types(self._module.weight.dtype, torch.float32)
 
     @torch.no_grad()
-    def _precondition(self) -> None:
+    def _compute_natural_gradients(self) -> None:
         """Apply the inverse Fisher factors to the layer's saved inputs and output gradients, once per backward.
 
         The results are cached for the gradient hooks of the weight and the bias.
@@ -216,19 +218,19 @@ class _LinearPreconditioner:
             factor = (self._options.max_change * num_rows / change).clamp(max=1.0)
         self._weight_terms = (
             inverse_in,
-            InverseFisher(inverse_out.basis, inverse_out.damping, factor * inverse_out.scale),
+            InverseFisherPreconditioner(inverse_out.basis, inverse_out.damping, factor * inverse_out.scale),
             v.sum(0),
         )
         self._natural_bias_grad = factor * (natural_x[:, -1] @ natural_v)
 
     @torch.no_grad()
-    def _weight_gradient(self, gradient: Tensor) -> Tensor:
+    def _precondition_weight_gradient(self, gradient: Tensor) -> Tensor:
         """Precondition the weight gradient with the inverse input and output Fisher factors.
 
         This equals the sum of outer products of the preconditioned rows, and also covers tied weights.
         """
         with pause_op_cost_cache():
-            self._precondition()
+            self._compute_natural_gradients()
             pending, self._weight_terms = self._weight_terms, None
             if pending is None:
                 return gradient
@@ -237,16 +239,16 @@ class _LinearPreconditioner:
             if self._has_bias:
                 augmented = torch.cat([augmented, bias_grad[:, None]], 1)
             natural = inverse_in(inverse_out(augmented.T).T)
-            return self._keep_gradient_alive(natural[:, : gradient.shape[1]].to(gradient.dtype))
+            return self._retain_until_next_forward(natural[:, : gradient.shape[1]].to(gradient.dtype))
 
     @torch.no_grad()
-    def _bias_gradient(self, gradient: Tensor) -> Tensor:
+    def _precondition_bias_gradient(self, gradient: Tensor) -> Tensor:
         with pause_op_cost_cache():
-            self._precondition()
+            self._compute_natural_gradients()
             pending, self._natural_bias_grad = self._natural_bias_grad, None
-            return gradient if pending is None else self._keep_gradient_alive(pending.to(gradient.dtype))
+            return gradient if pending is None else self._retain_until_next_forward(pending.to(gradient.dtype))
 
-    def _keep_gradient_alive(self, gradient: Tensor) -> Tensor:
+    def _retain_until_next_forward(self, gradient: Tensor) -> Tensor:
         self._held.append(gradient)
         return gradient
 
@@ -370,7 +372,7 @@ class NaturalGradient(OptimizerWrapper):
         return {**self.wrapped.state_dict(), "natural_gradient": self.layers.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state. Given a plain optimizer's state, the Fisher estimates are not restored."""
+        """Load the optimizer state and the Fisher estimates. A plain optimizer's state dict is also accepted."""
         rest = dict(state_dict)
         estimates = rest.pop("natural_gradient", None)
         self.wrapped.load_state_dict(rest)

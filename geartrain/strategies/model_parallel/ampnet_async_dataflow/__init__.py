@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.verification import verify_message_passing
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.gradient_check import verify_gradients_match_autograd
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.worker import AMPNetOptions, AMPNetWorker
 from geartrain.training.core.optimizer_shardability import OptimizerScope
 from geartrain.training.core.strategy import check_supports_meta
@@ -84,7 +84,7 @@ class AMPNet(AMPNetOptions, Strategy):
             raise StrategyError("ampnet cannot skip a step that overflows in float16; use bfloat16")
         super().check_task(task, num_workers)
         task.example_batch(2).split(min(2, self.num_microbatches))  # raises if the task needs `split_batch`
-        verify_message_passing(task, num_workers, self.replicas)
+        verify_gradients_match_autograd(task, num_workers, self.replicas)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return AMPNetWorker(ctx, task, self)

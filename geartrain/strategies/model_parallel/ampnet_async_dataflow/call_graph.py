@@ -28,7 +28,7 @@ def unsuitable_model_error(reason: str, advice: str = "move that code into a sub
 
 
 @dataclass(frozen=True)
-class CallGraph:
+class SubmoduleCallGraph:
     """The submodule calls and tensor operations that compute the loss of one micro-batch.
 
     Attributes:
@@ -43,20 +43,20 @@ class CallGraph:
     num_items: float
 
 
-class _SizedProxy(fx.Proxy):
-    """A symbolic result that Python can use as a length or an index, if that follows from tensor shapes."""
+class _ShapeAwareProxy(fx.Proxy):
+    """A `torch.fx` proxy that can be used as a length or an index, if its value follows from tensor shapes."""
 
-    tracer: _SampleTracer
+    tracer: _SubmoduleCallTracer
 
     def __len__(self) -> int:
-        return len(self.tracer.infer_result(self.node))
+        return len(self.tracer.run_on_fake_tensors(self.node))
 
     def __index__(self) -> int:
-        return int(self.tracer.infer_python_value(self.node))
+        return int(self.tracer.evaluate_shape_expression(self.node))
 
 
-class _SampleTracer(GraphAppendingTracer):
-    """Records operations on proxies, and keeps the sample's own tensors and objects as constants."""
+class _SubmoduleCallTracer(GraphAppendingTracer):
+    """A `torch.fx` tracer that records the submodule calls for one micro-batch, treating its data as constants."""
 
     def __init__(self, graph: fx.Graph, model: nn.Module) -> None:
         super().__init__(graph)
@@ -71,7 +71,7 @@ class _SampleTracer(GraphAppendingTracer):
             return run(*args, **kwargs)
         return self.create_proxy("call_module", name, tuple(args), kwargs)
 
-    def infer_result(self, call: fx.Node) -> Any:
+    def run_on_fake_tensors(self, call: fx.Node) -> Any:
         """Return the result of a recorded call, computed on fake tensors, which have shapes but no values."""
         self._fake_mode = self._fake_mode or FakeTensorMode(allow_non_fake_inputs=True)
         self._is_inferring = True
@@ -90,13 +90,13 @@ class _SampleTracer(GraphAppendingTracer):
                 if missing := [node for node in current.all_input_nodes if node not in self._fake_results]:
                     pending += [current, *missing]
                 elif current not in self._fake_results:
-                    self._fake_results[current] = run_call(self._model, current, self._fake_results)
+                    self._fake_results[current] = run_fx_node(self._model, current, self._fake_results)
         self._is_inferring = False
         return self._fake_results[call]
 
-    def infer_python_value(self, call: fx.Node) -> Any:
+    def evaluate_shape_expression(self, call: fx.Node) -> Any:
         """Return the result of a call like `x.size(0)`. Raises `StrategyError` if the result is a tensor."""
-        result = self.infer_result(call)
+        result = self.run_on_fake_tensors(call)
         if isinstance(result, Tensor):
             raise unsuitable_model_error("its control flow depends on the value of an activation")
         return result
@@ -104,13 +104,13 @@ class _SampleTracer(GraphAppendingTracer):
     def proxy(self, node: fx.Node) -> fx.Proxy:
         # An attribute, like `x.T`, is recorded at its first use, which may be in another gradient mode.
         node.meta["grad_enabled"] = torch.is_grad_enabled() or node.target is getattr
-        return _SizedProxy(node, self)
+        return _ShapeAwareProxy(node, self)
 
     def to_bool(self, obj: fx.Proxy) -> bool:
-        return bool(self.infer_python_value(obj.node))
+        return bool(self.evaluate_shape_expression(obj.node))
 
     def iter(self, obj: Any) -> Iterator[Any]:
-        result = self.infer_result(obj.node)
+        result = self.run_on_fake_tensors(obj.node)
         return iter(result if isinstance(result, Mapping) else [obj[index] for index in range(len(result))])
 
     def create_arg(self, a: Any) -> Any:
@@ -128,14 +128,16 @@ def top_level_modules(model: nn.Module, prefix: str = "") -> Iterator[str]:
             yield prefix + name
 
 
-def trace_calls(task: Task, model: nn.Module, module_names: Sequence[str], batch: Batch) -> CallGraph:
+def trace_submodule_calls(
+    task: Task, model: nn.Module, module_names: Sequence[str], batch: Batch
+) -> SubmoduleCallGraph:
     """Record how the loss of `batch` is computed, without running the named submodules.
 
     Raises:
         StrategyError: If the code between those submodules needs the value of an activation, or uses a parameter.
     """
     graph = fx.Graph()
-    tracer = _SampleTracer(graph, model)
+    tracer = _SubmoduleCallTracer(graph, model)
     try:
         with intercept_blocks(model, module_names, tracer.record_module_call):
             output: Any = task.batch_loss(model, batch)
@@ -151,11 +153,11 @@ def trace_calls(task: Task, model: nn.Module, module_names: Sequence[str], batch
     loss_call = loss.node  # an attribute, like `output.loss`, joins the graph only now
     for index, call in enumerate(graph.nodes):
         call.meta["index"] = index
-        _reject_write_to_constant(call)
-    return CallGraph(list(graph.nodes), loss_call, float(num_items))
+        _reject_in_place_op_on_constant(call)
+    return SubmoduleCallGraph(list(graph.nodes), loss_call, float(num_items))
 
 
-def _reject_write_to_constant(call: fx.Node) -> None:
+def _reject_in_place_op_on_constant(call: fx.Node) -> None:
     """Raise `StrategyError` for an in-place update, between submodules, of a tensor that every rank has a copy of."""
     name = getattr(call.target, "__name__", str(call.target))
     is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
@@ -166,8 +168,8 @@ def _reject_write_to_constant(call: fx.Node) -> None:
         )
 
 
-def run_call(model: nn.Module, call: fx.Node, inputs: Mapping[fx.Node, Any]) -> Any:
-    """Execute one traced call, given the outputs of the calls that it reads."""
+def run_fx_node(model: nn.Module, call: fx.Node, inputs: Mapping[fx.Node, Any]) -> Any:
+    """Execute one `torch.fx` node, given the outputs of its input nodes."""
     arguments: Any = fx.map_arg((call.args, call.kwargs), inputs.__getitem__)
     args, kwargs = arguments
     if not isinstance(call.target, str):

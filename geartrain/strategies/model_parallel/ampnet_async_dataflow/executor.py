@@ -20,18 +20,18 @@ from torch.autograd.graph import saved_tensors_hooks
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import (
-    CallGraph,
-    run_call,
+    SubmoduleCallGraph,
+    run_fx_node,
     unsuitable_model_error,
 )
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.messages import DataflowMessage, MessageKind
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import NodePlacement, ParameterNode
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import SubmoduleGroup, SubmodulePlacement
 
 _CallKey = tuple[int, fx.Node]  # micro-batch and call
 
 
 @dataclass(frozen=True)
-class _SavedForward:
+class _SavedActivations:
     """The tensors that a submodule call saves for backward, and the submodule's update count at forward time."""
 
     inputs: dict[fx.Node, list[Tensor]]
@@ -55,26 +55,29 @@ class DataflowExecutor:
         saved, peak_saved: The calls that await backward, and their largest number.
     """
 
-    placement: NodePlacement
-    graphs: Sequence[CallGraph]
+    placement: SubmodulePlacement
+    graphs: Sequence[SubmoduleCallGraph]
     rank: int
     device: torch.device
     max_in_flight: int
     send: Callable[[int, DataflowMessage], None]
-    on_gradient: Callable[[ParameterNode, bool], None]
+    on_gradient: Callable[[SubmoduleGroup, bool], None]
     priority: Callable[[int, int, fx.Node], Any]
 
     def __post_init__(self) -> None:
         self.loss = torch.zeros((), dtype=torch.float64, device=self.device)
         self.staleness: list[int] = []
-        self.saved: dict[_CallKey, _SavedForward] = {}
+        self.saved: dict[_CallKey, _SavedActivations] = {}
         self.peak_saved = 0
         self._received: dict[_CallKey, dict[fx.Node, Any]] = defaultdict(dict)
         self._ready: list[tuple[Any, int, int, _CallKey]] = []
         self._arrival_order = itertools.count()
         self._num_items = sum(graph.num_items for graph in self.graphs)
-        self._ranks = [self.placement.call_ranks(graph, index) for index, graph in enumerate(self.graphs)]
-        self._calls_left = [Counter(map(self.placement.node_of, self._own_calls(i))) for i in range(len(self.graphs))]
+        self._ranks = [self.placement.rank_by_fx_node(graph, index) for index, graph in enumerate(self.graphs)]
+        self._calls_left = [
+            Counter(map(self.placement.submodule_group_of, self._fx_nodes_on_this_rank(i)))
+            for i in range(len(self.graphs))
+        ]
         self._ranks_left = [len(set(ranks.values())) for ranks in self._ranks]
         # Ranks with calls that read only the data start the micro-batches, so they must learn when one finishes.
         self._entry_ranks = {rank for ranks in self._ranks for call, rank in ranks.items() if not call.all_input_nodes}
@@ -82,12 +85,12 @@ class DataflowExecutor:
         self._start_microbatches(self.max_in_flight)
 
     @property
-    def has_ready_call(self) -> bool:
+    def has_runnable_node(self) -> bool:
         """Whether any forward or backward call on this rank has received all its inputs and can run."""
         return bool(self._ready)
 
     @property
-    def is_drained(self) -> bool:
+    def has_finished_step(self) -> bool:
         """Whether this rank has run all its forward and backward calls and expects no more messages."""
         if self.rank in self._entry_ranks:
             return not any(self._ranks_left)
@@ -97,7 +100,7 @@ class DataflowExecutor:
         """Return the number of messages that other ranks send to this one in the whole step."""
         count = 0
         for microbatch, ranks in enumerate(self._ranks):
-            for call in self._own_calls(microbatch):
+            for call in self._fx_nodes_on_this_rank(microbatch):
                 count += sum(ranks[neighbor] != self.rank for neighbor in (*call.all_input_nodes, *call.users))
             if self.rank in self._entry_ranks:
                 count += len(set(ranks.values()) - {self.rank})
@@ -115,37 +118,39 @@ class DataflowExecutor:
         received = self._received[message.microbatch, call]
         received[calls[message.source]] = message.payload
         if len(received) == len(call.all_input_nodes if message.kind == MessageKind.FORWARD else call.users):
-            self._enqueue(message.kind, message.microbatch, call)
+            self._enqueue_ready_node(message.kind, message.microbatch, call)
 
-    def run_next_call(self) -> None:
+    def run_next_ready_node(self) -> None:
         """Run the highest-priority forward or backward call whose inputs have all arrived."""
         _, _, kind, key = heapq.heappop(self._ready)
         run = self._forward if kind == MessageKind.FORWARD else self._backward
         run(*key, self._received.pop(key, {}))
 
-    def _own_calls(self, microbatch: int) -> list[fx.Node]:
+    def _fx_nodes_on_this_rank(self, microbatch: int) -> list[fx.Node]:
         return [call for call, rank in self._ranks[microbatch].items() if rank == self.rank]
 
     def _start_microbatches(self, count: int) -> None:
         for microbatch in itertools.islice(self._unstarted, count):
-            for call in self._own_calls(microbatch):
+            for call in self._fx_nodes_on_this_rank(microbatch):
                 if not call.all_input_nodes:
-                    self._enqueue(MessageKind.FORWARD, microbatch, call)
+                    self._enqueue_ready_node(MessageKind.FORWARD, microbatch, call)
 
-    def _enqueue(self, kind: int, microbatch: int, call: fx.Node) -> None:
+    def _enqueue_ready_node(self, kind: int, microbatch: int, call: fx.Node) -> None:
         heapq.heappush(
             self._ready, (self.priority(kind, microbatch, call), next(self._arrival_order), kind, (microbatch, call))
         )
 
-    def _deliver(self, rank: int, message: DataflowMessage) -> None:
+    def _route_message(self, rank: int, message: DataflowMessage) -> None:
         if rank == self.rank:
             self.receive(message)
         else:
             self.send(rank, message)
 
-    def _send_along_edge(self, kind: int, microbatch: int, source: fx.Node, target: fx.Node, payload: Any) -> None:
+    def _send_to_adjacent_node(
+        self, kind: int, microbatch: int, source: fx.Node, target: fx.Node, payload: Any
+    ) -> None:
         message = DataflowMessage(kind, microbatch, source.meta["index"], target.meta["index"], payload)
-        self._deliver(self._ranks[microbatch][target], message)
+        self._route_message(self._ranks[microbatch][target], message)
 
     def _forward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
         leaves = map_tensors(received, lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad))
@@ -157,19 +162,19 @@ class DataflowExecutor:
             self.placement.task.autocast_context(self.device),
             torch.set_grad_enabled(call.meta["grad_enabled"]),
         ):
-            output = run_call(self.placement.model, call, inputs)
+            output = run_fx_node(self.placement.model, call, inputs)
         _reject_shared_input_mutation(call, inputs, self.graphs[microbatch].loss)
-        node = self.placement.node_of(call)
-        self.saved[microbatch, call] = _SavedForward(
+        node = self.placement.submodule_group_of(call)
+        self.saved[microbatch, call] = _SavedActivations(
             inputs={producer: list(tensors_in(value)) for producer, value in leaves.items()},
             outputs=list(tensors_in(output)),
             num_updates=node.num_updates if node else 0,
         )
         self.peak_saved = max(self.peak_saved, len(self.saved))
         for consumer in call.users:
-            self._send_along_edge(MessageKind.FORWARD, microbatch, call, consumer, output)
+            self._send_to_adjacent_node(MessageKind.FORWARD, microbatch, call, consumer, output)
         if not call.users:
-            self._enqueue(MessageKind.BACKWARD, microbatch, call)
+            self._enqueue_ready_node(MessageKind.BACKWARD, microbatch, call)
 
     def _backward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
         saved, graph = self.saved.pop((microbatch, call)), self.graphs[microbatch]
@@ -178,11 +183,13 @@ class DataflowExecutor:
             weight = graph.num_items / self._num_items
             self.loss.add_(saved.outputs[0].detach().reshape(()), alpha=weight)
             replies.append([torch.full_like(saved.outputs[0], weight)])
-        node = self.placement.node_of(call)
+        node = self.placement.submodule_group_of(call)
         parameters = list(node.modules.parameters()) if node else []
         gradients = _backpropagate(saved.outputs, replies, [*tensors_in(saved.inputs), *parameters])
         for producer, inputs in saved.inputs.items():
-            self._send_along_edge(MessageKind.BACKWARD, microbatch, call, producer, list(map(gradients.get, inputs)))
+            self._send_to_adjacent_node(
+                MessageKind.BACKWARD, microbatch, call, producer, list(map(gradients.get, inputs))
+            )
         calls_left = self._calls_left[microbatch]
         calls_left[node] -= 1
         if node:
@@ -191,7 +198,7 @@ class DataflowExecutor:
             self.on_gradient(node, not calls_left[node])
         if not calls_left.total():
             for rank in sorted(self._entry_ranks):
-                self._deliver(rank, DataflowMessage(MessageKind.FINISHED, microbatch))
+                self._route_message(rank, DataflowMessage(MessageKind.FINISHED, microbatch))
 
 
 def _backpropagate(
@@ -208,7 +215,7 @@ def _backpropagate(
     return {tensor: gradient for tensor, gradient in zip(inputs, gradients, strict=True) if gradient is not None}
 
 
-def _accumulate_gradients(node: ParameterNode, gradients: dict[nn.Parameter, Tensor]) -> None:
+def _accumulate_gradients(node: SubmoduleGroup, gradients: dict[nn.Parameter, Tensor]) -> None:
     node.num_gradients += 1
     for parameter, gradient in gradients.items():
         # Averaging the replicas divides their updates by their number. The product is also a copy that is safe to clip.

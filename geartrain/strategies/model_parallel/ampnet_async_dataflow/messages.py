@@ -38,7 +38,7 @@ class DataflowMessage(NamedTuple):
     payload: Any = None
 
 
-def encode_value(value: Any, tensor_bytes: list[Tensor]) -> Any:
+def serialize_nested_tensors(value: Any, tensor_bytes: list[Tensor]) -> Any:
     """Return a JSON description of a nested value, and append the bytes of its tensors to `tensor_bytes`."""
     if value is None or isinstance(value, int | float | str):
         return value
@@ -47,14 +47,14 @@ def encode_value(value: Any, tensor_bytes: list[Tensor]) -> Any:
         tensor_bytes.append(flat.view(torch.uint8))
         return ["tensor", str(value.dtype).removeprefix("torch."), value.requires_grad, *value.shape]
     if type(value) in _SEQUENCE_TYPES.values():
-        return [type(value).__name__, *(encode_value(item, tensor_bytes) for item in value)]
+        return [type(value).__name__, *(serialize_nested_tensors(item, tensor_bytes) for item in value)]
     if type(value) is dict:
-        return ["dict", *(encode_value(item, tensor_bytes) for item in value.items())]
+        return ["dict", *(serialize_nested_tensors(item, tensor_bytes) for item in value.items())]
     raise unsuitable_model_error(f"a {type(value).__name__} would cross ranks; pass dense tensors, tuples or dicts")
 
 
-class _ValueDecoder:
-    """Rebuilds a value from the description and the concatenated tensor bytes that `encode_value` produced."""
+class _NestedTensorDeserializer:
+    """Rebuilds a value from the JSON description and the tensor bytes that `serialize_nested_tensors` produced."""
 
     def __init__(self, tensor_bytes: Tensor, device: torch.device) -> None:
         self._unread, self._device = tensor_bytes, device
@@ -88,7 +88,7 @@ class MessageTransport:
     def send(self, rank: int, message: DataflowMessage) -> None:
         """Start sending a header with the message's size, and then the message."""
         tensor_bytes: list[Tensor] = []
-        text = json.dumps(encode_value(tuple(message), tensor_bytes), separators=(",", ":"))
+        text = json.dumps(serialize_nested_tensors(tuple(message), tensor_bytes), separators=(",", ":"))
         body = torch.cat([torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8), *tensor_bytes])
         self._sends += post_send(torch.tensor([len(text), len(body)]), rank, self._group, _HEADER_TAG)
         self._sends += post_send(body, rank, self._group, _BODY_TAG)
@@ -98,7 +98,7 @@ class MessageTransport:
         wait_all(self._sends)
         self._sends.clear()
 
-    def expect(self, num_messages: int) -> None:
+    def start_receiving(self, num_messages: int) -> None:
         """Receive this many messages in the background. Receives cannot be cancelled, so none may be left over."""
         if num_messages:
             self._expected_counts.put(num_messages)
@@ -116,4 +116,4 @@ class MessageTransport:
         body = torch.empty(body_size, dtype=torch.uint8)
         dist.recv(body, group=self._group, group_src=source, tag=_BODY_TAG)
         description = json.loads(bytes(body[:text_size].tolist()))
-        return DataflowMessage(*_ValueDecoder(body[text_size:], self._ctx.device).decode(description))
+        return DataflowMessage(*_NestedTensorDeserializer(body[text_size:], self._ctx.device).decode(description))

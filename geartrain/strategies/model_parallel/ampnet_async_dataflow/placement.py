@@ -15,10 +15,10 @@ from torch import Tensor, fx, nn
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.perf.capture.op_cost import record_op_costs
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import (
-    CallGraph,
-    run_call,
+    SubmoduleCallGraph,
+    run_fx_node,
     top_level_modules,
-    trace_calls,
+    trace_submodule_calls,
 )
 from geartrain.training.strategy_api import Task
 from geartrain.training.task.rng import fork_rng
@@ -28,7 +28,7 @@ _FLOP_PER_BYTE = 10  # weighs memory traffic against arithmetic, roughly as on a
 
 
 @dataclass(eq=False)
-class ParameterNode:
+class SubmoduleGroup:
     """A submodule, or several with shared parameters or buffers, that is updated independently of the rest.
 
     Attributes:
@@ -43,13 +43,13 @@ class ParameterNode:
     num_gradients: int = 0
     num_updates: int = 0
 
-    def state_tensors(self) -> list[Tensor]:
+    def parameters_and_buffers(self) -> list[Tensor]:
         """Return the parameters and buffers."""
         return [*self.modules.parameters(), *self.modules.buffers()]
 
 
-class NodePlacement:
-    """The static assignment of a model's submodules to ranks. All are on rank 0 until `distribute` is called."""
+class SubmodulePlacement:
+    """The static assignment of a model's submodules to ranks. All are on rank 0 before `assign_to_ranks`."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         self.task, self.model = task, model
@@ -57,13 +57,13 @@ class NodePlacement:
         self.nodes = _group_tied_modules(model, self.module_names)
         self._node_by_module = {name: node for node in self.nodes for name in node.module_names}
 
-    def node_of(self, call: fx.Node) -> ParameterNode | None:
+    def submodule_group_of(self, call: fx.Node) -> SubmoduleGroup | None:
         """Return the submodule group that executes a traced call, or None if the call has no parameters or buffers."""
         return self._node_by_module.get(str(call.target)) if call.op == "call_module" else None
 
-    def distribute(self, num_workers: int, replicas: int, device: torch.device) -> None:
+    def assign_to_ranks(self, num_workers: int, replicas: int, device: torch.device) -> None:
         """Give each rank consecutive submodules of similar total cost, and replicate the costliest on spare ranks."""
-        costs = self._estimate_node_costs(device)
+        costs = self._estimate_compute_costs(device)
         costliest = max(self.nodes, key=costs.__getitem__)
         costs[costliest] /= replicas
         groups = [[node] for node in self.nodes]
@@ -77,25 +77,25 @@ class NodePlacement:
                 node.ranks = [rank]
         costliest.ranks += range(len(groups), len(groups) + replicas - 1)
 
-    def _estimate_node_costs(self, device: torch.device) -> dict[ParameterNode | None, float]:
-        costs: dict[ParameterNode | None, float] = defaultdict(float)
+    def _estimate_compute_costs(self, device: torch.device) -> dict[SubmoduleGroup | None, float]:
+        costs: dict[SubmoduleGroup | None, float] = defaultdict(float)
         outputs: dict[fx.Node, Any] = {}
 
         def execute(call: fx.Node) -> None:
-            outputs[call] = run_call(self.model, call, outputs)
+            outputs[call] = run_fx_node(self.model, call, outputs)
 
         with fork_rng(0), torch.no_grad(), preserved_buffers(self.model), self.task.autocast_context(device):
             batch = self.task.example_batch(NUM_EXAMPLE_SAMPLES).to(device)
-            for call in trace_calls(self.task, self.model, self.module_names, batch).calls:
+            for call in trace_submodule_calls(self.task, self.model, self.module_names, batch).calls:
                 for cost in record_op_costs(partial(execute, call)):
-                    costs[self.node_of(call)] += cost.flop + _FLOP_PER_BYTE * cost.nbytes
+                    costs[self.submodule_group_of(call)] += cost.flop + _FLOP_PER_BYTE * cost.nbytes
         return costs
 
-    def call_ranks(self, graph: CallGraph, microbatch: int) -> dict[fx.Node, int]:
-        """Return the rank of each traced call. A call without parameters runs on the rank of its last input."""
+    def rank_by_fx_node(self, graph: SubmoduleCallGraph, microbatch: int) -> dict[fx.Node, int]:
+        """Return the rank that runs each `torch.fx` node. Nodes without parameters follow their last input."""
         ranks: dict[fx.Node, int] = {}
         for call in graph.calls:
-            if node := self.node_of(call):
+            if node := self.submodule_group_of(call):
                 ranks[call] = node.ranks[microbatch % len(node.ranks)]
             elif call.all_input_nodes:
                 ranks[call] = ranks[max(call.all_input_nodes, key=lambda producer: producer.meta["index"])]
@@ -112,12 +112,12 @@ class NodePlacement:
         return "; ".join(parts)
 
 
-def _group_tied_modules(model: nn.Module, module_names: Sequence[str]) -> list[ParameterNode]:
-    nodes: list[ParameterNode] = []
+def _group_tied_modules(model: nn.Module, module_names: Sequence[str]) -> list[SubmoduleGroup]:
+    nodes: list[SubmoduleGroup] = []
     for name in module_names:
-        node = ParameterNode([name], nn.ModuleList([model.get_submodule(name)]))
-        tensors = set(node.state_tensors())
-        for tied in [other for other in nodes if tensors.intersection(other.state_tensors())]:
+        node = SubmoduleGroup([name], nn.ModuleList([model.get_submodule(name)]))
+        tensors = set(node.parameters_and_buffers())
+        for tied in [other for other in nodes if tensors.intersection(other.parameters_and_buffers())]:
             nodes.remove(tied)
             node.module_names += tied.module_names
             node.modules += tied.modules

@@ -11,10 +11,13 @@ import torch.distributed as dist
 
 from geartrain.distributed.parallel.apply_layout.pipeline_stages import draw_seed
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import CallGraph, trace_calls
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import (
+    SubmoduleCallGraph,
+    trace_submodule_calls,
+)
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.executor import DataflowExecutor
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.messages import MessageKind, MessageTransport
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import NodePlacement, ParameterNode
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import SubmoduleGroup, SubmodulePlacement
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batch, Batches, Context, Count, StepResult, Task, Worker
 from geartrain.training.task.batch import shard_range
@@ -39,8 +42,8 @@ class AMPNetWorker(Worker):
     def __init__(self, ctx: Context, task: Task, options: AMPNetOptions) -> None:
         self._ctx, self._task, self._options = ctx, task, options
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._placement = NodePlacement(task, self.model)
-        self._placement.distribute(ctx.num_workers, options.replicas, ctx.device)
+        self._placement = SubmodulePlacement(task, self.model)
+        self._placement.assign_to_ranks(ctx.num_workers, options.replicas, ctx.device)
         self._replica_groups = {node: ctx.group(node.ranks) for node in self._placement.nodes if len(node.ranks) > 1}
         self._optimizer = OptimizerStep(task, self.model)
         self._transport = MessageTransport(ctx)
@@ -55,9 +58,9 @@ class AMPNetWorker(Worker):
         batch = batches.take().to(ctx.device)
         for node in nodes:
             node.num_updates = 0
-        executor = self._pass_messages(self._trace_microbatches(batch))
+        executor = self._run_forward_and_backward(self._trace_microbatches(batch))
         for node in nodes:
-            self._update_node(node)
+            self._step_submodule_optimizer(node)
         self._optimizer.advance_lr_schedule()
         self._average_replicas()
         dist.all_reduce(executor.loss, group=ctx.workers)  # also keeps the messages of different steps apart
@@ -69,14 +72,16 @@ class AMPNetWorker(Worker):
             values={"max_staleness": max(executor.staleness, default=0), "peak_saved_calls": executor.peak_saved},
         )
 
-    def _trace_microbatches(self, batch: Batch) -> list[CallGraph]:
+    def _trace_microbatches(self, batch: Batch) -> list[SubmoduleCallGraph]:
         microbatches = batch.split(min(self._options.num_microbatches, batch.num_samples))
-        graphs = [trace_calls(self._task, self.model, self._placement.module_names, part) for part in microbatches]
+        graphs = [
+            trace_submodule_calls(self._task, self.model, self._placement.module_names, part) for part in microbatches
+        ]
         # All ranks traced with the same random numbers, but their dropout masks must be independent.
         seed_rng(draw_seed() + self._ctx.rank)
         return [graph for graph in graphs if graph.num_items]
 
-    def _pass_messages(self, graphs: list[CallGraph]) -> DataflowExecutor:
+    def _run_forward_and_backward(self, graphs: list[SubmoduleCallGraph]) -> DataflowExecutor:
         """Run this rank's submodules on all micro-batches, and return the executor, which holds the statistics."""
         executor = DataflowExecutor(
             placement=self._placement,
@@ -85,30 +90,30 @@ class AMPNetWorker(Worker):
             device=self._ctx.device,
             max_in_flight=self._options.max_in_flight,
             send=self._transport.send,
-            on_gradient=self._update_node_if_due,
-            priority=self._call_priority,
+            on_gradient=self._step_optimizer_if_due,
+            priority=self._scheduling_priority,
         )
-        self._transport.expect(executor.count_incoming_messages())
+        self._transport.start_receiving(executor.count_incoming_messages())
         inbox = self._transport.inbox
-        while not executor.is_drained:
-            if not executor.has_ready_call or inbox.ready():
+        while not executor.has_finished_step:
+            if not executor.has_runnable_node or inbox.ready():
                 executor.receive(inbox.get())
             else:
-                executor.run_next_call()
+                executor.run_next_ready_node()
         self._transport.wait_for_sends()
         return executor
 
-    def _call_priority(self, kind: int, microbatch: int, call: torch.fx.Node) -> tuple[int, ...]:
+    def _scheduling_priority(self, kind: int, microbatch: int, call: torch.fx.Node) -> tuple[int, ...]:
         # By arrival alone, a rank would run one call for all micro-batches before it passes any of them on.
         return (kind == MessageKind.FORWARD, microbatch) if self._options.backward_first else ()
 
-    def _update_node_if_due(self, node: ParameterNode, finished_microbatch: bool) -> None:
+    def _step_optimizer_if_due(self, node: SubmoduleGroup, finished_microbatch: bool) -> None:
         threshold = self._options.grads_per_update
         is_due = finished_microbatch if threshold is None else node.num_gradients >= threshold
         if is_due:
-            self._update_node(node)
+            self._step_submodule_optimizer(node)
 
-    def _update_node(self, node: ParameterNode) -> None:
+    def _step_submodule_optimizer(self, node: SubmoduleGroup) -> None:
         gradients, node.gradients = node.gradients, {}
         node.num_gradients = 0
         if not gradients:
@@ -123,7 +128,7 @@ class AMPNetWorker(Worker):
     @torch.no_grad()
     def _average_replicas(self) -> None:
         for node, group in self._replica_groups.items():
-            for tensor in node.state_tensors() if group else ():
+            for tensor in node.parameters_and_buffers() if group else ():
                 if not tensor.is_floating_point():
                     dist.broadcast(tensor, group=group, group_src=0)
                 elif tensor.requires_grad or not isinstance(tensor, torch.nn.Parameter):
@@ -132,12 +137,12 @@ class AMPNetWorker(Worker):
 
     def gather_full_model(self) -> None:
         for node in self._placement.nodes:
-            for tensor in node.state_tensors():
+            for tensor in node.parameters_and_buffers():
                 dist.broadcast(tensor.detach(), group=self._ctx.workers, group_src=node.ranks[0])
 
     def model_state_dict(self) -> dict[str, Any]:
         remote_nodes = [node for node in self._placement.nodes if self._ctx.rank not in node.ranks]
-        remote_ids = {id(tensor) for node in remote_nodes for tensor in node.state_tensors()}
+        remote_ids = {id(tensor) for node in remote_nodes for tensor in node.parameters_and_buffers()}
         live_values = self.model.state_dict(keep_vars=True)
         return {
             name: value for name, value in self.model.state_dict().items() if id(live_values[name]) not in remote_ids

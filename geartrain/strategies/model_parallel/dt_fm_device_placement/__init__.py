@@ -13,12 +13,12 @@ from geartrain.perf.graph.partitioned_model import partition_workload
 from geartrain.perf.layout import schedule_accepts_microbatches
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.dt_fm_device_placement.genetic_search import (
-    evolve_partition,
-    locality_partitions,
+    evolve_stage_assignment,
+    initial_stage_assignments,
 )
 from geartrain.strategies.model_parallel.dt_fm_device_placement.placement_cost import (
     StagePlacementCost,
-    symmetric_link_tables,
+    pairwise_latency_and_bandwidth,
 )
 from geartrain.strategies.model_parallel.layout_search.base import PipelineLayoutSearch
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
@@ -75,15 +75,15 @@ class DTFM(PipelineLayoutSearch):
     seed: int = 0
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
-        for pp in self.pipeline_degrees(evaluator):
-            if layouts := self._fitting_layouts(pp, evaluator):
-                for order, layout in product(self.search_rank_orders(layouts[0], evaluator), layouts):
+        for pp in self.candidate_pipeline_degrees(evaluator):
+            if layouts := self._layouts_fitting_in_memory(pp, evaluator):
+                for order, layout in product(self.search_device_placements(layouts[0], evaluator), layouts):
                     evaluator.evaluate(replace(layout, rank_order=order))
 
-    def _fitting_layouts(self, pp: int, evaluator: LayoutEvaluator) -> list[Parallel]:
+    def _layouts_fitting_in_memory(self, pp: int, evaluator: LayoutEvaluator) -> list[Parallel]:
         """Return a `pp`-stage layout for each pipeline schedule that fits in memory, with checkpointing if needed."""
         samples = evaluator.batch * pp // evaluator.placement.num_workers
-        counts = [count for count in self.microbatch_counts(samples) if count <= samples]
+        counts = [count for count in self.candidate_microbatch_counts(samples) if count <= samples]
         while pp > 1 and len(counts) > 1 and counts[1] <= _MICROBATCHES_PER_STAGE * pp:
             del counts[0]
         schedules = [self.schedule] if self.schedule else ["1f1b", "gpipe", "zero_bubble"]
@@ -99,33 +99,37 @@ class DTFM(PipelineLayoutSearch):
                     break
                 if schedule == "1f1b":  # the other schedules need more memory
                     checkpoints.remove(checkpoint)
-        return layouts or self._layouts_in_rounds(pp, max(counts, default=1), evaluator)
+        return layouts or self._layouts_with_gradient_accumulation(pp, max(counts, default=1), evaluator)
 
-    def _layouts_in_rounds(self, pp: int, num_microbatches: int, evaluator: LayoutEvaluator) -> list[Parallel]:
+    def _layouts_with_gradient_accumulation(
+        self, pp: int, num_microbatches: int, evaluator: LayoutEvaluator
+    ) -> list[Parallel]:
         """Return a pipeline that fits in memory by accumulating gradients over several rounds, if there is one."""
         if pp == 1:
             return []
         layout = self.base_layout(pp=pp, dp_shard=0, schedule=self.schedule or "1f1b", activation_checkpoint="full")
-        fitting = evaluator.fit_with_fewest_rounds(replace(layout, num_microbatches=num_microbatches))
+        fitting = evaluator.fit_with_gradient_accumulation(replace(layout, num_microbatches=num_microbatches))
         return [fitting] if fitting else []
 
-    def search_rank_orders(self, strategy: Parallel, evaluator: LayoutEvaluator) -> list[tuple[int, ...]]:
+    def search_device_placements(self, strategy: Parallel, evaluator: LayoutEvaluator) -> list[tuple[int, ...]]:
         """Return rank orders that put pipeline traffic on fast links. TP and context-parallel groups stay intact."""
         workers, group_size = evaluator.placement.num_workers, strategy.tp * strategy.cp
         if strategy.pp == 1 or evaluator.placement.homogeneous:
             return []
-        model = partition_workload(evaluator.workload, evaluator.resolve(strategy).layout(workers), strategy.framework)
+        model = partition_workload(
+            evaluator.workload, evaluator.resolve_strategy_options(strategy).layout(workers), strategy.framework
+        )
         boundaries = [chunk.blocks[-1].unsharded.block for chunk in model.chunks[:-1]]
         samples = evaluator.batch * strategy.pp * group_size / workers
         cost = StagePlacementCost(
-            *symmetric_link_tables(evaluator.placement, group_size),
+            *pairwise_latency_and_bandwidth(evaluator.placement, group_size),
             num_stages=strategy.pp,
             gradient_bytes=model.workload.gradient_bytes / (strategy.pp * strategy.tp),
             activation_bytes=samples * max(block.numel * block.element_size for block in boundaries),
         )
-        partitions = locality_partitions(cost)
-        partitions.append(evolve_partition(cost, partitions, self.trials, self.seed))
-        grids = [cost.arrange_pipelines(stages) for stages in partitions]
+        partitions = initial_stage_assignments(cost)
+        partitions.append(evolve_stage_assignment(cost, partitions, self.trials, self.seed))
+        grids = [cost.order_devices_into_pipelines(stages) for stages in partitions]
         grids.append(grids[-1][::-1])  # the objective is symmetric, but the first and the last stage differ
         ranks = np.arange(workers).reshape(-1, group_size)
         orders = dict.fromkeys(tuple(ranks[grid].ravel().tolist()) for grid in grids)

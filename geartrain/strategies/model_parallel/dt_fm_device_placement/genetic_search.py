@@ -18,14 +18,16 @@ _CROSSOVER_DEVICES = 5
 _MAX_MUTATIONS = 10
 
 
-def locality_partitions(cost: StagePlacementCost) -> list[DeviceGrid]:
+def initial_stage_assignments(cost: StagePlacementCost) -> list[DeviceGrid]:
     """Return two assignments of devices to pipeline stages: nearby devices share a stage, or share a pipeline."""
     most_remote = int(cost.activation_seconds.sum(axis=1).argmax())
     order = np.array(nearest_neighbor_path(cost.activation_seconds, most_remote))
     return [order.reshape(cost.num_stages, -1), order.reshape(-1, cost.num_stages).T]
 
 
-def evolve_partition(cost: StagePlacementCost, initial: Sequence[DeviceGrid], trials: int, seed: int) -> DeviceGrid:
+def evolve_stage_assignment(
+    cost: StagePlacementCost, initial: Sequence[DeviceGrid], trials: int, seed: int
+) -> DeviceGrid:
     """Return the best assignment of devices to pipeline stages that a genetic search finds in `trials` trials."""
     rng, num_devices = np.random.default_rng(seed), len(cost.activation_seconds)
     if cost.num_stages in (1, num_devices):
@@ -39,14 +41,14 @@ def evolve_partition(cost: StagePlacementCost, initial: Sequence[DeviceGrid], tr
         parents = rng.choice(len(population), 2, replace=False).tolist()
         child = _cross_over(population[parents[0]], population[parents[1]], rng)
         worse = max(parents, key=scores.__getitem__)
-        for offspring in (child, _move_fast_links_between_stages(child, cost.activation_seconds, rng)):
-            _mutate_until_new(offspring, seen, rng)
+        for offspring in (child, _improve_by_device_swaps(child, cost.activation_seconds, rng)):
+            _mutate_until_unseen(offspring, seen, rng)
             if (score := cost.total_seconds(offspring)) < scores[worse]:
                 population[worse], scores[worse] = offspring, score
     return population[int(np.argmin(scores))]
 
 
-def _mutate_until_new(stages: DeviceGrid, seen: set[Hashable], rng: np.random.Generator) -> None:
+def _mutate_until_unseen(stages: DeviceGrid, seen: set[Hashable], rng: np.random.Generator) -> None:
     """Swap random devices between pipeline stages in place until the assignment is not in `seen`, then add it."""
     for _ in range(_MAX_MUTATIONS):
         if (key := frozenset(map(frozenset, stages.tolist()))) not in seen:
@@ -66,9 +68,7 @@ def _cross_over(donor: DeviceGrid, receiver: DeviceGrid, rng: np.random.Generato
     return child
 
 
-def _move_fast_links_between_stages(
-    stages: DeviceGrid, seconds: NDArray[np.float64], rng: np.random.Generator
-) -> DeviceGrid:
+def _improve_by_device_swaps(stages: DeviceGrid, seconds: NDArray[np.float64], rng: np.random.Generator) -> DeviceGrid:
     """Swap devices between random pairs of pipeline stages, so that each stage's fastest link can carry activations.
 
     A stage loses nothing with that link, because its gradient exchange waits for the slowest one.

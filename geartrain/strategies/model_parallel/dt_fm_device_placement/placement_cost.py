@@ -24,7 +24,9 @@ DeviceGrid = NDArray[np.int64]
 _MAX_EXACT_PATH_LENGTH = 10
 
 
-def symmetric_link_tables(placement: Placement, stride: int = 1) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+def pairwise_latency_and_bandwidth(
+    placement: Placement, stride: int = 1
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return the latencies (s) and bandwidths (B/s) between every `stride`-th worker, averaged over both directions."""
     ranks = range(0, placement.num_workers, stride)
     latency = np.array([[placement.route(source, target).delay for target in ranks] for source in ranks])
@@ -59,21 +61,23 @@ class StagePlacementCost:
 
     def total_seconds(self, stages: DeviceGrid) -> float:
         """Return the communication time of a grouping of devices into pipeline stages, in their best order."""
-        return self.data_parallel_seconds(stages) + shortest_open_path(self._seconds_between_stages(stages))[0]
+        return (
+            self.gradient_sync_seconds(stages) + shortest_hamiltonian_path(self._activation_transfer_seconds(stages))[0]
+        )
 
-    def data_parallel_seconds(self, stages: DeviceGrid) -> float:
+    def gradient_sync_seconds(self, stages: DeviceGrid) -> float:
         """Return the time in which the slowest device exchanges gradient shards with all others of its stage."""
         return float(self._gradient_seconds[stages[:, :, None], stages[:, None, :]].sum(axis=2).max())
 
-    def arrange_pipelines(self, stages: DeviceGrid) -> DeviceGrid:
+    def order_devices_into_pipelines(self, stages: DeviceGrid) -> DeviceGrid:
         """Reorder a matrix of devices so that its rows are consecutive stages and its columns are pipelines."""
-        _, order = shortest_open_path(self._seconds_between_stages(stages))
+        _, order = shortest_hamiltonian_path(self._activation_transfer_seconds(stages))
         rows = [np.sort(stages[order[0]])]
         for stage in stages[order[1:]]:
             rows.append(stage[bottleneck_matching(self.activation_seconds[np.ix_(rows[-1], stage)])[1]])
         return np.array(rows)
 
-    def _seconds_between_stages(self, stages: DeviceGrid) -> NDArray[np.float64]:
+    def _activation_transfer_seconds(self, stages: DeviceGrid) -> NDArray[np.float64]:
         seconds, stages = np.zeros((len(stages), len(stages))), np.sort(stages)
         for first, second in combinations(range(len(stages)), 2):
             edges = self.activation_seconds[stages[first, :, None], stages[second]]
@@ -95,7 +99,7 @@ def bottleneck_matching(costs: NDArray[np.float64]) -> tuple[float, NDArray[np.i
     return bottleneck, linear_sum_assignment(np.where(costs > bottleneck, np.inf, costs))[1]
 
 
-def shortest_open_path(distances: NDArray[np.float64]) -> tuple[float, list[int]]:
+def shortest_hamiltonian_path(distances: NDArray[np.float64]) -> tuple[float, list[int]]:
     """Return the length and order of the shortest path through all vertices: exact for up to 10, and else greedy."""
     if len(distances) <= _MAX_EXACT_PATH_LENGTH:
         paths = [_held_karp_path(distances)]
@@ -118,7 +122,7 @@ def _held_karp_path(distances: NDArray[np.float64]) -> list[int]:
     bits = 1 << np.arange(count)
     lengths = np.full((2**count, count), np.inf)  # by bit mask of the visited vertices, and by last vertex
     lengths[bits, np.arange(count)] = 0.0
-    for masks in _bit_masks_by_size(count)[2:]:  # a last vertex outside a mask reads a larger mask, still infinite
+    for masks in _bit_masks_by_popcount(count)[2:]:  # a last vertex outside a mask reads a larger mask, still infinite
         lengths[masks] = (lengths[masks[:, None] ^ bits] + distances.T).min(axis=2)
     mask, path = 2**count - 1, list[int]()
     while mask:
@@ -128,6 +132,6 @@ def _held_karp_path(distances: NDArray[np.float64]) -> list[int]:
 
 
 @cache
-def _bit_masks_by_size(num_bits: int) -> list[NDArray[np.int64]]:
+def _bit_masks_by_popcount(num_bits: int) -> list[NDArray[np.int64]]:
     sizes = np.array([mask.bit_count() for mask in range(2**num_bits)])
     return [np.flatnonzero(sizes == size) for size in range(num_bits + 1)]

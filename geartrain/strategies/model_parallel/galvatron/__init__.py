@@ -62,23 +62,31 @@ class Galvatron(PipelineLayoutSearch):
     extended: bool = True
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
-        searches = [search for pp in self.pipeline_degrees(evaluator) for search in self._solve_stages(pp, evaluator)]
+        searches = [
+            search
+            for pp in self.candidate_pipeline_degrees(evaluator)
+            for search in self._build_per_layer_searches(pp, evaluator)
+        ]
         for search in sorted(searches, key=lambda search: search.estimated_seconds):
-            if search.estimated_seconds < evaluator.best_seconds:
+            if search.estimated_seconds < evaluator.best_step_seconds:
                 search.evaluate_uniform_layouts()
                 search.evaluate_per_layer_layouts()
         if searches and not evaluator.best:
             min(searches, key=lambda search: search.min_bytes).evaluate_per_layer_layouts()
 
-    def _solve_stages(self, pp: int, evaluator: LayoutEvaluator) -> list[PerLayerSearch]:
+    def _build_per_layer_searches(self, pp: int, evaluator: LayoutEvaluator) -> list[PerLayerSearch]:
         """Search for each layer's parallelism with `pp` pipeline stages and increasing numbers of micro-batches."""
         base = self.base_layout(pp=pp, schedule=self.schedule if pp > 1 else "1f1b")
-        costs = LayerCostModel(evaluator.with_split_points(base), evaluator, extended=self.extended)
-        counts = [count for count in self.microbatch_counts(evaluator.batch) if costs.list_choices(count)]
+        costs = LayerCostModel(evaluator.with_balanced_pipeline_stages(base), evaluator, extended=self.extended)
+        counts = [
+            count
+            for count in self.candidate_microbatch_counts(evaluator.batch)
+            if costs.list_parallelism_choices(count)
+        ]
         filling = [count for count in counts if count >= pp and schedule_accepts_microbatches(base.schedule, pp, count)]
         searches = list[PerLayerSearch]()
         for count in filling if filling or self.schedule == "zero_bubble" else counts[-1:]:
-            searches.append(PerLayerSearch(costs, count, costs.list_choices(count)))
+            searches.append(PerLayerSearch(costs, count, costs.list_parallelism_choices(count)))
             if sum(math.isfinite(search.estimated_seconds) for search in searches) == _MAX_COUNTS_PER_DEGREE:
                 break
         return searches

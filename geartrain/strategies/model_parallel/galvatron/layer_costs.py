@@ -16,8 +16,11 @@ from geartrain.perf.graph.nodes import MeshCollective
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.perf.graph.scheduler import DeviceTimer
 from geartrain.perf.layout import BlockPlan, exclude_axes
-from geartrain.strategies.model_parallel.galvatron.decision_tree import LayerParallelism, enumerate_layer_parallelism
-from geartrain.strategies.model_parallel.layout_options import factor_axis
+from geartrain.strategies.model_parallel.galvatron.layer_parallelism import (
+    LayerParallelism,
+    enumerate_layer_parallelism,
+)
+from geartrain.strategies.model_parallel.layout_option_parsing import factorize_mesh_axis
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.strategies.model_parallel.parallel import Parallel
 
@@ -37,7 +40,7 @@ class LayerCostModel:
         self.base, self.evaluator, self._extended = base, evaluator, extended
         placement = evaluator.placement
         self._stage_size = placement.num_workers // base.pp
-        self._sub_axes = factor_axis("stage", self._stage_size)
+        self._sub_axes = factorize_mesh_axis("stage", self._stage_size)
         layout = base.layout(placement.num_workers)
         self._layout = replace(layout, mesh=(("pp", base.pp), *self._sub_axes.items()), default=BlockPlan())
         self._network = MeshNetwork(self._layout, placement)
@@ -54,19 +57,19 @@ class LayerCostModel:
             if block in self._layers:
                 self.layers_by_stage[stage].append(block)
         lengths = {block.seq_len for block in evaluator.workload.sequence_blocks}
-        divisible = [length % leaf.tp == 0 for length in lengths for leaf in self._valid_leaves()]
+        divisible = [length % leaf.tp == 0 for length in lengths for leaf in self._supported_parallelisms()]
         self.split_sequence = extended and bool(divisible) and all(divisible)
 
-    def _valid_leaves(self) -> list[LayerParallelism]:
+    def _supported_parallelisms(self) -> list[LayerParallelism]:
         return [
             leaf
             for leaf in enumerate_layer_parallelism(self._stage_size)
             if leaf.tp == 1 or (self._layers and all(_supports_tp(block, leaf.tp) for block in self._layers))
         ]
 
-    def list_choices(self, num_microbatches: int) -> list[LayerParallelism]:
+    def list_parallelism_choices(self, num_microbatches: int) -> list[LayerParallelism]:
         """Return the ways to parallelize a layer whose data-parallel degree suits the micro-batch size."""
-        batch, leaves = self.evaluator.batch, self._valid_leaves()
+        batch, leaves = self.evaluator.batch, self._supported_parallelisms()
         choices = [leaf for leaf in leaves if batch % (leaf.dp * num_microbatches) == 0]
         if len(set(self.evaluator.placement.speeds or ())) > 1 or (not choices and self.base.pp == 1):
             # Unequal local batches cannot be redistributed between layers.
@@ -82,7 +85,7 @@ class LayerCostModel:
     def layer_costs(self, choice: LayerParallelism, num_microbatches: int) -> dict[BlockLayerCosts, MarginalBlockCost]:
         """Return the time and memory of each kind of layer when parallelized as `choice` says."""
         if choice not in self._models:
-            layout = replace(self._layout, default=self._block_plan(choice))
+            layout = replace(self._layout, default=self._to_sharding_plan(choice))
             self._models[choice] = partition_workload(self.evaluator.workload, layout, self.base.framework)
         model, samples = self._models[choice], -(-self.evaluator.batch // choice.dp)
         indices = {block.template: self._blocks.index(block) for block in self._layers}
@@ -91,8 +94,8 @@ class LayerCostModel:
             for template, index in indices.items()
         }
 
-    def _block_plan(self, choice: LayerParallelism) -> BlockPlan:
-        tensor = choice.tensor_axes(self._sub_axes)
+    def _to_sharding_plan(self, choice: LayerParallelism) -> BlockPlan:
+        tensor = choice.tensor_parallel_axes(self._sub_axes)
         data = exclude_axes(self._sub_axes, tensor)
         return BlockPlan(
             tensor=tensor,
@@ -103,10 +106,12 @@ class LayerCostModel:
             activation_checkpoint=choice.activation_checkpoint,
         )
 
-    def redistribution_seconds(self, choices: Sequence[LayerParallelism], num_microbatches: int) -> NDArray[np.float64]:
+    def activation_resharding_seconds(
+        self, choices: Sequence[LayerParallelism], num_microbatches: int
+    ) -> NDArray[np.float64]:
         """Return the seconds per step to redistribute activations and gradients between any two layer shardings."""
         sample_bytes = max((layer.block.numel * layer.block.element_size for layer in self._layers), default=0)
-        tensor_axes = [choice.tensor_axes(self._sub_axes) for choice in choices]
+        tensor_axes = [choice.tensor_parallel_axes(self._sub_axes) for choice in choices]
         forward = np.zeros((len(choices), len(choices)))
         for source, target in np.ndindex(forward.shape):
             if gathered := exclude_axes(tensor_axes[target], tensor_axes[source]):

@@ -11,10 +11,10 @@ import numpy as np
 from geartrain.perf.graph.builder import build_step_graph
 from geartrain.perf.graph.partitioned_model import partition_workload
 from geartrain.perf.memory import total_bytes
-from geartrain.strategies.model_parallel.galvatron.decision_tree import LayerParallelism, build_per_layer_strategy
 from geartrain.strategies.model_parallel.galvatron.layer_costs import LayerCostModel
-from geartrain.strategies.model_parallel.layout_search.dynamic_program import LayerwiseOptimum
+from geartrain.strategies.model_parallel.galvatron.layer_parallelism import LayerParallelism, build_per_layer_strategy
 from geartrain.strategies.model_parallel.layout_search.evaluator import with_microbatches
+from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _SWITCH_PENALTY = 0.01
@@ -34,14 +34,14 @@ class PerLayerSearch:
         self._costs, self._evaluator, self._num_microbatches = costs, costs.evaluator, num_microbatches
         self._choices = choices
         self._tables = [costs.layer_costs(choice, num_microbatches) for choice in self._choices]
-        redistribution = costs.redistribution_seconds(self._choices, num_microbatches)
+        redistribution = costs.activation_resharding_seconds(self._choices, num_microbatches)
         fastest = min((cost.seconds for table in self._tables for cost in table.values()), default=0.0)
         switch_seconds = redistribution + _SWITCH_PENALTY * fastest * (1 - np.eye(len(self._choices)))
         self._optima = [
-            LayerwiseOptimum(*self._stage_costs(stage), switch_seconds, self._evaluator.memory_limit)
+            PerLayerKnapsackSolver(*self._stage_costs(stage), switch_seconds, self._evaluator.memory_limit)
             for stage in range(costs.base.pp)
         ]
-        self._upper_indices = [optimum.index_within(self._evaluator.memory_limit) for optimum in self._optima]
+        self._upper_indices = [optimum.memory_budget_index(self._evaluator.memory_limit) for optimum in self._optima]
         self.min_bytes = max(optimum.budgets[0] for optimum in self._optima)
         seconds = [optimum.seconds[index] for optimum, index in zip(self._optima, self._upper_indices, strict=True)]
         self.estimated_seconds = self._pipeline_seconds(seconds) if min(self._upper_indices) >= 0 else math.inf
@@ -64,37 +64,39 @@ class PerLayerSearch:
             if nbytes <= self._evaluator.memory_limit:
                 estimates[choice] = self._pipeline_seconds([sum(cost.seconds for cost in row) for row in costs])
         for choice in sorted(estimates, key=estimates.__getitem__)[:_MAX_UNIFORM_CANDIDATES]:
-            if estimates[choice] < self._evaluator.best_seconds:
+            if estimates[choice] < self._evaluator.best_step_seconds:
                 plan = {layer.name: choice for layers in stages for layer in layers}
                 self._evaluator.evaluate(self._build_strategy(choice.zero_stage, plan))
 
     def evaluate_per_layer_layouts(self) -> None:
         """Evaluate the fastest per-layer layout that fits in memory, with and without sharding embedding and head."""
-        counts = Counter(self._choices_by_layer([max(0, index) for index in self._upper_indices]).values())
+        counts = Counter(self._best_parallelism_by_layer([max(0, index) for index in self._upper_indices]).values())
         common = max(self._choices, key=counts.__getitem__)
         for zero_stage in sorted({0 if common.zero_stage == 3 else common.zero_stage, 3}):
-            strategy = self._fit_to_memory(zero_stage)
+            strategy = self._find_fastest_layout_within_memory(zero_stage)
             self._evaluator.evaluate(strategy)
         # The dynamic program does not know that a single layer raises the tensor degree of the embedding and the head.
         narrower = [choice for choice in self._choices if choice.tp <= common.tp and not choice.strided_tp]
         if narrower and strategy.tp > common.tp:
             PerLayerSearch(self._costs, self._num_microbatches, narrower).evaluate_per_layer_layouts()
 
-    def _fit_to_memory(self, zero_stage: int) -> Parallel:
+    def _find_fastest_layout_within_memory(self, zero_stage: int) -> Parallel:
         """Bisect the memory budgets of all pipeline stages at once, to find the fastest layout that fits.
 
         A stage in which nothing fits gets the sharding that needs the least memory.
         """
         low, high = np.zeros(len(self._optima), dtype=int), np.maximum(0, self._upper_indices)
-        leanest = self._build_strategy(zero_stage, self._choices_by_layer(low.tolist()))
-        if leanest.pp > 1 and not self._evaluator.fits(leanest):  # per-layer costs omit the pipeline's buffers
+        leanest = self._build_strategy(zero_stage, self._best_parallelism_by_layer(low.tolist()))
+        if leanest.pp > 1 and not self._evaluator.fits_in_memory(
+            leanest
+        ):  # per-layer costs omit the pipeline's buffers
             return leanest
         while (low < high).any():
             middle = (low + high + 1) // 2
-            strategy = self._build_strategy(zero_stage, self._choices_by_layer(middle.tolist()))
+            strategy = self._build_strategy(zero_stage, self._best_parallelism_by_layer(middle.tolist()))
             fits = np.less_equal(self._peak_bytes_by_stage(strategy), self._evaluator.memory_limit)
             low, high = np.where(fits, middle, low), np.where(fits, high, np.maximum(low, middle - 1))
-        return self._build_strategy(zero_stage, self._choices_by_layer(low.tolist()))
+        return self._build_strategy(zero_stage, self._best_parallelism_by_layer(low.tolist()))
 
     def _peak_bytes_by_stage(self, strategy: Parallel) -> list[int]:
         placement = self._evaluator.placement
@@ -104,12 +106,12 @@ class PerLayerSearch:
         graphs = [build_step_graph(model, stage, samples, staging_copy) for stage in range(strategy.pp)]
         return [total_bytes(graph.nodes.memory.peak) for graph in graphs]
 
-    def _choices_by_layer(self, indices: Sequence[int]) -> dict[str, LayerParallelism]:
+    def _best_parallelism_by_layer(self, indices: Sequence[int]) -> dict[str, LayerParallelism]:
         """Return the fastest parallelism for each layer, given the index of each pipeline stage's memory budget."""
         return {
             layer.name: self._choices[option]
             for layers, optimum, index in zip(self._costs.layers_by_stage, self._optima, indices, strict=True)
-            for layer, option in zip(layers, optimum.choices(index), strict=True)
+            for layer, option in zip(layers, optimum.best_option_per_layer(index), strict=True)
         }
 
     def _build_strategy(self, zero_stage: int, layers: dict[str, LayerParallelism]) -> Parallel:

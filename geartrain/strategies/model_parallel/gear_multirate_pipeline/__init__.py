@@ -28,9 +28,9 @@ from geartrain.strategies.model_parallel.gear_multirate_pipeline.async_workers i
     AsyncFirstStageWorker,
     AsyncLastStageWorker,
 )
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.cost import GearCost
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import GearSchedule
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.worker import GearWorker
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.cost import MultiratePipelineCost
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.worker import MultiratePipelineWorker
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Context, Count, Equivalence, Range, Roles, StrategyError, Task, Worker
 
@@ -100,19 +100,19 @@ class Gear(UnevenPipelineStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.split_points is not None and len(self._split_modules) != self.gears - 1:
+        if self.split_points is not None and len(self._split_point_names) != self.gears - 1:
             raise StrategyError(
                 f"gear: split_points={self.split_points} does not give {self.gears} gears; name the first module of "
                 "each gear but the first, joined by +"
             )
-        speeds = self._parse_per_gear("speeds")
+        speeds = self._parse_per_stage_option("speeds")
         if not any(speeds):
             raise StrategyError(
                 f"gear: with speeds={self.speeds} nothing is ever updated; give at least one gear a nonzero speed"
             )
         if self.replay and not speeds[-1]:
             raise StrategyError("gear: a frozen last gear learns nothing from replay; leave out replay")
-        if not all(self._parse_per_gear("workers")):
+        if not all(self._parse_per_stage_option("workers")):
             raise StrategyError(
                 f"gear: workers={self.workers} leaves a gear without workers; give each gear at least one"
             )
@@ -122,10 +122,10 @@ class Gear(UnevenPipelineStrategy):
             raise StrategyError(f"gear: mode=free is defined for two gears, not {self.gears}; use mode=meshed")
 
     @property
-    def _split_modules(self) -> tuple[str, ...]:
+    def _split_point_names(self) -> tuple[str, ...]:
         return tuple(self.split_points.split("+")) if self.split_points else ()
 
-    def _parse_per_gear(self, option: Literal["speeds", "workers"]) -> tuple[int, ...]:
+    def _parse_per_stage_option(self, option: Literal["speeds", "workers"]) -> tuple[int, ...]:
         """Parse an option like `1-4` into one integer per pipeline stage. An unset option gives 1 for every stage."""
         text = getattr(self, option)
         values = ["1"] * self.gears if text is None else text.split("-")
@@ -137,7 +137,7 @@ class Gear(UnevenPipelineStrategy):
         return tuple(map(int, values))
 
     def roles(self, num_workers: int) -> Roles:
-        if self.workers and (total := sum(self._parse_per_gear("workers"))) != num_workers:
+        if self.workers and (total := sum(self._parse_per_stage_option("workers"))) != num_workers:
             raise StrategyError(f"gear: workers={self.workers} adds up to {total}, but there are {num_workers} workers")
         if self.mode == "free" and num_workers > 2:
             raise StrategyError(
@@ -145,7 +145,7 @@ class Gear(UnevenPipelineStrategy):
             )
         return Roles()
 
-    def _build_schedule(self, num_workers: int) -> GearSchedule:
+    def _build_schedule(self, num_workers: int) -> MultiratePipelineSchedule:
         """Return the pipeline schedule for these options.
 
         Unset update rates and worker counts are equal for all stages.
@@ -153,33 +153,35 @@ class Gear(UnevenPipelineStrategy):
         self.roles(num_workers)
         ranks: list[Ranks]
         if self.workers:
-            bounds = accumulate(self._parse_per_gear("workers"), initial=0)
+            bounds = accumulate(self._parse_per_stage_option("workers"), initial=0)
             ranks = [tuple(range(start, stop)) for start, stop in pairwise(bounds)]
         elif num_workers < self.gears:
             ranks = [(gear * num_workers // self.gears,) for gear in range(self.gears)]
         else:
             ranks = [tuple(replicas) for replicas in split_sample_ranges(num_workers, self.gears)]
-        return GearSchedule(
-            ranks=tuple(ranks), speeds=self._parse_per_gear("speeds"), replay=self.replay, stash=self.stash
+        return MultiratePipelineSchedule(
+            ranks=tuple(ranks), speeds=self._parse_per_stage_option("speeds"), replay=self.replay, stash=self.stash
         )
 
     def chunk_layout(self, num_workers: int) -> ChunkLayout:
-        return self._build_schedule(num_workers).chunk_layout(self._split_modules)
+        return self._build_schedule(num_workers).chunk_layout(self._split_point_names)
 
-    def _list_plans(self, workload: Workload, num_workers: int, batch: int) -> list[planning.GearPlan]:
+    def _list_candidate_plans(
+        self, workload: Workload, num_workers: int, batch: int
+    ) -> list[planning.MultiratePipelinePlan]:
         """Return the candidate model splits, worker counts and per-stage update rates that the options allow."""
         schedule = self._build_schedule(num_workers)
         if self.split_points:
-            model_splits = [split_blocks(workload, self._split_modules)]
+            model_splits = [split_blocks(workload, self._split_point_names)]
         else:
             self._check_splittable(workload, self.gears)
             model_splits = planning.list_model_splits(workload, self.gears)
         has_fixed_ranks = self.workers or num_workers < self.gears
-        worker_splits = [schedule.ranks] if has_fixed_ranks else planning.list_worker_splits(num_workers, self.gears)
+        worker_splits = [schedule.ranks] if has_fixed_ranks else planning.list_rank_assignments(num_workers, self.gears)
         return [
-            planning.GearPlan(chunks, replace(schedule, ranks=ranks, speeds=speeds))
+            planning.MultiratePipelinePlan(chunks, replace(schedule, ranks=ranks, speeds=speeds))
             for ranks in worker_splits
-            for speeds in ([schedule.speeds] if self.speeds else planning.list_speeds(ranks, batch))
+            for speeds in ([schedule.speeds] if self.speeds else planning.list_stage_update_rates(ranks, batch))
             for chunks in model_splits
         ]
 
@@ -188,8 +190,8 @@ class Gear(UnevenPipelineStrategy):
     ) -> Gear:
         if workload is None:
             return self
-        plans = self._list_plans(workload, placement.num_workers, batch)
-        plan = planning.choose_gear_plan(plans, workload, placement, batch, compute_model)
+        plans = self._list_candidate_plans(workload, placement.num_workers, batch)
+        plan = planning.choose_pipeline_plan(plans, workload, placement, batch, compute_model)
         if self.mode == "free" and any(len(gears) > 1 for gears in chunks_by_parameter(workload, plan.chunks).values()):
             raise StrategyError(TIED_WEIGHTS_ERROR)
         workers = "-".join(str(len(ranks)) for ranks in plan.schedule.ranks)
@@ -206,17 +208,19 @@ class Gear(UnevenPipelineStrategy):
         super().check_task(task, num_workers)
 
     @property
-    def _in_flight_limit(self) -> int:
-        return self.max_in_flight or 2 * max(self._parse_per_gear("speeds"))
+    def _max_microbatches_in_flight(self) -> int:
+        return self.max_in_flight or 2 * max(self._parse_per_stage_option("speeds"))
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         schedule, layout = self._build_schedule(ctx.num_workers), self.chunk_layout(ctx.num_workers)
         if self.mode == "meshed" or ctx.num_workers == 1:
-            return GearWorker(ctx, task, layout, schedule, self.max_scale)
+            return MultiratePipelineWorker(ctx, task, layout, schedule, self.max_scale)
         if ctx.uses_meta_tensors:
             raise StrategyError("mode=free depends on when messages arrive, so it cannot be simulated for timing only")
         worker_class = AsyncLastStageWorker if ctx.rank else AsyncFirstStageWorker
-        return worker_class(ctx, task, layout, schedule, self.max_scale, self.max_staleness, self._in_flight_limit)
+        return worker_class(
+            ctx, task, layout, schedule, self.max_scale, self.max_staleness, self._max_microbatches_in_flight
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         lockstep = Gear(speeds="1-1")
@@ -233,9 +237,9 @@ class Gear(UnevenPipelineStrategy):
         resolved = self.resolve_options(workload, placement, batch, compute_model)
         schedule = resolved._build_schedule(placement.num_workers)
         costs = WorkloadStageCosts(workload, placement, batch, min(schedule.num_microbatches, batch), compute_model)
-        model = GearCost(costs, split_blocks(workload, resolved._split_modules), schedule)
+        model = MultiratePipelineCost(costs, split_blocks(workload, resolved._split_point_names), schedule)
         note = f"split at {resolved.split_points}, speeds {resolved.speeds}, workers {resolved.workers or 'shared'}"
         if self.mode == "meshed" or placement.num_workers == 1:
             return replace(model.step_cost(), notes=(note,))
         caveat = "mode=free: estimated from the busiest gear and the number of micro-batches in flight"
-        return replace(model.asynchronous_step_cost(resolved._in_flight_limit), notes=(note, caveat))
+        return replace(model.asynchronous_step_cost(resolved._max_microbatches_in_flight), notes=(note, caveat))

@@ -24,8 +24,8 @@ from geartrain.distributed.collectives.p2p import post_send, wait_all
 from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStep
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import GearSchedule
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.worker import GearWorker
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.worker import MultiratePipelineWorker
 from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task
 
 
@@ -72,7 +72,7 @@ class _StepStatistics:
         )
 
 
-class AsyncGearWorker(GearWorker):
+class AsyncPipelineStageWorker(MultiratePipelineWorker):
     """Base class of the two stages of an asynchronous pipeline.
 
     Args:
@@ -85,7 +85,7 @@ class AsyncGearWorker(GearWorker):
         ctx: Context,
         task: Task,
         layout: ChunkLayout,
-        schedule: GearSchedule,
+        schedule: MultiratePipelineSchedule,
         max_lr_scale: int,
         max_staleness: int,
         max_in_flight: int,
@@ -114,19 +114,21 @@ class AsyncGearWorker(GearWorker):
     def _receive_header(self) -> _MessageHeader:
         return _MessageHeader(*self._headers.get().tensor.tolist())
 
-    def _record_microbatch(self, step: PipelineStep, microbatch: int, sums: LossSums, staleness: int) -> None:
+    def _record_microbatch_statistics(
+        self, step: PipelineStep, microbatch: int, sums: LossSums, staleness: int
+    ) -> None:
         self._statistics.sums += sums
         self._statistics.samples += len(step.microbatches[microbatch])
         self._statistics.staleness.append(staleness)
 
-    def _update_if_due(self, step: PipelineStep, microbatch: int, sums: LossSums) -> None:
+    def _step_optimizer_if_due(self, step: PipelineStep, microbatch: int, sums: LossSums) -> None:
         """Count a micro-batch whose gradients were accumulated, and step the optimizer if an update is due."""
-        self._optimizer.add_microbatch(step, microbatch, sums)
+        self._optimizer.count_accumulated_microbatch(step, microbatch, sums)
         self._num_trained = self._num_trained % len(step.microbatches) + 1
-        if self._num_trained in self._schedule.update_points(self._ctx.rank, len(step.microbatches)):
+        if self._num_trained in self._schedule.optimizer_step_boundaries(self._ctx.rank, len(step.microbatches)):
             self._optimizer.update()
 
-    def _retire_microbatch(self, header: _MessageHeader) -> None:
+    def _release_microbatch(self, header: _MessageHeader) -> None:
         """Drop a finished micro-batch's state. After the last of its global batch, wait for the pending sends."""
         step = self._unfinished.pop(header.key)
         if step not in self._unfinished.values():
@@ -150,7 +152,7 @@ class AsyncGearWorker(GearWorker):
         self._ctx.rng("replay").set_state(state["replay_rng"])
 
 
-class AsyncFirstStageWorker(AsyncGearWorker):
+class AsyncFirstStageWorker(AsyncPipelineStageWorker):
     """Trains the first model chunk: sends activations, and applies the gradients as they come back."""
 
     def step(self, batches: Batches) -> StepResult:
@@ -158,25 +160,25 @@ class AsyncFirstStageWorker(AsyncGearWorker):
             self._statistics = _StepStatistics(self._num_updates)
         step = self._begin_step(batches, self._schedule.num_microbatches)
         for microbatch in range(len(step.microbatches)):
-            self._apply_replies(max_unanswered=self._max_in_flight - 1)
+            self._process_returned_gradients(max_unanswered=self._max_in_flight - 1)
             if self._statistics.diverged:  # the last stage has stopped
                 break
             header = _MessageHeader(self._num_batches, microbatch, self._num_updates)
-            with self._optimizer.allow_updates_before_backward(header.key, stash=self._schedule.stash):
+            with self._optimizer.stash_weights_for_backward(header.key, stash=self._schedule.stash):
                 step.forward(0, microbatch)
             self._unfinished[header.key] = step
             self._send_header(header)
         return self._statistics.to_result(self._num_updates)
 
     def pause(self) -> None:
-        self._apply_replies(max_unanswered=0)
+        self._process_returned_gradients(max_unanswered=0)
 
-    def _apply_replies(self, max_unanswered: int) -> None:
+    def _process_returned_gradients(self, max_unanswered: int) -> None:
         """Apply the gradients that have arrived, and wait for more while too many micro-batches are in flight."""
         while not self._statistics.diverged and (len(self._unfinished) > max_unanswered or self._headers.ready()):
-            self._apply_reply(self._receive_header())
+            self._backward_or_discard_microbatch(self._receive_header())
 
-    def _apply_reply(self, header: _MessageHeader) -> None:
+    def _backward_or_discard_microbatch(self, header: _MessageHeader) -> None:
         step, microbatch = self._unfinished[header.key], header.microbatch
         if header.discarded:
             with self._optimizer.use_stashed_weights(header.key):
@@ -185,14 +187,14 @@ class AsyncFirstStageWorker(AsyncGearWorker):
         else:
             with self._optimizer.use_stashed_weights(header.key):
                 sums = step.backward(0, microbatch)
-            self._record_microbatch(step, microbatch, sums, self._num_updates - header.version)
-            self._update_if_due(step, microbatch, sums)
-        self._retire_microbatch(header)
+            self._record_microbatch_statistics(step, microbatch, sums, self._num_updates - header.version)
+            self._step_optimizer_if_due(step, microbatch, sums)
+        self._release_microbatch(header)
         if microbatch + 1 == len(step.microbatches):
             self._optimizer.end_step()
 
 
-class AsyncLastStageWorker(AsyncGearWorker):
+class AsyncLastStageWorker(AsyncPipelineStageWorker):
     """Trains the last model chunk on the newest activations, and replays stored ones while it waits."""
 
     def step(self, batches: Batches) -> StepResult:
@@ -203,7 +205,7 @@ class AsyncLastStageWorker(AsyncGearWorker):
             header = self._wait_for_newest_activations()
             while header.batch_number > self._num_batches:
                 self._load_batch(batches)
-            self._train_or_discard(header)
+            self._train_or_discard_if_stale(header)
             if self._statistics.diverged:
                 break
         self._optimizer.end_step()
@@ -215,28 +217,28 @@ class AsyncLastStageWorker(AsyncGearWorker):
 
     def _wait_for_newest_activations(self) -> _MessageHeader:
         for _ in range(self._schedule.replay):
-            if self._inbox or self._headers.ready() or not self._may_replay():
+            if self._inbox or self._headers.ready() or not self._may_retrain_on_cached_activations():
                 break
-            self._replay_random_microbatch()
+            self._retrain_on_random_cached_microbatch()
         while not self._inbox or self._headers.ready():
             self._inbox.append(self._receive_header())
             self._newest_version = self._inbox[-1].version
         return self._inbox.pop()
 
-    def _may_replay(self) -> bool:
+    def _may_retrain_on_cached_activations(self) -> bool:
         """Return whether this pipeline stage may retrain on stored activations, within twice its target update rate."""
         first_speed, last_speed = self._schedule.speeds
         within_ratio = (self._num_updates + 1) * first_speed <= 2 * last_speed * max(1, self._newest_version)
         return within_ratio and bool(self._replay_buffer)
 
-    def _replay_random_microbatch(self) -> None:
+    def _retrain_on_random_cached_microbatch(self) -> None:
         generator = self._ctx.rng("replay")
         index = torch.randint(len(self._replay_buffer), (), generator=generator, device=generator.device)
         step, microbatch = self._replay_buffer[int(index)]
-        self._update_if_due(step, microbatch, step.replay(microbatch))
+        self._step_optimizer_if_due(step, microbatch, step.replay(microbatch))
         self._statistics.replays += 1
 
-    def _train_or_discard(self, header: _MessageHeader) -> None:
+    def _train_or_discard_if_stale(self, header: _MessageHeader) -> None:
         step, microbatch = self._unfinished[header.key], header.microbatch
         staleness = self._newest_version - header.version
         if staleness > self._max_staleness:
@@ -247,7 +249,7 @@ class AsyncLastStageWorker(AsyncGearWorker):
             step.forward(1, microbatch)
             sums = step.backward(1, microbatch)
             self._send_header(header)
-            self._record_microbatch(step, microbatch, sums, staleness)
-            self._update_if_due(step, microbatch, sums)
+            self._record_microbatch_statistics(step, microbatch, sums, staleness)
+            self._step_optimizer_if_due(step, microbatch, sums)
             self._replay_buffer.append((step, microbatch))
-        self._retire_microbatch(header)
+        self._release_microbatch(header)

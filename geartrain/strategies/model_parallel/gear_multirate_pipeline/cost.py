@@ -1,7 +1,7 @@
 """Cost model of gear training, a pipeline whose model chunks (gears) are updated at different rates.
 
-Traffic is exact. The step time follows from timing the workers' `GearSchedule` until it repeats. Contention between
-activations and all-reduces on the same links is ignored.
+Traffic is exact. The step time follows from timing the workers' `MultiratePipelineSchedule` until it repeats.
+Contention between activations and all-reduces on the same links is ignored.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from dataclasses import replace
 from geartrain.distributed.parallel.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCosts
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.async_workers import HEADER_BYTES
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import GearOp, GearSchedule
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import (
+    MultiratePipelineSchedule,
+    PipelineStageOp,
+)
 
 _STEPS_TO_STEADY_STATE = 4
 
 
 def estimate_stage_memory(
-    costs: WorkloadStageCosts, chunks: Sequence[range], schedule: GearSchedule, ranks: Ranks
+    costs: WorkloadStageCosts, chunks: Sequence[range], schedule: MultiratePipelineSchedule, ranks: Ranks
 ) -> dict[str, int]:
     """Return the peak bytes by category of a pipeline stage's replicas `ranks`, given every stage's block indices."""
     gears = schedule.chunk_layout().local_chunks(ranks[0])
@@ -33,14 +36,14 @@ def estimate_stage_memory(
     return memory
 
 
-class GearCost:
+class MultiratePipelineCost:
     """Predicts the step time, traffic and memory of a pipeline whose stages are updated at different rates.
 
     Args:
         chunks: The block indices of each stage.
     """
 
-    def __init__(self, costs: WorkloadStageCosts, chunks: Sequence[range], schedule: GearSchedule) -> None:
+    def __init__(self, costs: WorkloadStageCosts, chunks: Sequence[range], schedule: MultiratePipelineSchedule) -> None:
         self._costs, self._chunks, self._schedule = costs, chunks, schedule
         self._layout = layout = schedule.chunk_layout()
         self._parameters = {(gear,): ParameterCount() for gear in range(len(chunks))} | {
@@ -62,7 +65,8 @@ class GearCost:
         self._transfers = [costs.stage_transfer_times(*boundary) for boundary in self._boundaries]
         count = costs.num_microbatches
         self._ops_by_rank = {  # one replica stands for each stage
-            rank: schedule.training_ops(rank, count) + schedule.replay_ops(rank, count) for rank, *_ in schedule.ranks
+            rank: schedule.training_ops(rank, count) + schedule.cached_activation_training_ops(rank, count)
+            for rank, *_ in schedule.ranks
         }
         self._op_times = {op: self._compute_time(op) for ops in self._ops_by_rank.values() for op in ops}
 
@@ -77,7 +81,7 @@ class GearCost:
         traffic = [self._costs.boundary_traffic(*boundary) for boundary in self._boundaries]
         memory = [estimate_stage_memory(self._costs, self._chunks, self._schedule, r) for r in self._schedule.ranks]
         return Cost(
-            compute=compute + sum(map(self._tied_update_time, self._tied_gears)),
+            compute=compute + sum(map(self._tied_weights_update_time, self._tied_gears)),
             bubble=bubble,
             exposed_communication=exposed + sum(self._all_reduces[gears][0] for gears in self._tied_gears),
             hidden_communication=max(0.0, communication - exposed),
@@ -99,13 +103,13 @@ class GearCost:
     def _round_trip_time(self) -> float:
         return sum(times.forward + times.backward + 2 * times.latency for times in self._transfers)
 
-    def _tied_update_time(self, gears: tuple[int, ...]) -> float:
+    def _tied_weights_update_time(self, gears: tuple[int, ...]) -> float:
         return self._costs.update_time(self._parameters[gears], self._layout.ranks_running(gears))
 
-    def _compute_time(self, op: GearOp) -> float:
+    def _compute_time(self, op: PipelineStageOp) -> float:
         """Return the seconds of an operation on the pipeline stage's slowest replica, without communication."""
         costs, ranks, parameters = self._costs, self._schedule.ranks[op.gear], self._parameters[op.gear,]
-        update_points = self._schedule.update_points(op.gear, costs.num_microbatches)
+        update_points = self._schedule.optimizer_step_boundaries(op.gear, costs.num_microbatches)
         if op.kind == "update":
             rescales = len(update_points) > 1
             stashes = self._schedule.stashes_weights(op.gear) and op.microbatch + 1 < costs.num_microbatches
@@ -123,27 +127,27 @@ class GearCost:
         clocks = dict.fromkeys(self._ops_by_rank, 0.0)
         for _ in range(_STEPS_TO_STEADY_STATE):
             starts = dict(clocks)
-            self._advance_one_step(clocks, with_network)
+            self._simulate_one_step(clocks, with_network)
         return max(clocks[rank] - starts[rank] for rank in clocks)
 
-    def _advance_one_step(self, clocks: dict[int, float], with_network: bool) -> None:
+    def _simulate_one_step(self, clocks: dict[int, float], with_network: bool) -> None:
         """Advance each stage's clock, in place, to the time at which it has finished one more global batch."""
         queues = {rank: deque(ops) for rank, ops in self._ops_by_rank.items()}
-        end_times: dict[GearOp, float] = {}
+        end_times: dict[PipelineStageOp, float] = {}
         link_free_times = defaultdict[tuple[str, int], float](float)
         for gear, ranks in enumerate(self._schedule.ranks):  # a stage posts its receives when it begins a step
             link_free_times["forward", gear] = clocks[ranks[0]]
         while any(queues.values()):
             for rank, queue in queues.items():
-                while queue and ((producer := self._producer_of(queue[0])) is None or producer in end_times):
+                while queue and ((producer := self._op_producing_input(queue[0])) is None or producer in end_times):
                     op = queue.popleft()
                     ready = end_times[producer] if producer else 0.0
                     if with_network and producer:
-                        ready = self._schedule_transfer(op, ready, link_free_times)
+                        ready = self._simulate_activation_transfer(op, ready, link_free_times)
                     all_reduce = self._all_reduces[op.gear,][0] if with_network and op.kind == "update" else 0.0
                     end_times[op] = clocks[rank] = max(clocks[rank], ready) + self._op_times[op] + all_reduce
 
-    def _producer_of(self, op: GearOp) -> GearOp | None:
+    def _op_producing_input(self, op: PipelineStageOp) -> PipelineStageOp | None:
         """Return the pass of an adjacent pipeline stage that produces the activations or gradients for `op`, if any."""
         if op.kind == "forward" and op.gear > 0:
             return op._replace(gear=op.gear - 1)
@@ -151,7 +155,9 @@ class GearCost:
             return op._replace(gear=op.gear + 1)
         return None
 
-    def _schedule_transfer(self, op: GearOp, sent_at: float, link_free_times: dict[tuple[str, int], float]) -> float:
+    def _simulate_activation_transfer(
+        self, op: PipelineStageOp, sent_at: float, link_free_times: dict[tuple[str, int], float]
+    ) -> float:
         """Reserve the modeled link for the input of the pipeline operation `op`, and return its arrival time."""
         times = self._transfers[op.gear - 1 if op.kind == "forward" else op.gear]
         start = max(sent_at, link_free_times[op.kind, op.gear])

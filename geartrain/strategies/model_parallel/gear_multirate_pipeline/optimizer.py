@@ -16,7 +16,7 @@ from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageMode
 from geartrain.training.core.optimizer_step import OptimizerStep
 
 
-class GearOptimizer:
+class MultiratePipelineOptimizer:
     """Updates one pipeline stage with the mean gradient of the micro-batches since its last update.
 
     Args:
@@ -39,7 +39,7 @@ class GearOptimizer:
         self.num_updates = self.num_samples = 0
         self.overflowed = False
 
-    def add_microbatch(self, step: PipelineStep, microbatch: int, sums: LossSums) -> None:
+    def count_accumulated_microbatch(self, step: PipelineStep, microbatch: int, sums: LossSums) -> None:
         """Count a micro-batch whose gradients have been accumulated. `sums` is the loss of this rank's samples."""
         self._sums += sums
         self.num_samples += len(step.microbatches[microbatch])
@@ -72,7 +72,7 @@ class GearOptimizer:
         self.overflowed = False
 
     @contextmanager
-    def allow_updates_before_backward(self, key: Hashable, *, stash: bool = True) -> Iterator[None]:
+    def stash_weights_for_backward(self, key: Hashable, *, stash: bool = True) -> Iterator[None]:
         """Run a forward pass whose backward pass may follow an optimizer step.
 
         Args:

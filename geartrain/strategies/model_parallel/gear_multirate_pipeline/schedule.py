@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
 
 
-class GearOp(NamedTuple):
+class PipelineStageOp(NamedTuple):
     """One operation of a pipeline stage. An "update" is the optimizer step that follows `microbatch`."""
 
     kind: Literal["forward", "backward", "replay", "update"]
@@ -22,7 +22,7 @@ class GearOp(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GearSchedule:
+class MultiratePipelineSchedule:
     """The ranks and update frequency of each pipeline stage (gear), in forward order.
 
     Attributes:
@@ -47,35 +47,35 @@ class GearSchedule:
         frozen = frozenset(gear for gear, speed in enumerate(self.speeds) if not speed)
         return ChunkLayout(split_points, self.ranks, frozen)
 
-    def update_points(self, gear: int, num_microbatches: int) -> tuple[int, ...]:
+    def optimizer_step_boundaries(self, gear: int, num_microbatches: int) -> tuple[int, ...]:
         """Return the micro-batches per optimizer step of a pipeline stage. A frozen stage only reduces the loss, once.
 
         Example:
-            >>> GearSchedule(ranks=((0,), (1,)), speeds=(3, 8)).update_points(0, 8)
+            >>> MultiratePipelineSchedule(ranks=((0,), (1,)), speeds=(3, 8)).optimizer_step_boundaries(0, 8)
             (2, 5, 8)
         """
         num_updates = min(self.speeds[gear] or 1, num_microbatches)
         return tuple(update * num_microbatches // num_updates for update in range(1, num_updates + 1))
 
-    def training_ops(self, rank: int, num_microbatches: int) -> list[GearOp]:
+    def training_ops(self, rank: int, num_microbatches: int) -> list[PipelineStageOp]:
         """Return a rank's pipeline operations for one global batch in order, excluding reruns on stored activations."""
         gears = self.chunk_layout().local_chunks(rank)
         ops = []
-        for start, stop in pairwise(self._flush_points(gears[-1], num_microbatches)):
-            ops += [GearOp("forward", gear, index) for index in range(start, stop) for gear in gears]
+        for start, stop in pairwise(self._pipeline_flush_boundaries(gears[-1], num_microbatches)):
+            ops += [PipelineStageOp("forward", gear, index) for index in range(start, stop) for gear in gears]
             for index in range(start, stop):
-                ops += [GearOp("backward", gear, index) for gear in reversed(gears)]
-                due = [gear for gear in gears if index + 1 in self.update_points(gear, num_microbatches)]
-                ops += [GearOp("update", gear, index) for gear in due]
+                ops += [PipelineStageOp("backward", gear, index) for gear in reversed(gears)]
+                due = [gear for gear in gears if index + 1 in self.optimizer_step_boundaries(gear, num_microbatches)]
+                ops += [PipelineStageOp("update", gear, index) for gear in due]
         return ops
 
-    def replay_ops(self, rank: int, num_microbatches: int) -> list[GearOp]:
+    def cached_activation_training_ops(self, rank: int, num_microbatches: int) -> list[PipelineStageOp]:
         """Return the operations with which the last pipeline stage trains again on a batch's stored activations."""
         gear, ops = len(self.ranks) - 1, []
         for index in range(num_microbatches if rank in self.ranks[gear] else 0):
-            ops.append(GearOp("replay", gear, index))
-            if index + 1 in self.update_points(gear, num_microbatches):
-                ops.append(GearOp("update", gear, index))
+            ops.append(PipelineStageOp("replay", gear, index))
+            if index + 1 in self.optimizer_step_boundaries(gear, num_microbatches):
+                ops.append(PipelineStageOp("update", gear, index))
         return ops * self.replay
 
     def stashes_weights(self, gear: int) -> bool:
@@ -84,13 +84,15 @@ class GearSchedule:
 
     def max_in_flight(self, gear: int, num_microbatches: int) -> int:
         """Return the largest number of micro-batches whose activations a pipeline stage stores at once."""
-        return max(stop - start for start, stop in pairwise(self._flush_points(gear, num_microbatches)))
+        return max(stop - start for start, stop in pairwise(self._pipeline_flush_boundaries(gear, num_microbatches)))
 
-    def _flush_points(self, gear: int, num_microbatches: int) -> list[int]:
+    def _pipeline_flush_boundaries(self, gear: int, num_microbatches: int) -> list[int]:
         """Return the micro-batch counts at which a pipeline stage finishes all backwards before its next forward."""
         if self.ranks[gear] == self.ranks[-1]:
             return list(range(num_microbatches + 1))
         if self.stash:
             return [0, num_microbatches]
-        updates = {point for earlier in range(gear + 1) for point in self.update_points(earlier, num_microbatches)}
+        updates = {
+            point for earlier in range(gear + 1) for point in self.optimizer_step_boundaries(earlier, num_microbatches)
+        }
         return [0, *sorted(updates)]

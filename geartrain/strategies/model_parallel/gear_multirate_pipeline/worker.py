@@ -12,13 +12,13 @@ from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStep
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
 from geartrain.distributed.parallel.uneven_pipeline.worker import StageWorker
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.optimizer import GearOptimizer
-from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import GearSchedule
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.optimizer import MultiratePipelineOptimizer
+from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task
 
 
-class GearWorker(StageWorker):
+class MultiratePipelineWorker(StageWorker):
     """Trains pipeline stages that all process the same global batch, but step their optimizers at different rates.
 
     Weights that are tied between stages have an optimizer of their own, which steps once per global batch.
@@ -27,7 +27,9 @@ class GearWorker(StageWorker):
         max_lr_scale: Cap on a stage's learning rate multiplier, which is its number of micro-batches per update.
     """
 
-    def __init__(self, ctx: Context, task: Task, layout: ChunkLayout, schedule: GearSchedule, max_lr_scale: int):
+    def __init__(
+        self, ctx: Context, task: Task, layout: ChunkLayout, schedule: MultiratePipelineSchedule, max_lr_scale: int
+    ):
         super().__init__(ctx, task, layout)
         self._schedule = schedule
         if layout.split_points:
@@ -35,14 +37,14 @@ class GearWorker(StageWorker):
             workers = "-".join(str(len(ranks)) for ranks in layout.ranks)
             self.notes += (f"split at {'+'.join(layout.split_points)}, speeds {speeds}, workers {workers}",)
         self._scaler = LossScaler.for_task(self._stage.task)
-        self._optimizers: dict[int, GearOptimizer] = {}
-        self._tied_optimizers: dict[tuple[int, ...], GearOptimizer] = {}
+        self._optimizers: dict[int, MultiratePipelineOptimizer] = {}
+        self._tied_optimizers: dict[tuple[int, ...], MultiratePipelineOptimizer] = {}
         for gears, parameters in self._stage.parameters_by_chunks().items():
             replicas = ReplicatedParameters(ctx, parameters, layout.ranks_running(gears))
             if ctx.rank not in replicas.ranks:
                 continue
             speed = schedule.speeds[gears[0]] if len(gears) == 1 else 1
-            optimizer = GearOptimizer(
+            optimizer = MultiratePipelineOptimizer(
                 self._stage, replicas, min(schedule.num_microbatches / (speed or 1), max_lr_scale)
             )
             if len(gears) == 1:
@@ -63,7 +65,7 @@ class GearWorker(StageWorker):
         step = self._begin_step(batches, self._schedule.num_microbatches)
         earlier_updates = self._num_updates
         sums = self._train_on_microbatches(step)
-        self._replay_activations(step)
+        self._retrain_on_cached_activations(step)
         for optimizer in self._tied_optimizers.values():
             optimizer.update(self._loss_scale)
         self._update_loss_scale()
@@ -87,27 +89,31 @@ class GearWorker(StageWorker):
 
     def _forward(self, step: PipelineStep, gear: int, microbatch: int) -> None:
         needs_stash = self._schedule.stashes_weights(gear)
-        with self._optimizers[gear].allow_updates_before_backward(microbatch) if needs_stash else nullcontext():
+        with self._optimizers[gear].stash_weights_for_backward(microbatch) if needs_stash else nullcontext():
             step.forward(gear, microbatch)
 
     def _backward(self, step: PipelineStep, gear: int, microbatch: int) -> None:
         with self._optimizers[gear].use_stashed_weights(microbatch):
             sums = step.backward(gear, microbatch, self._loss_scale)
-        self._optimizers[gear].add_microbatch(step, microbatch, sums)
+        self._optimizers[gear].count_accumulated_microbatch(step, microbatch, sums)
         for gears, optimizer in self._tied_optimizers.items():
             # Each rank counts a micro-batch once, and only one of the tied gears contributes its loss.
             if gear == min(self._optimizers.keys() & gears):
-                optimizer.add_microbatch(step, microbatch, sums if gear == gears[0] else LossSums())
+                optimizer.count_accumulated_microbatch(step, microbatch, sums if gear == gears[0] else LossSums())
 
-    def _replay_activations(self, step: PipelineStep) -> None:
+    def _retrain_on_cached_activations(self, step: PipelineStep) -> None:
         """Retrain the last pipeline stage on this step's activations, leaving tied weights' gradients unchanged."""
         tied_parameters = [p for optimizer in self._tied_optimizers.values() for p in optimizer.parameters]
         for parameter in tied_parameters:
             parameter.requires_grad_(False)
-        for kind, gear, microbatch in self._schedule.replay_ops(self._ctx.rank, len(step.microbatches)):
+        for kind, gear, microbatch in self._schedule.cached_activation_training_ops(
+            self._ctx.rank, len(step.microbatches)
+        ):
             with self._ctx.trace.span(kind):
                 if kind == "replay":
-                    self._optimizers[gear].add_microbatch(step, microbatch, step.replay(microbatch, self._loss_scale))
+                    self._optimizers[gear].count_accumulated_microbatch(
+                        step, microbatch, step.replay(microbatch, self._loss_scale)
+                    )
                 else:
                     self._optimizers[gear].update(self._loss_scale)
         for parameter in tied_parameters:

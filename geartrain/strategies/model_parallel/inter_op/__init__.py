@@ -11,8 +11,8 @@ import torch
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.inter_op.scheduled_loss import ScheduledLoss
-from geartrain.strategies.model_parallel.inter_op.step_capture import verify_replay
+from geartrain.strategies.model_parallel.inter_op.multi_stream_loss import MultiStreamLoss
+from geartrain.strategies.model_parallel.inter_op.step_capture import verify_replay_matches_eager
 from geartrain.training.core.strategy import check_supports_meta
 from geartrain.training.strategy_api import Context, Paper, Range, Requirements, Strategy, StrategyError, Task, Worker
 
@@ -64,10 +64,10 @@ class InterOp(Strategy):
             check_supports_meta(self)
         if task.autocast == torch.float16:
             raise StrategyError("inter_op computes gradients without the loss scale that float16 needs; use bfloat16")
-        verify_replay(task)
+        verify_replay_matches_eager(task)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         scheduled = copy.copy(task)
         # The recorded operators already include the casts of autocast.
-        vars(scheduled).update(batch_loss=ScheduledLoss(ctx, task, self.streams), autocast=None, static_graph=False)
+        vars(scheduled).update(batch_loss=MultiStreamLoss(ctx, task, self.streams), autocast=None, static_graph=False)
         return (Single() if ctx.num_workers == 1 else Synchronous()).bind(ctx, scheduled)

@@ -32,7 +32,7 @@ def dynamic_graph_error(reason: str) -> StrategyError:
 
 @dataclass(frozen=True)
 class RecordedOperator:
-    """One operator call.
+    """One recorded ATen operator call, with the operators that it depends on and its estimated cost.
 
     Attributes:
         dependencies: Indices of the earlier operators that must finish first.
@@ -47,7 +47,7 @@ class RecordedOperator:
 
 @dataclass(frozen=True)
 class OperatorGraph:
-    """The operators of a function in program order.
+    """The ATen operators that a function ran, in program order, recorded so that they can be replayed.
 
     Attributes:
         inputs: Placeholders of the tensors that change between calls.
@@ -68,14 +68,14 @@ def record_operators(function: Callable[[], Any], inputs: Sequence[Tensor]) -> O
         StrategyError: If Python code or a shape depends on the values in a tensor, or a tensor is sparse.
     """
     recorder = _OperatorGraphRecorder(inputs)
-    with _RejectHostReads(), recorder:
+    with _RejectTensorValueReads(), recorder:
         result = function()
-    outputs = map_tensors(result, recorder.node_of)
+    outputs = map_tensors(result, recorder.fx_node_for_tensor)
     return OperatorGraph(recorder.operators, recorder.inputs, recorder.captured, outputs)
 
 
-class _RejectHostReads(TorchFunctionMode):
-    """Rejects the ways of reading a tensor's values that bypass the dispatcher."""
+class _RejectTensorValueReads(TorchFunctionMode):
+    """Raises if code reads a tensor's values without going through the dispatcher while a step is recorded."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in (Tensor.tolist, Tensor.numpy, Tensor.__array__):
@@ -95,7 +95,7 @@ class _OperatorGraphRecorder(DispatchMode):
         self._last_writer: dict[object, int] = {}
         self._readers: dict[object, set[int]] = defaultdict(set)
 
-    def node_of(self, tensor: Tensor) -> Any:
+    def fx_node_for_tensor(self, tensor: Tensor) -> Any:
         """Return the node that produces `tensor`, or a new placeholder if no recorded operator does."""
         if tensor not in self._nodes:
             self._nodes[tensor] = self._graph.placeholder("captured")
@@ -103,7 +103,7 @@ class _OperatorGraphRecorder(DispatchMode):
         return self._nodes[tensor]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if _depends_on_values(func, args):
+        if _is_data_dependent_op(func, args):
             raise dynamic_graph_error(f"a branch, number or shape depends on a tensor's values ({func})")
         if func is aten.lift_fresh.default:  # each replay needs its own copy of a `torch.tensor(...)`
             func = aten.lift_fresh_copy.default
@@ -121,13 +121,13 @@ class _OperatorGraphRecorder(DispatchMode):
         written: list[object] = [tensor.untyped_storage() for tensor in _mutated_tensors(func, args, kwargs)]
         if torch.Tag.nondeterministic_seeded in func.tags:
             written.append(_RNG_STATE)
-        conflicts = self._record_accesses([tensor.untyped_storage() for tensor in inputs], written)
-        node = self._graph.call_function(func, *map_tensors((args, kwargs), self.node_of))
+        conflicts = self._record_storage_accesses([tensor.untyped_storage() for tensor in inputs], written)
+        node = self._graph.call_function(func, *map_tensors((args, kwargs), self.fx_node_for_tensor))
         numel = max(map(Tensor.numel, inputs[:1] + outputs), default=0)
-        self._append(node, result, conflicts, estimate_op_cost(func, args, kwargs, result), numel)
+        self._add_operator(node, result, conflicts, estimate_op_cost(func, args, kwargs, result), numel)
         return result
 
-    def _record_accesses(self, read: Sequence[object], written: Sequence[object]) -> set[int]:
+    def _record_storage_accesses(self, read: Sequence[object], written: Sequence[object]) -> set[int]:
         """Note the storages that the next operator accesses, and return the earlier operators that conflict with it."""
         conflicts = {self._last_writer[storage] for storage in (*read, *written) if storage in self._last_writer}
         for storage in written:
@@ -137,7 +137,7 @@ class _OperatorGraphRecorder(DispatchMode):
             self._readers[storage].add(len(self.operators))
         return conflicts
 
-    def _append(self, node: fx.Node, result: Any, conflicts: Iterable[int], cost: OpCost, numel: int) -> None:
+    def _add_operator(self, node: fx.Node, result: Any, conflicts: Iterable[int], cost: OpCost, numel: int) -> None:
         producers = [self._indices[source] for source in node.all_input_nodes if source in self._indices]
         self._indices[node] = len(self.operators)
         self.operators.append(RecordedOperator(node, frozenset((*producers, *conflicts)), cost, numel))
@@ -146,10 +146,12 @@ class _OperatorGraphRecorder(DispatchMode):
         elif isinstance(result, tuple | list):
             for position, item in enumerate(result):
                 if item is not None:
-                    self._append(self._graph.call_function(operator.getitem, (node, position)), item, (), ZERO_COST, 0)
+                    self._add_operator(
+                        self._graph.call_function(operator.getitem, (node, position)), item, (), ZERO_COST, 0
+                    )
 
 
-def _depends_on_values(func: Any, args: Any) -> bool:
+def _is_data_dependent_op(func: Any, args: Any) -> bool:
     if func is aten.index.Tensor:  # its tag says so, but that applies only to masks
         return any(index.dtype in (torch.bool, torch.uint8) for index in tensors_in(args[1]))
     return torch.Tag.data_dependent_output in func.tags or torch.Tag.dynamic_output_shape in func.tags

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.strategies.model_parallel.inter_op.execution import GraphExecution
+from geartrain.strategies.model_parallel.inter_op.graph_runners import GraphExecution
 from geartrain.strategies.model_parallel.inter_op.operator_graph import (
     OperatorGraph,
     dynamic_graph_error,
@@ -42,9 +42,9 @@ def record_training_step(task: Task, model: nn.Module, batch: Batch) -> Operator
     with uncharged(), fork_rng():
         batch = batch.map(torch.clone)
         buffers = {buffer: buffer.clone() for buffer in model.buffers()}
-        before = _python_state(task, model)
+        before = _snapshot_non_tensor_state(task, model)
         graph = record_operators(lambda: _compute_loss_and_gradients(task, model, batch), batch.tensors())
-        for name, value in _python_state(task, model).items():
+        for name, value in _snapshot_non_tensor_state(task, model).items():
             if name in before and before[name] != value:
                 raise dynamic_graph_error(f"forward changes {name}, which no operator records")
         for buffer, saved in buffers.items():
@@ -52,7 +52,7 @@ def record_training_step(task: Task, model: nn.Module, batch: Batch) -> Operator
     return graph
 
 
-def _python_state(task: Task, model: nn.Module) -> dict[str, object]:
+def _snapshot_non_tensor_state(task: Task, model: nn.Module) -> dict[str, object]:
     """Return the non-tensor state that a forward pass might change, keyed by a description for error messages."""
     state: dict[str, object] = {"the random state of Python or NumPy": peek_random_numbers()[1:3]}
     state |= {f"the tensor object of buffer {name}": id(buffer) for name, buffer in model.named_buffers()}
@@ -66,7 +66,7 @@ def _python_state(task: Task, model: nn.Module) -> dict[str, object]:
     return state
 
 
-def batch_signature(batch: Batch) -> tuple[float, str]:
+def batch_shape_signature(batch: Batch) -> tuple[float, str]:
     """Return a key that is equal for batches which differ only in the values of their tensors.
 
     Raises:
@@ -78,7 +78,7 @@ def batch_signature(batch: Batch) -> tuple[float, str]:
     return batch.weight, repr(batch.map(lambda tensor: (tensor.shape, tensor.dtype, tensor.stride())).data)
 
 
-def verify_replay(task: Task) -> None:
+def verify_replay_matches_eager(task: Task) -> None:
     """Raise `StrategyError` unless a recorded step, replayed with new data and seeds, matches eager PyTorch."""
     model, reference = task.build_model(0), task.build_model(0)
     if any(parameter._backward_hooks for parameter in model.parameters()):
@@ -89,7 +89,9 @@ def verify_replay(task: Task) -> None:
         graph = record_training_step(task, model, first)
     except RuntimeError as error:
         raise dynamic_graph_error(str(error)) from error
-    for seed, batch in enumerate([first, second if batch_signature(second) == batch_signature(first) else first]):
+    for seed, batch in enumerate(
+        [first, second if batch_shape_signature(second) == batch_shape_signature(first) else first]
+    ):
         execution = GraphExecution(graph, batch.map(torch.clone).tensors())
         with fork_rng(seed):
             for index in range(len(graph.operators)):

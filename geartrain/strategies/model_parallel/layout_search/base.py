@@ -15,8 +15,8 @@ from geartrain.perf.layout import FloatDtype
 from geartrain.perf.memory import TIGHT_MEMORY_FRACTION, usable_memory
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import divisors
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
+from geartrain.strategies.model_parallel.layout_search_space import divisors
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Roles, Strategy
@@ -42,15 +42,15 @@ class LayoutSearch(Strategy):
 
     @abstractmethod
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
-        """Run the search, passing its candidates to `evaluator`."""
+        """Generate candidate parallel layouts and pass them to `evaluator`, which keeps the fastest that fits."""
 
     def base_layout(self, **options: Any) -> Parallel:
-        """Return a `Parallel` strategy with `options` and this search's dtypes and framework."""
+        """Return a candidate `Parallel` strategy with `options`, and the layout search's dtypes and framework."""
         return Parallel(
             param_dtype=self.param_dtype, reduce_dtype=self.reduce_dtype, framework=self.framework, **options
         )
 
-    def microbatch_counts(self, samples: int) -> list[int]:
+    def candidate_microbatch_counts(self, samples: int) -> list[int]:
         """Return the micro-batch counts to try: the user's, or divisors of `samples` spaced at least 2x apart."""
         if self.num_microbatches:
             return [self.num_microbatches]
@@ -148,7 +148,7 @@ class PipelineLayoutSearch(LayoutSearch):
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         return 0, 1  # any batch size may be valid until the layout is known
 
-    def pipeline_degrees(self, evaluator: LayoutEvaluator) -> list[int]:
+    def candidate_pipeline_degrees(self, evaluator: LayoutEvaluator) -> list[int]:
         """Return the numbers of stages to try: divisors of the world size into which the model can be split."""
         max_stages = 1 + sum(block.has_single_output for block in evaluator.workload.blocks[:-1])
         degrees = divisors(evaluator.placement.num_workers)

@@ -14,7 +14,7 @@ from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.pipeline_partition import balanced_split_points
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_choices import pipeline_round_counts
+from geartrain.strategies.model_parallel.layout_search_space import candidate_accumulation_rounds
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 
@@ -42,11 +42,11 @@ class LayoutEvaluator:
     memory_limit: int
     results: dict[Parallel, EvaluatedLayout] = field(default_factory=dict)
 
-    def resolve(self, strategy: Parallel) -> Parallel:
+    def resolve_strategy_options(self, strategy: Parallel) -> Parallel:
         """Return `strategy` with all options resolved. Raises `StrategyError` if it does not suit the model."""
         return strategy.resolve_options(self.workload, self.placement, self.batch, self.compute_model)
 
-    def with_split_points(self, strategy: Parallel) -> Parallel:
+    def with_balanced_pipeline_stages(self, strategy: Parallel) -> Parallel:
         """Return a pipeline with balanced stages, without checking its parallel degrees against the batch size."""
         layout, device = strategy.layout(self.placement.num_workers), self.placement.device(0)
         points = balanced_split_points(
@@ -57,27 +57,33 @@ class LayoutEvaluator:
     def evaluate(self, strategy: Parallel) -> EvaluatedLayout:
         """Predict the step time and memory of `strategy`, and record it as a candidate of the layout search."""
         if strategy not in self.results:
-            resolved = self.resolve(strategy)
+            resolved = self.resolve_strategy_options(strategy)
             cost = resolved.cost(self.workload, self.placement, self.batch, self.compute_model)
             self.results[strategy] = EvaluatedLayout(resolved, cost.step_time, total_bytes(cost.memory))
         return self.results[strategy]
 
-    def fits(self, strategy: Parallel) -> bool:
+    def fits_in_memory(self, strategy: Parallel) -> bool:
         """Record `strategy` as a candidate, and return whether it stays within the memory limit."""
         return self.evaluate(strategy).peak_bytes <= self.memory_limit
 
     def fit_with_fewest_microbatches(self, strategy: Parallel, counts: Sequence[int]) -> Parallel | None:
         """Return `strategy` with the first of the increasing micro-batch `counts` that fits in memory, or None."""
         variants = [with_microbatches(strategy, count) for count in counts]
-        if self.fits(variants[0]):
+        if self.fits_in_memory(variants[0]):
             return variants[0]
-        return variants[bisect_left(variants, True, key=self.fits)] if self.fits(variants[-1]) else None
+        return (
+            variants[bisect_left(variants, True, key=self.fits_in_memory)]
+            if self.fits_in_memory(variants[-1])
+            else None
+        )
 
-    def fit_with_fewest_rounds(self, strategy: Parallel) -> Parallel | None:
-        """Return a pipeline with the fewest `pipeline_rounds` above 1 that fit, or None."""
-        counts = pipeline_round_counts(strategy.num_microbatches or 1, strategy.pp)
+    def fit_with_gradient_accumulation(self, strategy: Parallel) -> Parallel | None:
+        """Return the pipeline with the fewest gradient accumulation rounds above 1 that fits in memory, or None."""
+        counts = candidate_accumulation_rounds(strategy.num_microbatches or 1, strategy.pp)
         variants = (replace(strategy, pipeline_rounds=rounds) for rounds in reversed(counts))
-        fitting = list(takewhile(self.fits, variants))  # short rounds come first, because they are quick to predict
+        fitting = list(
+            takewhile(self.fits_in_memory, variants)
+        )  # short rounds come first, because they are quick to predict
         return fitting[-1] if fitting else None
 
     @property
@@ -87,7 +93,7 @@ class LayoutEvaluator:
         return min(fitting, key=lambda result: result.seconds, default=None)
 
     @property
-    def best_seconds(self) -> float:
+    def best_step_seconds(self) -> float:
         """The step time of the fastest parallel layout that fits in memory; infinite if there is none."""
         return best.seconds if (best := self.best) else math.inf
 

@@ -17,7 +17,10 @@ from geartrain.perf.graph.sharded_classifier import classifier_linear_names
 from geartrain.perf.layout import ActivationExchange, ParallelLayout, ShardedHead
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.one_weird_trick.split_forward import find_final_linear_layers, verify_head
+from geartrain.strategies.model_parallel.one_weird_trick.backbone_head_forward import (
+    find_final_linear_layers,
+    verify_head_can_be_sharded,
+)
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
 from geartrain.training.strategy_api import (
     Batches,
@@ -114,7 +117,7 @@ class OneWeirdTrick(Strategy):
             check_optimizer_supports_split(task.build_optimizer(model), "partial_steps", self.name)
         layout = self._build_layout(find_final_linear_layers(task, model), num_workers)
         assert layout.head is not None
-        verify_head(task, model, layout.head)
+        verify_head_can_be_sharded(task, model, layout.head)
         return layout
 
     def check_task(self, task: Task, num_workers: int) -> None:
@@ -137,7 +140,7 @@ class OneWeirdTrick(Strategy):
             return Single().bind(ctx, task)
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-            return _ShardedHeadReplayWorker(
+            return _SimulatedShardedHeadWorker(
                 ctx, task, self._build_layout(classifier_linear_names(workload), ctx.num_workers)
             )
         # Import lazily: DTensor and FSDP take as long to load as PyTorch, and predictions do not need them.
@@ -176,7 +179,7 @@ def _with_global_batch(layout: ParallelLayout, global_batch: int) -> ParallelLay
     return replace(layout, head=replace(layout.head, global_batch=global_batch))
 
 
-class _ShardedHeadReplayWorker(ReplayWorker):
+class _SimulatedShardedHeadWorker(ReplayWorker):
     """Simulates a step with a sharded classifier head, whose sub-batches depend on the batch sizes of all ranks."""
 
     def step(self, batches: Batches) -> StepResult:

@@ -18,7 +18,7 @@ from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, draw
 from geartrain.distributed.parallel.layer_sharding.linear import local_linear, shard_output_features
 from geartrain.distributed.parallel.layer_sharding.planner import SplitPlan
 from geartrain.perf.layout import MeshAxes, ParallelLayout
-from geartrain.strategies.model_parallel.one_weird_trick.split_forward import BackboneHeadForward
+from geartrain.strategies.model_parallel.one_weird_trick.backbone_head_forward import BackboneHeadForward
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.strategy_api import Batch, Context, Task
 
@@ -26,16 +26,16 @@ _WaitForTensor = Callable[[], Tensor]
 
 
 @dataclass(frozen=True, kw_only=True)
-class GatheredLinearSplit(ModuleSplit):
+class GatheredColumnParallelLinear(ModuleSplit):
     """Shards a linear layer by output features, evenly or not, and all-gathers its output."""
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
         assert isinstance(module, nn.Linear)
         shard_output_features(module, group, allow_uneven=True)
-        vars(module)["forward"] = partial(_gathered_linear, module, group)
+        vars(module)["forward"] = partial(_column_parallel_linear_and_gather, module, group)
 
 
-def _gathered_linear(layer: nn.Linear, group: ModelParallelGroup, input: Tensor) -> Tensor:
+def _column_parallel_linear_and_gather(layer: nn.Linear, group: ModelParallelGroup, input: Tensor) -> Tensor:
     shard = local_linear(layer, input)
     padded = F.pad(shard, (0, -(-layer.out_features // group.size) - shard.shape[1]))
     return group.all_gather_with_reduce_scatter_backward(padded, 1)[:, : layer.out_features].contiguous()
@@ -60,7 +60,7 @@ class ShardedHeadWorker(ParallelWorker):
     def _parallelize(self, unsynced: MeshAxes) -> None:
         axes = self._layout.axes
         self._analysis.split_plan = SplitPlan(
-            splits=tuple(GatheredLinearSplit(module=name, axes=axes) for name in self._head.layers),
+            splits=tuple(GatheredColumnParallelLinear(module=name, axes=axes) for name in self._head.layers),
             expert_params={name: axes for name, _ in self.model.named_parameters() if self._head.owns_parameter(name)},
         )
         super()._parallelize(unsynced)
@@ -69,32 +69,32 @@ class ShardedHeadWorker(ParallelWorker):
         (batch,) = microbatches
         self._sharded.prepare_backward(is_last=False)
         features = self._split_forward.run_backbone(batch)
-        gradients = self._run_head_rounds(features, batch)
+        gradients = self._run_head_on_sub_batches(features, batch)
         self._sharded.prepare_backward(is_last=True)
         if features.requires_grad:
             run_backward(features, torch.cat(gradients))
 
-    def _run_head_rounds(self, features: Tensor, batch: Batch) -> list[Tensor]:
+    def _run_head_on_sub_batches(self, features: Tensor, batch: Batch) -> list[Tensor]:
         """Run the classifier head forward and backward on each sub-batch, and return the gradients of `features`."""
         rank = self._ctx.rank
         local_batches, seed = self._gather_batch_sizes_and_seed(batch)
         rounds = self._head.rank_batch_sizes_by_round(local_batches)
         local_inputs = features.detach().split([samples[rank] for samples in rounds])
-        wait_for_inputs = self._start_input_exchange(local_inputs[0], rounds[0], 0)
+        wait_for_inputs = self._start_feature_all_gather(local_inputs[0], rounds[0], 0)
         wait_for_gradient: _WaitForTensor | None = None
         gradients = list[Tensor]()
         for index, samples in enumerate(rounds):
             inputs = wait_for_inputs().requires_grad_(features.requires_grad)
             if index + 1 < len(rounds):
-                wait_for_inputs = self._start_input_exchange(local_inputs[index + 1], rounds[index + 1], index + 1)
+                wait_for_inputs = self._start_feature_all_gather(local_inputs[index + 1], rounds[index + 1], index + 1)
             first_sample = sum(map(len, local_inputs[:index]))
             loss_weight = self._head_forward_backward(inputs, batch, first_sample, samples, seed + index)
             if wait_for_gradient:
                 gradients.append(wait_for_gradient())
             if inputs.grad is not None:
-                wait_for_gradient = self._start_gradient_return(inputs.grad, samples, index)
+                wait_for_gradient = self._start_feature_grad_reduction(inputs.grad, samples, index)
             if self._head.update_every_round:
-                self._update_head(loss_weight, self._head_lr_scale or 1 / len(rounds))
+                self._step_head_optimizer(loss_weight, self._head_lr_scale or 1 / len(rounds))
         return [*gradients, wait_for_gradient()] if wait_for_gradient else []
 
     def _gather_batch_sizes_and_seed(self, batch: Batch) -> tuple[list[int], int]:
@@ -118,7 +118,7 @@ class ShardedHeadWorker(ParallelWorker):
         weighted_backward(loss.mean, loss.weight * self._optimizer.loss_scale)
         return loss.weight
 
-    def _start_input_exchange(self, local: Tensor, samples: Sequence[int], round_index: int) -> _WaitForTensor:
+    def _start_feature_all_gather(self, local: Tensor, samples: Sequence[int], round_index: int) -> _WaitForTensor:
         """Start sending `samples[r]` rows from each rank r to all ranks. The result has them in rank order."""
         padded = _pad_rows(local, max(samples))
         if self._head.exchange == "broadcast":
@@ -128,7 +128,9 @@ class ShardedHeadWorker(ParallelWorker):
         work = all_gather_single(gathered.flatten(0, 1), padded, group=self._exchange_group, async_op=True)
         return partial(_wait_and_concatenate, work, [gathered[rank, :count] for rank, count in enumerate(samples)])
 
-    def _start_gradient_return(self, gradient: Tensor, samples: Sequence[int], round_index: int) -> _WaitForTensor:
+    def _start_feature_grad_reduction(
+        self, gradient: Tensor, samples: Sequence[int], round_index: int
+    ) -> _WaitForTensor:
         """Start summing the ranks' partial gradients of the head's inputs. The result has this rank's rows."""
         if self._head.exchange == "broadcast":
             total = gradient.contiguous()
@@ -139,7 +141,7 @@ class ShardedHeadWorker(ParallelWorker):
             work = reduce_scatter_single(total, padded, group=self._exchange_group, async_op=True)
         return partial(_wait_and_concatenate, work, [total[: samples[self._ctx.rank]]])
 
-    def _update_head(self, loss_weight: float, lr_scale: float) -> None:
+    def _step_head_optimizer(self, loss_weight: float, lr_scale: float) -> None:
         """Step the optimizer on the sharded linear layers only, with the mean gradient of one sub-batch."""
         optimizer = self._optimizer
         round_weight = torch.tensor([loss_weight], dtype=torch.float64, device=self._ctx.device)

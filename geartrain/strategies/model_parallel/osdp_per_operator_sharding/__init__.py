@@ -10,7 +10,9 @@ from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_microbatches
-from geartrain.strategies.model_parallel.osdp_per_operator_sharding.operator_choices import ReplicationPlans
+from geartrain.strategies.model_parallel.osdp_per_operator_sharding.partial_replication import (
+    PartiallyReplicatedLayouts,
+)
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
@@ -62,21 +64,21 @@ class OSDP(LayoutSearch):
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
         base = self.base_layout(activation_checkpoint=self.activation_checkpoint)
-        for count in self.microbatch_counts(evaluator.batch // evaluator.placement.num_workers):
+        for count in self.candidate_microbatch_counts(evaluator.batch // evaluator.placement.num_workers):
             replicated = with_microbatches(base, count)
             sharded = replace(replicated, dp_shard=0, weight_slices=self.weight_slices or 1)
-            if evaluator.fits(replicated):
+            if evaluator.fits_in_memory(replicated):
                 evaluator.evaluate(sharded)  # its smaller optimizer step can outweigh the all-gathers
                 return
-            if not evaluator.fits(sharded):
+            if not evaluator.fits_in_memory(sharded):
                 sharded = replace(sharded, weight_slices=self.weight_slices or _DEFAULT_WEIGHT_SLICES)
-            if evaluator.fits(sharded):
-                _replicate_while_memory_lasts(sharded, evaluator)
+            if evaluator.fits_in_memory(sharded):
+                _search_max_replication_that_fits(sharded, evaluator)
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(OSDP(), "close", Synchronous()),)
 
 
-def _replicate_while_memory_lasts(sharded: Parallel, evaluator: LayoutEvaluator) -> None:
-    plans = ReplicationPlans(sharded, evaluator.workload, evaluator.placement)
-    bisect_left(plans, True, key=lambda plan: not evaluator.fits(plan))
+def _search_max_replication_that_fits(sharded: Parallel, evaluator: LayoutEvaluator) -> None:
+    plans = PartiallyReplicatedLayouts(sharded, evaluator.workload, evaluator.placement)
+    bisect_left(plans, True, key=lambda plan: not evaluator.fits_in_memory(plan))

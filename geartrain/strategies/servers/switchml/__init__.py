@@ -47,7 +47,7 @@ from geartrain.strategies.servers.switchml.protocol.transport import (
     SwitchAllReduce,
     dequantize_cost,
     quantize_cost,
-    serve,
+    run_switch,
 )
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
@@ -338,7 +338,7 @@ class _SwitchService(Service):
     def run(self) -> None:
         """Serve packets in a daemon task until every worker has reported that it is finished."""
         ctx = self._ctx
-        ctx.spawn(lambda: serve(ctx, self._config), "serve", daemon=True)
+        ctx.spawn(lambda: run_switch(ctx, self._config), "serve", daemon=True)
         ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
         wait_all(
             [work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _SHUTDOWN_TAG)]

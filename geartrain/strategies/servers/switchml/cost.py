@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
-from geartrain.strategies.servers.switchml.protocol.sliding_window import burst_size
+from geartrain.strategies.servers.switchml.protocol.sliding_window import packets_per_burst
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +39,7 @@ def aggregation_time(
         slots, burst: Window size s and burst size u, in packets.
         exponents_ahead: Whether exponents are sent one window before their data.
     """
-    burst_packets = min(slots, burst_size(num_packets, burst))
+    burst_packets = min(slots, packets_per_burst(num_packets, burst))
     burst_time = path.round_trip + 2 * burst_packets * packet_bytes / path.bandwidth
     link_time = (num_packets - burst_packets) * packet_bytes / path.bandwidth
     rounds, rest = divmod(num_packets - 1, slots)

@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.models.tasks.graph.task import GRAPH_TASKS, GraphTask
-from geartrain.strategies.sparse.distgnn.model_check import check_model_can_be_partitioned
+from geartrain.strategies.sparse.distgnn.model_compatibility_check import check_model_can_be_partitioned
 from geartrain.strategies.sparse.distgnn.partition import Partitioner
 from geartrain.strategies.sparse.distgnn.worker import AggregateExchange, GraphPartitionWorker
-from geartrain.strategies.sparse.gnn_partition_layers import is_attention_layer
+from geartrain.strategies.sparse.gnn_subgraph_message_passing import is_attention_layer
 from geartrain.training.strategy_api import Context, Equivalence, Paper, Range, Strategy, StrategyError, Task, Worker
 
 _DEFAULT_DELAY = 5

@@ -93,7 +93,7 @@ def partition_graph(graph: NodeGraph, num_parts: int, partitioner: Partitioner =
     if num_parts > 1 and len(edge_parts):
         assign_edges = assign_edges_libra if partitioner == "libra" else assign_edges_metis
         edge_parts = torch.from_numpy(assign_edges(graph.edge_index.numpy(), graph.num_nodes, num_parts))
-    nodes, parts = _list_replicas(graph, edge_parts, num_parts)
+    nodes, parts = _list_node_replicas(graph, edge_parts, num_parts)
     num_replicas = torch.bincount(nodes)
     root_choice = torch.from_numpy(np.random.default_rng(0).integers(num_replicas.numpy()))
     root_parts = parts[num_replicas.cumsum(0) - num_replicas + root_choice][nodes]
@@ -124,7 +124,7 @@ def partition_graph(graph: NodeGraph, num_parts: int, partitioner: Partitioner =
         )
 
 
-def _list_replicas(graph: NodeGraph, edge_parts: Tensor, num_parts: int) -> tuple[Tensor, Tensor]:
+def _list_node_replicas(graph: NodeGraph, edge_parts: Tensor, num_parts: int) -> tuple[Tensor, Tensor]:
     """Return the node and partition of every copy of a graph node, sorted by node. Isolated nodes are spread evenly."""
     is_held = torch.zeros(graph.num_nodes, num_parts, dtype=torch.bool)
     is_held[graph.edge_index, edge_parts] = True

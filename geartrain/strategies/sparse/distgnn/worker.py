@@ -13,9 +13,16 @@ from geartrain.models.tasks.graph.batches import NodeBatch
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.sparse.distgnn.cross_partition_reduce import (
+    BlockingCrossPartitionReducer,
+    DelayedCrossPartitionReducer,
+)
 from geartrain.strategies.sparse.distgnn.partition import GraphPartition, Partitioner, partition_graph
-from geartrain.strategies.sparse.distgnn.replica_exchange import BlockingReplicaReducer, DelayedReplicaReducer
-from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, ReplicaReducer, run_on_subgraph
+from geartrain.strategies.sparse.gnn_subgraph_message_passing import (
+    CrossPartitionReducer,
+    LocalGraph,
+    patch_layers_for_subgraph,
+)
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker
 from geartrain.training.task.evaluation import isolated_evaluation
 
@@ -41,17 +48,19 @@ class GraphPartitionWorker(TaskWorker):
             self.notes = (self._describe_partitions(partitioner),) if ctx.num_workers > 1 else ()
 
     def _create_reducers(self, exchange: AggregateExchange, delay: int) -> None:
-        self._train_reducer: ReplicaReducer | None = None
-        self._eval_reducer: ReplicaReducer | None = None
-        self._delayed: DelayedReplicaReducer | None = None
+        self._train_reducer: CrossPartitionReducer | None = None
+        self._eval_reducer: CrossPartitionReducer | None = None
+        self._delayed: DelayedCrossPartitionReducer | None = None
         ctx = self._ctx
         if ctx.num_workers == 1:
             return
-        self._eval_reducer = BlockingReplicaReducer(self.partition, ctx.workers, exchange_gradients=exchange == "exact")
+        self._eval_reducer = BlockingCrossPartitionReducer(
+            self.partition, ctx.workers, exchange_gradients=exchange == "exact"
+        )
         if exchange == "delayed":
             group = ctx.group(range(ctx.num_workers))  # so that the gradient all-reduce does not queue behind it
             assert group is not None
-            self._train_reducer = self._delayed = DelayedReplicaReducer(self.partition, group, delay)
+            self._train_reducer = self._delayed = DelayedCrossPartitionReducer(self.partition, group, delay)
         elif exchange != "none":
             self._train_reducer = self._eval_reducer
 
@@ -80,7 +89,7 @@ class GraphPartitionWorker(TaskWorker):
         return sums.tolist()
 
     def step(self, batches: Batches) -> StepResult:
-        with run_on_subgraph(self.model, self._subgraph, self._train_reducer):
+        with patch_layers_for_subgraph(self.model, self._subgraph, self._train_reducer):
             result = super().step(batches)
         if self._delayed:
             self._delayed.end_step()
@@ -90,7 +99,7 @@ class GraphPartitionWorker(TaskWorker):
         """Evaluate with up-to-date neighbor sums, so that the metrics are those of the model on the whole graph."""
         if type(self._task).evaluate is not GraphTask.evaluate:  # a custom evaluation runs on one rank
             return
-        with isolated_evaluation(self.model), run_on_subgraph(self.model, self._subgraph, self._eval_reducer):
+        with isolated_evaluation(self.model), patch_layers_for_subgraph(self.model, self._subgraph, self._eval_reducer):
             batch = NodeBatch.from_mask(self.partition, self.partition.eval_mask & self.partition.is_root)
             sums = self._task.unwrap(GraphTask).sum_metrics(self.model, batch)
             count, *totals = self._sum_over_workers(len(batch.nodes), *sums.values())

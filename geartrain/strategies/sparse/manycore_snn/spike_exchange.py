@@ -70,7 +70,7 @@ class SpikeExchange:
         rotations = rotations.to(potentials.device)
         keys, self.num_spikes = self._encode_active_neurons(potentials.detach(), rotations)
         if self._group.size() > 1:
-            keys, self.num_spikes = self._all_gather_keys(keys, self.num_spikes)
+            keys, self.num_spikes = self._all_gather_active_neurons(keys, self.num_spikes)
         rows = keys.long() // (2 * self.width)
         neurons = (keys - rotations[rows]) % self.width
         is_spike = keys % (2 * self.width) < self.width
@@ -89,9 +89,9 @@ class SpikeExchange:
         is_spike = potentials[rows, neurons] > self._neuron.threshold
         keys = (2 * rows + ~is_spike) * self.width + (neurons + self._owned.start + rotations[rows]) % self.width
         fits_int32 = 2 * self.width * len(potentials) < 2**31
-        return self._sort_and_truncate(keys.int() if fits_int32 else keys), int(is_spike.sum())
+        return self._limit_spikes_to_capacity(keys.int() if fits_int32 else keys), int(is_spike.sum())
 
-    def _sort_and_truncate(self, keys: Tensor) -> Tensor:
+    def _limit_spikes_to_capacity(self, keys: Tensor) -> Tensor:
         """Sort the integer-encoded active neurons, keeping at most `capacity` per sample and time step."""
         keys = keys.sort().values
         if self._capacity >= self.width:
@@ -101,7 +101,7 @@ class SpikeExchange:
         keep[self._capacity :] = rows[self._capacity :] != rows[: -self._capacity]
         return keys[keep]
 
-    def _all_gather_keys(self, keys: Tensor, num_spikes: int) -> tuple[Tensor, int]:
+    def _all_gather_active_neurons(self, keys: Tensor, num_spikes: int) -> tuple[Tensor, int]:
         """All-gather the integer-encoded active neurons, up to the capacity, and sum `num_spikes` over the ranks."""
         group, size = self._group, self._group.size()
         own_counts = torch.tensor([[len(keys), num_spikes]] * size, device=keys.device)
@@ -111,7 +111,7 @@ class SpikeExchange:
         gathered = keys.new_empty(sum(key_counts))
         # Unlike all-gather, all-to-all accepts different sizes on every backend.
         dist.all_to_all_single(gathered, keys.repeat(size), key_counts, [len(keys)] * size, group=group)
-        return self._sort_and_truncate(gathered), sum(spike_counts)
+        return self._limit_spikes_to_capacity(gathered), sum(spike_counts)
 
     def _all_reduce_gradient(self, gradient: Tensor) -> Tensor:
         total = gradient.clone(memory_format=torch.contiguous_format)

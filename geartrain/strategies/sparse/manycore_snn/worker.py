@@ -38,13 +38,13 @@ class ShardedSpikingNetwork(nn.Module):
             layer.weight = nn.Parameter(distribute_tensor(layer.weight.detach(), mesh, [Shard(0)], src_data_rank=None))
         self._exchanges = [
             SpikeExchange(
-                ctx.workers, self._neuron, width, self._owned_rows(width), max(1, round(max_activity * width))
+                ctx.workers, self._neuron, width, self._local_neuron_range(width), max(1, round(max_activity * width))
             )
             for width in (len(weight) for weight in self.layers.parameters())
         ]
         self.spike_counts: dict[str, int] = {}
 
-    def _owned_rows(self, num_rows: int) -> range:
+    def _local_neuron_range(self, num_rows: int) -> range:
         """Return the rows of a weight that `Shard(0)` gives this rank."""
         chunk, rank = math.ceil(num_rows / self._group.size()), self._group.rank()
         return range(num_rows)[rank * chunk : (rank + 1) * chunk]
@@ -65,7 +65,7 @@ class ShardedSpikingNetwork(nn.Module):
         return self._gather_logits(spikes_by_sample.apply_linear(self.readout.weight.to_local()))
 
     def _gather_logits(self, local_logits: Tensor) -> Tensor:
-        classes = self._owned_rows(self.readout.out_features)
+        classes = self._local_neuron_range(self.readout.out_features)
         logits = functional.pad(local_logits, (classes.start, self.readout.out_features - classes.stop))
         # Every rank computes the whole loss, so backward needs no communication here.
         dist.all_reduce(logits.detach(), group=self._group)

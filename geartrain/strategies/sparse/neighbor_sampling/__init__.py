@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from geartrain.models.tasks.graph.data import NodeGraph, compute_gcn_degrees, select_rows
 from geartrain.models.tasks.graph.task import GRAPH_TASKS, GraphTask
-from geartrain.strategies.sparse.gnn_partition_check import find_subgraph_mismatch
-from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, run_on_subgraph
+from geartrain.strategies.sparse.gnn_subgraph_message_passing import LocalGraph, patch_layers_for_subgraph
+from geartrain.strategies.sparse.gnn_subgraph_output_check import find_subgraph_output_mismatch
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
 from geartrain.strategies.sparse.neighbor_sampling.worker import SampledGraphWorker
 from geartrain.training.strategy_api import Context, Equivalence, Paper, Range, Strategy, StrategyError, Task, Worker
@@ -79,14 +79,16 @@ class NeighborSampling(Strategy):
             f"fanouts={self.fanouts}. Give one fanout per layer; pooling over nodes and layers other than GCNConv that "
             "compute degrees are not supported"
         )
-        reason = find_subgraph_mismatch(task, _forward_whole_graph, training=True, likely_cause=_UNSUPPORTED_OPTIONS)
-        reason = reason or find_subgraph_mismatch(
-            task, self._forward_neighborhoods, training=False, likely_cause=too_wide
+        reason = find_subgraph_output_mismatch(
+            task, _forward_whole_graph, training=True, likely_cause=_UNSUPPORTED_OPTIONS
+        )
+        reason = reason or find_subgraph_output_mismatch(
+            task, self._forward_on_full_neighborhoods, training=False, likely_cause=too_wide
         )
         if reason:
             raise StrategyError(f"neighbor_sampling cannot train this model: {reason}.\n  single trains any model")
 
-    def _forward_neighborhoods(self, model: nn.Module, graph: NodeGraph) -> tuple[Tensor, Tensor]:
+    def _forward_on_full_neighborhoods(self, model: nn.Module, graph: NodeGraph) -> tuple[Tensor, Tensor]:
         """Return a few nodes, and the output for each when the model sees only its complete neighborhood."""
         unlimited = [graph.edge_index.shape[1]] * len(self.fanout_per_hop)
         sampler = NeighborSampler(graph.edge_index, graph.num_nodes, unlimited)
@@ -95,7 +97,7 @@ class NeighborSampling(Strategy):
         for seed in seeds.split(1):
             nodes, edges, edge_ids = sampler.sample(seed, np.random.default_rng(0))
             edge_inputs = graph.select_edge_inputs(edge_ids)
-            with run_on_subgraph(model, LocalGraph(edges, edge_inputs, degrees[nodes])):
+            with patch_layers_for_subgraph(model, LocalGraph(edges, edge_inputs, degrees[nodes])):
                 outputs.append(model(select_rows(graph.features, nodes), edges, **edge_inputs)[0])
         return seeds, torch.stack(outputs)
 
@@ -111,5 +113,5 @@ class NeighborSampling(Strategy):
 
 def _forward_whole_graph(model: nn.Module, graph: NodeGraph) -> tuple[Tensor, Tensor]:
     """Return all nodes and their outputs from GNN layers adapted to subgraphs, with unchanged batch norm inputs."""
-    with run_on_subgraph(model, LocalGraph(graph.edge_index, graph.edge_inputs, compute_gcn_degrees(graph))):
+    with patch_layers_for_subgraph(model, LocalGraph(graph.edge_index, graph.edge_inputs, compute_gcn_degrees(graph))):
         return torch.arange(graph.num_nodes), model(graph.features, graph.edge_index, **graph.edge_inputs)

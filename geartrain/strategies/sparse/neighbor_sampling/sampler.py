@@ -58,11 +58,13 @@ class NeighborSampler:
         targets = np.repeat(nodes, counts)
         positions = np.arange(len(targets)) - np.repeat(counts.cumsum() - counts, counts)
         if (has_excess := degrees > fanout).any():
-            positions[np.repeat(has_excess, counts)] = _sample_distinct(degrees[has_excess], fanout, rng).ravel()
+            positions[np.repeat(has_excess, counts)] = _sample_without_replacement(
+                degrees[has_excess], fanout, rng
+            ).ravel()
         return self._offsets[targets] + positions, targets
 
 
-def _sample_distinct(limits: _IndexArray, count: int, rng: np.random.Generator) -> _IndexArray:
+def _sample_without_replacement(limits: _IndexArray, count: int, rng: np.random.Generator) -> _IndexArray:
     """Return one row of `count` distinct random integers below each limit, by Floyd's algorithm."""
     chosen = np.empty((count, len(limits)), np.int64)
     for index in range(count):

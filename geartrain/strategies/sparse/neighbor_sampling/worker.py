@@ -17,7 +17,7 @@ from geartrain.perf.capture.compute_accounting import add_simulated_op_time, unc
 from geartrain.perf.capture.op_cost import stored_bytes
 from geartrain.perf.compute.offload import host_copy_cost, host_gather_cost, host_sampling_cost
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, run_on_subgraph
+from geartrain.strategies.sparse.gnn_subgraph_message_passing import LocalGraph, patch_layers_for_subgraph
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker
 
@@ -32,11 +32,11 @@ class NodeFeatureCache:
         self._row_by_node = torch.full((graph.num_nodes,), -1)
         self._row_by_node[cached] = torch.arange(len(cached))
 
-    def find_misses(self, nodes: Tensor) -> Tensor:
+    def find_uncached_nodes(self, nodes: Tensor) -> Tensor:
         """Return those of `nodes` that are not cached, in order."""
         return nodes[self._row_by_node[nodes] < 0]
 
-    def merge_features(self, nodes: Tensor, missed_features: Tensor) -> Tensor:
+    def merge_cached_and_fetched_features(self, nodes: Tensor, missed_features: Tensor) -> Tensor:
         """Return the features of all graph `nodes`, by merging the cached ones with the given uncached ones."""
         if len(missed_features) == len(nodes):
             return missed_features
@@ -66,7 +66,7 @@ class SampledGraphWorker(TaskWorker):
     def step(self, batches: Batches) -> StepResult:
         assert isinstance(batches, GraphBatches)
         self._sampled_batch, subgraph = self._load_batch(batches)
-        with run_on_subgraph(self.model, subgraph):
+        with patch_layers_for_subgraph(self.model, subgraph):
             result = super().step(batches)
         return replace(result, values={**result.values, **self._step_values})
 
@@ -80,7 +80,7 @@ class SampledGraphWorker(TaskWorker):
             add_simulated_op_time(host_sampling_cost(edges.shape[1]))
         with self._timed_phase("gather"):
             with uncharged():
-                missed = select_rows(self._graph.features, self._cache.find_misses(nodes))
+                missed = select_rows(self._graph.features, self._cache.find_uncached_nodes(nodes))
                 edge_inputs = self._graph.select_edge_inputs(edge_ids)
                 on_host = (missed, edges, self._degrees[nodes], self._graph.labels[seeds])
             add_simulated_op_time(host_gather_cost(stored_bytes([missed, *edge_inputs.values()])))
@@ -91,7 +91,11 @@ class SampledGraphWorker(TaskWorker):
         self._step_values["feature_bytes"] = stored_bytes([missed])
         self._step_values["cache_hit_rate"] = (len(nodes) - len(missed)) / max(len(nodes), 1)
         data = NodeBatch(
-            self._cache.merge_features(nodes, missed), edges, edge_inputs, torch.arange(len(seeds)), labels
+            self._cache.merge_cached_and_fetched_features(nodes, missed),
+            edges,
+            edge_inputs,
+            torch.arange(len(seeds)),
+            labels,
         )
         return Batch(data, len(seeds), weight), LocalGraph(edges, edge_inputs, degrees)
 

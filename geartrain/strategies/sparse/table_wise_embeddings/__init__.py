@@ -18,8 +18,16 @@ from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.models.tracing.meta_device import build_meta_model, copy_to_meta
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.sparse.table_wise_embeddings.cost import TableReplayWorker, TableWiseStep, traced_tables
-from geartrain.strategies.sparse.table_wise_embeddings.worker import TableWiseWorker, check_table_task, find_tables
+from geartrain.strategies.sparse.table_wise_embeddings.cost import (
+    SimulatedTableWiseWorker,
+    TableWiseCostModel,
+    embedding_table_specs,
+)
+from geartrain.strategies.sparse.table_wise_embeddings.worker import (
+    TableWiseWorker,
+    check_task_supports_table_sharding,
+    find_embedding_tables,
+)
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Context, Equivalence, Requirements, Strategy, StrategyError, Task, Worker
 
@@ -51,7 +59,7 @@ class TableWise(Strategy):
     all-to-all until a result is used. Evaluation gathers all tables on every worker.
 
     Example:
-        >>> TableWise().assign_tables([5, 9, 3, 1], num_workers=2)
+        >>> TableWise().assign_tables_to_ranks([5, 9, 3, 1], num_workers=2)
         [1, 0, 1, 1]
     """
 
@@ -77,8 +85,8 @@ class TableWise(Strategy):
         if self.owners and self.sharder != "size":
             raise StrategyError("table_wise got both owners and sharder; leave out one of them")
 
-    def assign_tables(self, loads: Sequence[float], num_workers: int) -> list[int]:
-        """Return the rank of each table, given the loads to balance. Raises `StrategyError` for invalid `owners`."""
+    def assign_tables_to_ranks(self, loads: Sequence[float], num_workers: int) -> list[int]:
+        """Return each embedding table's rank, balancing `loads`. Raises `StrategyError` for invalid `owners`."""
         if self.owners:
             ranks = self.owners.split("+")
             if len(ranks) != len(loads) or not set(ranks) <= set(map(str, range(num_workers))):
@@ -93,30 +101,30 @@ class TableWise(Strategy):
                 totals[owners[index]] += loads[index]
         return owners
 
-    def _describe_step(self, workload: Workload, num_workers: int) -> TableWiseStep:
-        tables = traced_tables(workload, self.sparse_gradients)
+    def _build_step_cost_model(self, workload: Workload, num_workers: int) -> TableWiseCostModel:
+        tables = embedding_table_specs(workload, self.sparse_gradients)
         loads = [t.indices * t.width if self.sharder == "lookup" else t.weight.numel for t in tables]
-        return TableWiseStep(workload, tables, self.assign_tables(loads, num_workers), num_workers)
+        return TableWiseCostModel(workload, tables, self.assign_tables_to_ranks(loads, num_workers), num_workers)
 
     def resolve_options(
         self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> TableWise:
-        if self.sharder != "lookup" or workload is None or not traced_tables(workload):
+        if self.sharder != "lookup" or workload is None or not embedding_table_specs(workload):
             return self
-        owners = self._describe_step(workload, placement.num_workers).owners
+        owners = self._build_step_cost_model(workload, placement.num_workers).owners
         return replace(self, sharder="size", owners="+".join(map(str, owners)))
 
     def check_task(self, task: Task, num_workers: int) -> None:
         if isinstance(task, TimingOnlyTask):
-            self._describe_step(task.workload, num_workers).check_predictable()
+            self._build_step_cost_model(task.workload, num_workers).check_optimizer_is_modeled()
             return
         model = build_meta_model(task)
-        self.assign_tables([0] * len(find_tables(model)), num_workers)
-        check_table_task(task, copy_to_meta(model), self.sparse_gradients)
+        self.assign_tables_to_ranks([0] * len(find_embedding_tables(model)), num_workers)
+        check_task_supports_table_sharding(task, copy_to_meta(model), self.sparse_gradients)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        is_traced = isinstance(task, TimingOnlyTask) and traced_tables(task.workload)
-        return () if is_traced or find_tables(build_meta_model(task)) else (_NO_TABLES_NOTE,)
+        is_traced = isinstance(task, TimingOnlyTask) and embedding_table_specs(task.workload)
+        return () if is_traced or find_embedding_tables(build_meta_model(task)) else (_NO_TABLES_NOTE,)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         with uncharged():
@@ -125,17 +133,17 @@ class TableWise(Strategy):
             return Synchronous().bind(ctx, task)
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-            return TableReplayWorker(ctx, self._describe_step(workload, ctx.num_workers))
+            return SimulatedTableWiseWorker(ctx, self._build_step_cost_model(workload, ctx.num_workers))
         if self.sharder == "lookup":
             raise StrategyError("sharder=lookup needs a trace of the task, and there is none; give owners instead")
         return TableWiseWorker(
-            ctx, task, partial(self.assign_tables, num_workers=ctx.num_workers), self.sparse_gradients
+            ctx, task, partial(self.assign_tables_to_ranks, num_workers=ctx.num_workers), self.sparse_gradients
         )
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        step = self._describe_step(workload, placement.num_workers)
+        step = self._build_step_cost_model(workload, placement.num_workers)
         if not step.owners:
             return replace(Synchronous().cost(workload, placement, batch, compute_model), notes=(_NO_TABLES_NOTE,))
         return step.predict_cost(placement, batch, compute_model)

@@ -29,7 +29,7 @@ _INDEX_BYTES = 8
 
 
 @dataclass(frozen=True)
-class TracedTable:
+class EmbeddingTableSpec:
     """An `nn.EmbeddingBag` of a workload, with a layer for each call, and its `indices` and `bags` per sample."""
 
     weight: ParameterSpec
@@ -47,7 +47,7 @@ class TracedTable:
         return round(batch * self.indices) * self.width if self.is_sparse else self.weight.numel
 
 
-def traced_tables(workload: Workload, sparse_gradients: bool = False) -> list[TracedTable]:
+def embedding_table_specs(workload: Workload, sparse_gradients: bool = False) -> list[EmbeddingTableSpec]:
     """Return the trainable, untied `nn.EmbeddingBag` tables of a workload, in the order of its parameters."""
     calls, tables = dict[str, list[Layer]](), []
     for layer in workload.layers:
@@ -60,20 +60,20 @@ def traced_tables(workload: Workload, sparse_gradients: bool = False) -> list[Tr
             indices = sum(kernel.lookup.per_sample for kernel in kernels if kernel.lookup)
             bags = sum(kernel.shapes[2][0][1] for kernel in kernels)
             is_sparse = sparse_gradients or layers[0].name in workload.sparse_gradient_modules
-            tables.append(TracedTable(weight, layers, indices, bags, is_sparse))
+            tables.append(EmbeddingTableSpec(weight, layers, indices, bags, is_sparse))
     return tables
 
 
 @dataclass(frozen=True)
-class TableWiseStep:
+class TableWiseCostModel:
     """A training step as a sequence of all-to-alls, table kernels, and a data-parallel step of the other layers."""
 
     workload: Workload
-    tables: Sequence[TracedTable]
+    tables: Sequence[EmbeddingTableSpec]
     owners: Sequence[int]
     num_workers: int
 
-    def check_predictable(self) -> None:
+    def check_optimizer_is_modeled(self) -> None:
         """Raise `StrategyError` if gradients are sparse, but the optimizer also updates rows without one."""
         optimizer = self.workload.recipe.optimizer
         if any(table.is_sparse for table in self.tables) and optimizer not in ("sgd", "adagrad"):
@@ -82,12 +82,12 @@ class TableWiseStep:
                 "  give the workload optimizer=sgd, or use dense gradients"
             )
 
-    def tables_on(self, rank: int) -> list[TracedTable]:
+    def tables_on_rank(self, rank: int) -> list[EmbeddingTableSpec]:
         return [table for table, owner in zip(self.tables, self.owners, strict=True) if owner == rank]
 
     @cached_property
-    def replicated_workload(self) -> Workload:
-        """The workload without its tables. Its activation memory is the sum of the saved tensors."""
+    def workload_without_tables(self) -> Workload:
+        """The workload without its embedding tables. Its activation memory is the sum of the saved tensors."""
         removed = {layer.name for table in self.tables for layer in table.layers}
         kept = [layer for layer in self.workload.layers if layer.name not in removed]
         indices = sorted(parameter.index for layer in kept for parameter in layer.parameters)
@@ -99,19 +99,19 @@ class TableWiseStep:
 
     def all_to_all_bytes(self, local_batches: Sequence[int]) -> list[NDArray[np.int64]]:
         """Return the bytes `[sender, receiver]` of the request sizes, requests, pooled vectors and their gradients."""
-        by_rank = [self.tables_on(rank) for rank in range(self.num_workers)]
+        by_rank = [self.tables_on_rank(rank) for rank in range(self.num_workers)]
         sizes = np.tile([NUM_REQUEST_PARTS * len(tables) for tables in by_rank], (self.num_workers, 1))
         requests = np.outer(local_batches, [sum(t.bags + t.indices for t in tables) for tables in by_rank])
         gradients = np.outer(local_batches, [sum(t.bags * t.width for t in tables) for tables in by_rank])
         gradients *= self.workload.element_size
         return [_INDEX_BYTES * sizes, _INDEX_BYTES * requests.round().astype(np.int64), gradients.T, gradients]
 
-    def forward_ops(self, rank: int, batch: int) -> list[OpCost]:
-        return [forward_op_cost(self.workload, layer, batch) for t in self.tables_on(rank) for layer in t.layers]
+    def forward_op_costs(self, rank: int, batch: int) -> list[OpCost]:
+        return [forward_op_cost(self.workload, layer, batch) for t in self.tables_on_rank(rank) for layer in t.layers]
 
-    def backward_and_update_ops(self, rank: int, batch: int) -> list[OpCost]:
+    def backward_and_update_op_costs(self, rank: int, batch: int) -> list[OpCost]:
         ops, workload = [], self.workload
-        for table in self.tables_on(rank):
+        for table in self.tables_on_rank(rank):
             numel = table.gradient_numel(batch)
             if table.is_sparse:  # copies each bag's gradient once for each of its indices
                 ops.append(OpCost("copy", 0.0, 2 * numel * workload.element_size, workload.dtype))
@@ -121,7 +121,7 @@ class TableWiseStep:
         return ops
 
     def _table_memory(self, rank: int, batch: int) -> Counter[str]:
-        tables, workload, size = self.tables_on(rank), self.workload, self.workload.element_size
+        tables, workload, size = self.tables_on_rank(rank), self.workload, self.workload.element_size
         weights, gradients = sum(t.weight.numel for t in tables), sum(t.gradient_numel(batch) for t in tables)
         saved = sum(layer.activation for table in tables for layer in table.layers)
         return Counter(
@@ -134,13 +134,16 @@ class TableWiseStep:
 
     def predict_cost(self, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         """Return the cost of a step in which every all-to-all waits for the rank with the slowest tables."""
-        self.check_predictable()
-        dense, ranks = Synchronous().cost(self.replicated_workload, placement, batch, compute_model), set(self.owners)
+        self.check_optimizer_is_modeled()
+        dense, ranks = (
+            Synchronous().cost(self.workload_without_tables, placement, batch, compute_model),
+            set(self.owners),
+        )
         table_seconds = sum(
             max(
                 sum(cost_terms.op_time(op, placement, rank, compute_model) for op in ops(rank, batch)) for rank in ranks
             )
-            for ops in (self.forward_ops, self.backward_and_update_ops)
+            for ops in (self.forward_op_costs, self.backward_and_update_op_costs)
         )
         local_batches = cost_terms.local_batch_sizes(placement, batch)
         exchanges = [_all_to_all_cost(placement, nbytes) for nbytes in self.all_to_all_bytes(local_batches)]
@@ -164,14 +167,19 @@ def _all_to_all_cost(placement: Placement, nbytes: NDArray[np.int64]) -> tuple[f
     return routed.overhead_seconds + routed.transmission_seconds, sent
 
 
-class TableReplayWorker(TaskWorker):
-    """Simulates the timing of a `TableWiseStep` on meta tensors."""
+class SimulatedTableWiseWorker(TaskWorker):
+    """Simulates the timing of a `TableWiseCostModel` on meta tensors."""
 
-    def __init__(self, ctx: Context, step: TableWiseStep) -> None:
-        super().__init__(ctx, TimingOnlyTask(step.replicated_workload), Synchronous().attach, self._take_and_look_up)
+    def __init__(self, ctx: Context, step: TableWiseCostModel) -> None:
+        super().__init__(
+            ctx,
+            TimingOnlyTask(step.workload_without_tables),
+            Synchronous().attach,
+            self._fetch_batch_and_simulate_lookups,
+        )
         self._table_step = step
 
-    def _take_and_look_up(self, batches: Batches) -> Batch:
+    def _fetch_batch_and_simulate_lookups(self, batches: Batches) -> Batch:
         batch, ctx = batches.take(), self._ctx
         self._global_batch = round(batch.num_samples / batch.weight)
         sizes = [len(shard_range(self._global_batch, ctx.num_workers, rank)) for rank in range(ctx.num_workers)]
@@ -180,7 +188,7 @@ class TableReplayWorker(TaskWorker):
         headers, requests, vectors, self._gradient_bytes = self._table_step.all_to_all_bytes(sizes)
         self._all_to_all(headers)
         self._all_to_all(requests)
-        for op in self._table_step.forward_ops(ctx.rank, self._global_batch):
+        for op in self._table_step.forward_op_costs(ctx.rank, self._global_batch):
             add_simulated_op_time(op)
         self._all_to_all(vectors)
         return batch
@@ -188,7 +196,7 @@ class TableReplayWorker(TaskWorker):
     def step(self, batches: Batches) -> StepResult:
         result = super().step(batches)
         self._all_to_all(self._gradient_bytes)
-        for op in self._table_step.backward_and_update_ops(self._ctx.rank, self._global_batch):
+        for op in self._table_step.backward_and_update_op_costs(self._ctx.rank, self._global_batch):
             add_simulated_op_time(op)
         return result
 

@@ -34,8 +34,8 @@ _EARLY_READ_MESSAGE = (
 )
 
 
-class RemoteTable(nn.EmbeddingBag):
-    """The class of a table while only another rank has its weight."""
+class RemoteEmbeddingBag(nn.EmbeddingBag):
+    """An `nn.EmbeddingBag` without a local weight, because its table is stored on another rank."""
 
     def __getattr__(self, name: str) -> Any:
         if name == "weight":
@@ -44,7 +44,7 @@ class RemoteTable(nn.EmbeddingBag):
 
 
 class _PendingLookup(Tensor):
-    """A result that is filled in when an operator first uses it."""
+    """The lazy result of an embedding lookup, which is computed when an operator first uses it."""
 
     wait: Callable[[], Tensor]
 
@@ -56,7 +56,7 @@ class _PendingLookup(Tensor):
 
 @dataclass(frozen=True)
 class _LookupRequest:
-    """One call of a table. The model gets `result`, of shape `(bags, width)`, and `leaf` collects its gradient."""
+    """One embedding lookup. The model gets `result`, of shape `(bags, width)`; `leaf` collects its gradient."""
 
     parts: tuple[Tensor, Tensor, Tensor]
     leaf: Tensor
@@ -100,7 +100,7 @@ class ShardedTableLookups:
         requests = [[queued[i] for i in tables if i in queued] for tables in self._tables_by_rank]
         # The hooks hide the lookups from activation checkpointing, which would repeat them on the owners alone.
         with pause_op_cost_cache(), torch.enable_grad(), saved_tensors_hooks(Tensor.detach, Tensor.detach):
-            outputs = self._pool_rows(self._exchange_requests(queued))
+            outputs = self._run_local_embedding_bags(self._exchange_requests(queued))
             sizes = [[request.leaf.numel() for request in row] for row in requests]
             for row, vectors in zip(requests, self._all_to_all(outputs, sizes, self._dtype), strict=True):
                 for request, values in zip(row, vectors, strict=True):
@@ -108,7 +108,7 @@ class ShardedTableLookups:
         self._completed.append((requests, outputs))
 
     def _exchange_requests(self, queued: dict[int, _LookupRequest]) -> list[Sequence[Tensor]]:
-        """Return, for each rank, the parts of its requests to this rank's tables."""
+        """Exchange embedding lookup indices by all-to-all, and return each rank's requests to the local tables."""
         empty = torch.empty(0, dtype=torch.long, device=self._ctx.device)
         parts = [
             [part for i in tables for part in (queued[i].parts if i in queued else [empty] * NUM_REQUEST_PARTS)]
@@ -118,8 +118,8 @@ class ShardedTableLookups:
         sizes = self._all_to_all(headers, [[len(parts[self._ctx.rank])]] * len(parts), torch.long)
         return self._all_to_all(parts, [header.tolist() for (header,) in sizes], torch.long)
 
-    def _pool_rows(self, received: Sequence[Sequence[Tensor]]) -> list[list[Tensor]]:
-        """Run each of this rank's tables once on the requests of all ranks, and return the vectors by rank."""
+    def _run_local_embedding_bags(self, received: Sequence[Sequence[Tensor]]) -> list[list[Tensor]]:
+        """Run each local embedding table on the indices from all ranks, and return the pooled vectors by rank."""
         outputs: list[list[Tensor]] = [[] for _ in received]
         for position, index in enumerate(self._tables_by_rank[self._ctx.rank]):
             table, start = self._tables[index], position * NUM_REQUEST_PARTS
@@ -136,7 +136,7 @@ class ShardedTableLookups:
         return outputs
 
     def backward_into_tables(self) -> None:
-        """Send the gradients of this step's results to the owners, and accumulate them in the tables."""
+        """Send the gradients of the looked-up embeddings to the ranks that own the tables, and accumulate them."""
         if any(self._tables[index].weight.grad is not None for index in self._tables_by_rank[self._ctx.rank]):
             raise StrategyError(_DIRECT_READ_MESSAGE)
         if any(request.leaf.grad is not None for request in self._queued.values()):

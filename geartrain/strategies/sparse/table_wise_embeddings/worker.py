@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.sparse.table_wise_embeddings.lookup import RemoteTable, ShardedTableLookups
+from geartrain.strategies.sparse.table_wise_embeddings.lookup import RemoteEmbeddingBag, ShardedTableLookups
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
@@ -24,7 +24,7 @@ from geartrain.training.strategy_api import Context, StrategyError, Task, TaskWo
 from geartrain.training.task.batch import Batches
 
 
-def find_tables(model: nn.Module) -> dict[str, nn.EmbeddingBag]:
+def find_embedding_tables(model: nn.Module) -> dict[str, nn.EmbeddingBag]:
     """Return the model's trainable, untied `nn.EmbeddingBag` modules by name, without subclasses."""
     uses = Counter[Tensor](parameter for _, parameter in model.named_parameters(remove_duplicate=False))
     return {
@@ -34,9 +34,9 @@ def find_tables(model: nn.Module) -> dict[str, nn.EmbeddingBag]:
     }
 
 
-def check_table_task(task: Task, model: nn.Module, sparse_gradients: bool) -> None:
+def check_task_supports_table_sharding(task: Task, model: nn.Module, sparse_gradients: bool) -> None:
     """Raise `StrategyError` unless the task can train with sharded tables. This overwrites the weights of `model`."""
-    tables = find_tables(model)
+    tables = find_embedding_tables(model)
     reject_sparse_gradients(model, "table_wise", exempt=tables)
     if not tables:
         return
@@ -82,24 +82,24 @@ class _TableWiseHooks(GradientSyncHooks):
 
 
 class TableWiseWorker(TaskWorker):
-    """Trains a model in which the tables of other ranks are `RemoteTable`s without a weight.
+    """Trains a model in which the tables of other ranks are `RemoteEmbeddingBag`s without a weight.
 
     Args:
-        assign_tables: Maps the tables' parameter counts to their ranks.
+        assign_tables_to_ranks: Maps the tables' parameter counts to their ranks.
         sparse_gradients: Whether to set `sparse=True` on all tables.
     """
 
     def __init__(
-        self, ctx: Context, task: Task, assign_tables: Callable[[list[int]], list[int]], sparse_gradients: bool
+        self, ctx: Context, task: Task, assign_tables_to_ranks: Callable[[list[int]], list[int]], sparse_gradients: bool
     ) -> None:
         from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredModel
         from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer
 
         deferred = DeferredModel(lambda: task.build_model(ctx.seed))
-        model, tables = deferred.model, find_tables(deferred.model)
+        model, tables = deferred.model, find_embedding_tables(deferred.model)
         self._tables = list(tables.values())
         self._owners, self._dtype = (
-            assign_tables([t.weight.numel() for t in self._tables]),
+            assign_tables_to_ranks([t.weight.numel() for t in self._tables]),
             self._tables[0].weight.dtype,
         )
         self._remote_names = {f"{name}.weight" for name, r in zip(tables, self._owners, strict=True) if r != ctx.rank}
@@ -127,9 +127,9 @@ class TableWiseWorker(TaskWorker):
     def _release_remote_tables(self) -> None:
         for index, (table, owner) in enumerate(zip(self._tables, self._owners, strict=True)):
             vars(table)["forward"] = partial(self._lookups.queue_lookup, index)
-            if owner != self._ctx.rank and not isinstance(table, RemoteTable):
+            if owner != self._ctx.rank and not isinstance(table, RemoteEmbeddingBag):
                 table.register_parameter("weight", None)
-                table.__class__ = RemoteTable
+                table.__class__ = RemoteEmbeddingBag
 
     def step(self, batches: Batches) -> StepResult:
         self._release_remote_tables()

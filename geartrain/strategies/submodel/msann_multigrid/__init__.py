@@ -12,7 +12,7 @@ from torch.nn.utils import parametrize
 from geartrain.common.torch_compat.sharding import has_gradient_hooks
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.submodel.msann_multigrid.prolongation import ProlongationKind
+from geartrain.strategies.submodel.msann_multigrid.multiresolution_weight import ProlongationKind
 from geartrain.strategies.submodel.msann_multigrid.worker import MultigridWorker
 from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
 from geartrain.training.strategy_api import (
@@ -59,7 +59,7 @@ class MsANN(Strategy):
     time. It saves weight updates and bytes, not compute.
 
     Example:
-        >>> [MsANN(depth=1, coarse_visits=1).level_of_step(step) for step in range(7)]
+        >>> [MsANN(depth=1, coarse_visits=1).resolution_level_at_step(step) for step in range(7)]
         [1, 0, 0, 1, 1, 0, 0]
     """
 
@@ -83,7 +83,7 @@ class MsANN(Strategy):
     prolongation: ProlongationKind = "path"
     transfer: bool = False
 
-    def level_of_step(self, step: int) -> int:
+    def resolution_level_at_step(self, step: int) -> int:
         """Return the weight resolution (multigrid level, 0 is the finest) that is trained in a zero-based step."""
         if step <= self.depth:
             return self.depth - step
@@ -114,7 +114,7 @@ class MsANN(Strategy):
                 raise StrategyError(f"msann cannot coarsen the embedding {name!r}.\n  leave out sparse= and max_norm=")
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return MultigridWorker(ctx, task, self.depth, self.prolongation, self.level_of_step, self.transfer)
+        return MultigridWorker(ctx, task, self.depth, self.prolongation, self.resolution_level_at_step, self.transfer)
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(MsANN(depth=0), "equals", Synchronous()),)

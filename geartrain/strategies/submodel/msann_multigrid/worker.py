@@ -13,14 +13,14 @@ from torch.nn.utils import parametrize
 
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.submodel.msann_multigrid.prolongation import MultilevelWeight, ProlongationKind
+from geartrain.strategies.submodel.msann_multigrid.multiresolution_weight import MultiResolutionWeight, ProlongationKind
 from geartrain.training.core.backward import first_element
 from geartrain.training.core.buckets import find_nonfinite_flag_param
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
 
 
-class _LevelOptimizerStep(OptimizerStep):
+class _SingleResolutionOptimizerStep(OptimizerStep):
     """The task's optimizer, with each named parameter replaced by its component at one resolution."""
 
     def __init__(self, task: Task, model: nn.Module, variables: Mapping[str, nn.Parameter]) -> None:
@@ -33,7 +33,7 @@ class MultigridWorker(Worker):
     """Trains a model whose weights are sums of several resolutions, each with its own optimizer and gradient buckets.
 
     Args:
-        level_of_step: Maps the index of a step to the level that it trains. Level 0 is the finest.
+        resolution_level_at_step: Maps the index of a step to the level that it trains. Level 0 is the finest.
         transfer: Whether to move the weights' values to the level that is about to be trained.
 
     Attributes:
@@ -47,26 +47,26 @@ class MultigridWorker(Worker):
         task: Task,
         depth: int,
         kind: ProlongationKind,
-        level_of_step: Callable[[int], int],
+        resolution_level_at_step: Callable[[int], int],
         transfer: bool,
     ) -> None:
         task = copy.copy(task)
         vars(task)["static_graph"] = False  # backward differs between levels
-        self._level_of_step = level_of_step
+        self._level_of_step = resolution_level_at_step
         self._transfer = transfer
         self._num_steps = 0
         self._flag = torch.zeros(1, device=ctx.device)
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._multilevel_model = model = task.build_model(ctx.seed).to(ctx.device)
         self._originals = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        self._weights = {name: MultilevelWeight(p, depth, kind) for name, p in self._originals.items()}
+        self._weights = {name: MultiResolutionWeight(p, depth, kind) for name, p in self._originals.items()}
         self._levels = [self._originals]
         self._levels += [{name: w.corrections[index] for name, w in self._weights.items()} for index in range(depth)]
-        self._optimizers = [_LevelOptimizerStep(task, model, variables) for variables in self._levels]
+        self._optimizers = [_SingleResolutionOptimizerStep(task, model, variables) for variables in self._levels]
         self._register_parametrizations()
         self._level_workers = []
         for level, optimizer in enumerate(self._optimizers):
-            self._freeze_other_levels(level)
+            self._freeze_other_resolutions(level)
             self._level_workers.append(TaskWorker(ctx, task, Synchronous().attach, model=model, optimizer=optimizer))
 
     def _register_parametrizations(self) -> None:
@@ -76,7 +76,7 @@ class MultigridWorker(Worker):
                 if parameter in by_parameter:  # tied parameters share one parametrization
                     parametrize.register_parametrization(module, name, by_parameter[parameter])
 
-    def _freeze_other_levels(self, trained_level: int) -> None:
+    def _freeze_other_resolutions(self, trained_level: int) -> None:
         for level, variables in enumerate(self._levels):
             for variable in variables.values():
                 variable.requires_grad_(level == trained_level)
@@ -90,8 +90,8 @@ class MultigridWorker(Worker):
         previous = self._level_of_step(max(0, self._num_steps - 1))
         if self._transfer and level != previous:
             for name, weight in self._weights.items():
-                weight.transfer(self._originals[name], previous, level)
-        self._freeze_other_levels(level)
+                weight.move_between_resolutions(self._originals[name], previous, level)
+        self._freeze_other_resolutions(level)
         result = self._level_workers[level].step(batches)
         for optimizer in self._optimizers:
             if optimizer is not self._optimizers[level]:

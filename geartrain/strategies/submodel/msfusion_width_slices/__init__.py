@@ -11,12 +11,12 @@ from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.strategies.submodel.msfusion_width_slices.contrastive import loss_and_final_features
-from geartrain.strategies.submodel.msfusion_width_slices.windows import SlidingWindows
+from geartrain.strategies.submodel.msfusion_width_slices.contrastive_loss import loss_and_final_features
+from geartrain.strategies.submodel.msfusion_width_slices.neuron_windows import RollingNeuronWindows
 from geartrain.strategies.submodel.msfusion_width_slices.worker import (
     SubmodelTrainingConfig,
     SubmodelWorker,
-    build_width_slicer,
+    create_submodel_builder,
 )
 from geartrain.training.strategy_api import (
     Context,
@@ -127,7 +127,7 @@ class MSFusion(Strategy):
         model = task.build_model(0)
         if any(map(has_gradient_hooks, model.parameters())):
             raise StrategyError("msfusion cannot apply gradient hooks to slices of parameters.\n  use local_sgd")
-        build_width_slicer(task, model, self.width_by_worker(num_workers))
+        create_submodel_builder(task, model, self.width_by_worker(num_workers))
         if self.contrastive_weight:
             loss_and_final_features(task, model, task.example_batch(2))
 
@@ -136,7 +136,7 @@ class MSFusion(Strategy):
             raise StrategyError(_NEEDS_TASK_MESSAGE)
         config = SubmodelTrainingConfig(
             widths=self.width_by_worker(ctx.num_workers),
-            windows=SlidingWindows(
+            windows=RollingNeuronWindows(
                 shift=self.shift, initial_overlap=self.initial_overlap, overlap_rounds=self.overlap_rounds
             ),
             period=self.period,

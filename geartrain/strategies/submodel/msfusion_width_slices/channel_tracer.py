@@ -47,15 +47,17 @@ class ChannelTracer(DispatchMode):
         self._links = [torch.zeros(2, 1, dtype=torch.int32)]
         self._num_ids = 1
         for name, tensor in tensors.items():
-            self._ids[tensor] = [self._new_ids(name, tensor, dim) for dim, size in enumerate(tensor.shape) if size > 1]
+            self._ids[tensor] = [
+                self._allocate_channel_ids(name, tensor, dim) for dim, size in enumerate(tensor.shape) if size > 1
+            ]
 
-    def _new_ids(self, name: str, tensor: Tensor, dim: int) -> Tensor:
+    def _allocate_channel_ids(self, name: str, tensor: Tensor, dim: int) -> Tensor:
         ids = torch.arange(self._num_ids, self._num_ids + tensor.shape[dim], dtype=torch.int32)
         self._num_ids += len(ids)
         self.ids_by_dim[name, dim] = ids
-        return _align_with_dim(ids, dim, tensor.dim())
+        return _reshape_to_broadcast_along_dim(ids, dim, tensor.dim())
 
-    def connected_channels(self) -> Tensor:
+    def coupled_channel_groups(self) -> Tensor:
         """Return a group index for each channel id. The channels of a group are kept or pruned together."""
         from scipy.sparse import coo_array, csgraph  # slow to import
 
@@ -74,155 +76,161 @@ class ChannelTracer(DispatchMode):
         elif name in _RESHAPE_OPS or (
             name in _INDEXING_OPS | _SPLIT_OPS and not func.overloadpacket.__name__.endswith("_")
         ):
-            self._move_ids(torch.reshape if name in _RESHAPE_OPS else func, args, outputs)
+            self._reshape_channel_ids(torch.reshape if name in _RESHAPE_OPS else func, args, outputs)
         else:
             is_pointwise = torch.Tag.pointwise in func.tags or name in _UNTAGGED_POINTWISE_OPS
             ids = (
-                self._link_pointwise(inputs, outputs[0])
+                self._trace_pointwise_op(inputs, outputs[0])
                 if is_pointwise
-                else self._link_operator(name, args, inputs, outputs[0])
+                else self._trace_operator(name, args, inputs, outputs[0])
             )
-            self._ids[outputs[0]] = [] if ids is None or not ids.any() else [_shrink_constant_dims(ids)]
+            self._ids[outputs[0]] = [] if ids is None or not ids.any() else [_undo_broadcast(ids)]
         return result
 
-    def _move_ids(self, operator: Any, args: Sequence[Any], outputs: Sequence[Tensor]) -> None:
-        """Apply a reshaping or indexing operator to the channel ids of its input."""
+    def _reshape_channel_ids(self, operator: Any, args: Sequence[Any], outputs: Sequence[Tensor]) -> None:
+        """Track prunable channels through a reshape or indexing operator, by applying it to their ids."""
         options = [outputs[0].shape] if operator is torch.reshape else args[1:]
         moved = [list(tensors_in(operator(ids.expand(args[0].shape), *options))) for ids in self._ids.get(args[0], [])]
         for index, output in enumerate(outputs):
-            self._ids[output] = [_shrink_constant_dims(parts[index]) for parts in moved if output.numel()]
+            self._ids[output] = [_undo_broadcast(parts[index]) for parts in moved if output.numel()]
 
-    def _link_operator(self, name: str, args: Any, inputs: Sequence[Tensor], output: Tensor) -> Tensor | None:
+    def _trace_operator(self, name: str, args: Any, inputs: Sequence[Tensor], output: Tensor) -> Tensor | None:
         """Record which channels an operator forces to be pruned together, and return any output channel ids."""
         if name in ("mm", "addmm"):
-            return self._link_linear(args[-2], args[-1], args[0] if name == "addmm" else None, input_dim=0)
+            return self._trace_linear(args[-2], args[-1], args[0] if name == "addmm" else None, input_dim=0)
         if name == "convolution" and args[8] == 1:  # args[6:9] are transposed, output_padding and groups
-            return self._link_linear(args[0], args[1], args[2], input_dim=0 if args[6] else 1)
+            return self._trace_linear(args[0], args[1], args[2], input_dim=0 if args[6] else 1)
         if "batch_norm" in name or (name == "convolution" and args[8] == args[0].shape[1] == output.shape[1]):
-            return self._link_per_channel(inputs, 1)
+            return self._trace_per_channel_op(inputs, 1)
         if name == "native_group_norm":
-            ids = self._link_per_channel(inputs, 1)
-            self._link_along(ids.reshape(args[6], -1), [1])  # args[6] is the number of groups
+            ids = self._trace_per_channel_op(inputs, 1)
+            self._couple_channels_along_dims(ids.reshape(args[6], -1), [1])  # args[6] is the number of groups
             return ids
         if name == "embedding":
-            return _align_with_dim(self._ids_along(args[0], 1)[0], -1, output.dim())
+            return _reshape_to_broadcast_along_dim(self._channel_ids_along_dims(args[0], 1)[0], -1, output.dim())
         if name == "native_layer_norm":
-            return self._link_pointwise(inputs, output)
+            return self._trace_pointwise_op(inputs, output)
         if name == "bmm" or "scaled_dot_product" in name:
-            return self._link_attention(inputs)
+            return self._trace_attention(inputs)
         if name == "cat":
-            return self._link_concatenation(args[0], args[1] if len(args) > 1 else 0)
-        return self._link_unary(name, args, inputs, output)
+            return self._trace_concatenation(args[0], args[1] if len(args) > 1 else 0)
+        return self._trace_unary_op(name, args, inputs, output)
 
-    def _link_unary(self, name: str, args: Any, inputs: Sequence[Tensor], output: Tensor) -> Tensor | None:
-        ids = self._activation_ids(inputs[0])
+    def _trace_unary_op(self, name: str, args: Any, inputs: Sequence[Tensor], output: Tensor) -> Tensor | None:
+        ids = self._channel_ids_of(inputs[0])
         if name.startswith("new_"):  # the mask of Dropout2d has the channels of its input
             return ids if output.dim() == ids.dim() and output.shape[1:] == ids.shape[1:] else None
         if "softmax" in name:
-            return self._link_along(ids, [args[1]])
+            return self._couple_channels_along_dims(ids, [args[1]])
         if "pool" in name or "upsample" in name or "_pad" in name:
-            return self._link_along(ids, [dim for dim, size in enumerate(output.shape) if size != args[0].shape[dim]])
+            return self._couple_channels_along_dims(
+                ids, [dim for dim, size in enumerate(output.shape) if size != args[0].shape[dim]]
+            )
         if name in ("mean", "sum", "var", "amax") and len(args) > 1 and args[1]:
             dims = [dim % ids.dim() for dim in args[1]]
             if ids.numel() > 1 and all(size == 1 or dim in dims for dim, size in enumerate(ids.shape)):
                 return None  # a statistic of all channels, as in RMSNorm
-            ids = self._link_along(ids, dims)
+            ids = self._couple_channels_along_dims(ids, dims)
             return ids if output.dim() == ids.dim() else ids.squeeze(dims)
         for tensor in inputs:
-            self._fix(self._activation_ids(tensor))
+            self._mark_unprunable(self._channel_ids_of(tensor))
         return None
 
-    def _link_linear(self, input: Tensor, weight: Tensor, bias: Tensor | None, input_dim: int) -> Tensor:
-        input_ids, output_ids = self._ids_along(weight, input_dim, 1 - input_dim)
-        self._link(self._ids_along(input, 1)[0], input_ids)
+    def _trace_linear(self, input: Tensor, weight: Tensor, bias: Tensor | None, input_dim: int) -> Tensor:
+        input_ids, output_ids = self._channel_ids_along_dims(weight, input_dim, 1 - input_dim)
+        self._couple_channels(self._channel_ids_along_dims(input, 1)[0], input_ids)
         self.input_dims.append(input_ids)
         if bias is not None:
-            self._link(self._activation_ids(bias), output_ids)
-        return _align_with_dim(output_ids, 1, input.dim())
+            self._couple_channels(self._channel_ids_of(bias), output_ids)
+        return _reshape_to_broadcast_along_dim(output_ids, 1, input.dim())
 
-    def _link_per_channel(self, inputs: Sequence[Tensor], dim: int) -> Tensor:
+    def _trace_per_channel_op(self, inputs: Sequence[Tensor], dim: int) -> Tensor:
         """Tie the channels of `inputs[0]` to dim 0 of the other inputs for pruning, as batch norm requires."""
-        (ids,) = self._ids_along(inputs[0], dim)
+        (ids,) = self._channel_ids_along_dims(inputs[0], dim)
         for weight in inputs[1:]:
-            self._link(ids, self._ids_along(weight, 0)[0])
-        return _align_with_dim(ids, dim, inputs[0].dim())
+            self._couple_channels(ids, self._channel_ids_along_dims(weight, 0)[0])
+        return _reshape_to_broadcast_along_dim(ids, dim, inputs[0].dim())
 
-    def _link_pointwise(self, inputs: Sequence[Tensor], output: Tensor) -> Tensor:
+    def _trace_pointwise_op(self, inputs: Sequence[Tensor], output: Tensor) -> Tensor:
         operands = [
-            (tensor, self._activation_ids(tensor)[(None,) * (output.dim() - tensor.dim())]) for tensor in inputs
+            (tensor, self._channel_ids_of(tensor)[(None,) * (output.dim() - tensor.dim())]) for tensor in inputs
         ]
         _, result = max(operands, key=lambda operand: (operand[1].numel(), bool(operand[1].any()), operand[0].numel()))
         for tensor, ids in operands:
             is_per_head_statistic = ids.numel() > 1 and ids.shape[-1] == 1
             if ids.any() and (ids.shape == result.shape or is_per_head_statistic):
-                self._link(ids, result)
+                self._couple_channels(ids, result)
             else:  # It keeps its shape, as a mask or a rotary embedding does, so its dimensions must stay whole.
-                self._fix(ids)
-                self._link_along(result, [dim - tensor.dim() for dim, size in enumerate(tensor.shape) if size > 1])
+                self._mark_unprunable(ids)
+                self._couple_channels_along_dims(
+                    result, [dim - tensor.dim() for dim, size in enumerate(tensor.shape) if size > 1]
+                )
         return result
 
-    def _link_attention(self, inputs: Sequence[Tensor]) -> Tensor:
+    def _trace_attention(self, inputs: Sequence[Tensor]) -> Tensor:
         """Mark all features of an attention head as pruned together, in operands `(..., heads, rows, columns)`."""
-        query_ids, *others = (self._link_along(self._activation_ids(tensor), [-2, -1]) for tensor in inputs)
+        query_ids, *others = (
+            self._couple_channels_along_dims(self._channel_ids_of(tensor), [-2, -1]) for tensor in inputs
+        )
         for ids in others[:2]:
             queries_per_key = max(1, query_ids.shape[-3] // ids.shape[-3])
-            self._link(query_ids, ids.repeat_interleave(queries_per_key, -3))
+            self._couple_channels(query_ids, ids.repeat_interleave(queries_per_key, -3))
         for mask_ids in others[2:]:
-            self._fix(mask_ids)
+            self._mark_unprunable(mask_ids)
         return query_ids
 
-    def _link_concatenation(self, tensors: Sequence[Tensor], dim: int) -> Tensor:
-        parts = [(tensor, self._activation_ids(tensor)) for tensor in tensors if tensor.numel()]
+    def _trace_concatenation(self, tensors: Sequence[Tensor], dim: int) -> Tensor:
+        parts = [(tensor, self._channel_ids_of(tensor)) for tensor in tensors if tensor.numel()]
         if any(ids.shape[dim] > 1 for _, ids in parts):
             return torch.cat([ids.expand(tensor.shape) for tensor, ids in parts], dim)
         for _, ids in parts[1:]:  # along the batch or the sequence
-            self._link(parts[0][1], ids)
+            self._couple_channels(parts[0][1], ids)
         return parts[0][1]
 
-    def _activation_ids(self, tensor: Tensor) -> Tensor:
-        """Return the ids that track a tensor's channels.
+    def _channel_ids_of(self, tensor: Tensor) -> Tensor:
+        """Return the integer ids that identify a tensor's channels while tracing which are pruned together.
 
         For a position embedding or similar, only the last dim counts.
         """
         *others, ids = self._ids.get(tensor) or [torch.full([1] * tensor.dim(), FIXED_CHANNEL_ID, dtype=torch.int32)]
         for other in others:
-            self._fix(other)
+            self._mark_unprunable(other)
         assert isinstance(ids, Tensor)
         return ids
 
-    def _ids_along(self, tensor: Tensor, *dims: int) -> list[Tensor]:
+    def _channel_ids_along_dims(self, tensor: Tensor, *dims: int) -> list[Tensor]:
         """Return a vector of channel ids for each of `dims`, and mark the tensor's other channels as not prunable."""
         vectors = {dim: torch.full([tensor.shape[dim]], FIXED_CHANNEL_ID, dtype=torch.int32) for dim in dims}
         for ids in self._ids.get(tensor, []):
             dim = next((dim for dim in dims if ids.shape[dim] == ids.numel()), None)
             if dim is None:
-                self._fix(ids)
+                self._mark_unprunable(ids)
             else:
                 vectors[dim] = ids.flatten().expand(tensor.shape[dim])
         return list(vectors.values())
 
-    def _link_along(self, ids: Tensor, dims: Iterable[int]) -> Tensor:
+    def _couple_channels_along_dims(self, ids: Tensor, dims: Iterable[int]) -> Tensor:
         """Mark the channels that differ only along `dims` as pruned together, and return `ids` with size 1 there."""
         first = ids
         for dim in dims:
             first = first.narrow(dim, 0, 1)
-        self._link(ids, first)
+        self._couple_channels(ids, first)
         return first
 
-    def _link(self, left: Tensor, right: Tensor) -> None:
+    def _couple_channels(self, left: Tensor, right: Tensor) -> None:
         shape = (left + right).shape
         self._links.append(torch.stack([left.expand(shape).flatten(), right.expand(shape).flatten()]))
 
-    def _fix(self, ids: Tensor) -> None:
-        self._link(ids, torch.full_like(ids, FIXED_CHANNEL_ID))
+    def _mark_unprunable(self, ids: Tensor) -> None:
+        self._couple_channels(ids, torch.full_like(ids, FIXED_CHANNEL_ID))
 
 
-def _align_with_dim(vector: Tensor, dim: int, ndim: int) -> Tensor:
+def _reshape_to_broadcast_along_dim(vector: Tensor, dim: int, ndim: int) -> Tensor:
     """Reshape a vector so that it broadcasts along dimension `dim` of a tensor with `ndim` dimensions."""
     return vector.reshape([-1 if index == dim % ndim else 1 for index in range(ndim)])
 
 
-def _shrink_constant_dims(tensor: Tensor) -> Tensor:
+def _undo_broadcast(tensor: Tensor) -> Tensor:
     """Return the smallest tensor that broadcasts to `tensor`."""
     for dim in range(tensor.dim()):
         first = tensor.narrow(dim, 0, 1)

@@ -30,7 +30,7 @@ _HEAD_COUNT_ATTRIBUTE = re.compile(r"(^|_)n?heads?$|^(nh|num_groups)$")
 
 
 @dataclass(frozen=True, eq=False)
-class WidthGroup:
+class PrunableChannelGroup:
     """Interchangeable units of a model: the neurons of a layer, the channels of a residual stream, or attention heads.
 
     Attributes:
@@ -56,7 +56,7 @@ def named_float_tensors(model: nn.Module) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in tensors if tensor.is_floating_point()}
 
 
-class WidthSlice:
+class SubmodelSlice:
     """Selects the elements of a model's tensors that belong to a narrower sub-model.
 
     Args:
@@ -66,7 +66,7 @@ class WidthSlice:
         kept: The sorted indices that remain of each sliced tensor dimension.
     """
 
-    def __init__(self, model: nn.Module, units: Mapping[WidthGroup, Tensor]) -> None:
+    def __init__(self, model: nn.Module, units: Mapping[PrunableChannelGroup, Tensor]) -> None:
         self._shapes = {name: tensor.shape for name, tensor in named_float_tensors(model).items()}
         masks = dict[TensorDim, Tensor]()
         for group, selected in units.items():
@@ -100,7 +100,7 @@ class WidthSlice:
             full[self.index(name)] = tensors[name].to(full.device)
 
 
-class WidthSlicer:
+class SubmodelBuilder:
     """Finds the hidden dimensions of a model that can shrink to each of `fractions`, and builds the narrower models.
 
     Each narrower model is traced again, and must group its channels as the full one does. Widths for which that fails,
@@ -121,14 +121,14 @@ class WidthSlicer:
         self._model = model
         self._run_forward = run_forward
         self._fractions = sorted(set(fractions) - {1.0})
-        self.groups = list[WidthGroup]()
+        self.groups = list[PrunableChannelGroup]()
         self.rejected = list[str]()
         if self._fractions:
-            tracer = self._trace(model)
-            self._units_by_dim = _units_by_dim(tracer)
-            self._keep_working_groups(_find_width_groups(tracer))
+            tracer = self._trace_channel_coupling(model)
+            self._neuron_ids_by_tensor_dim = _neuron_ids_by_tensor_dim(tracer)
+            self._keep_prunable_groups(_find_prunable_channel_groups(tracer))
 
-    def num_kept_units(self, group: WidthGroup, fraction: float) -> int:
+    def num_kept_units(self, group: PrunableChannelGroup, fraction: float) -> int:
         """Return how many neurons, channels or heads of `group` a narrower sub-model keeps, at least one.
 
         Groups with equally many features are rounded alike, so that the hidden size stays heads times head size.
@@ -142,7 +142,7 @@ class WidthSlicer:
         Args:
             rescale: Scale up the inputs of linear and convolution layers that lost input features, as dropout does.
         """
-        selection = self._leading_slice(fraction)
+        selection = self._slice_of_first_channels(fraction)
         replacements = dict[int, Any]()
         for name, full in named_float_tensors(self._model).items():
             part = full.detach()[selection.index(name)].clone()
@@ -150,13 +150,13 @@ class WidthSlicer:
         submodel = copy.deepcopy(self._model, replacements)
         for (name, full_module), module in zip(self._model.named_modules(), submodel.modules(), strict=True):
             _update_size_attributes(module, full_module, self._kept_head_fraction(name, fraction))
-            if rescale and (factor := _input_width(full_module) / _input_width(module)) != 1:
+            if rescale and (factor := _fan_in(full_module) / _fan_in(module)) != 1:
                 module.register_forward_pre_hook(partial(_scale_input, factor))
         return submodel
 
-    def _leading_slice(self, fraction: float) -> WidthSlice:
+    def _slice_of_first_channels(self, fraction: float) -> SubmodelSlice:
         units = {group: torch.arange(self.num_kept_units(group, fraction)) for group in self.groups}
-        return WidthSlice(self._model, units)
+        return SubmodelSlice(self._model, units)
 
     def _kept_head_fraction(self, module_name: str, fraction: float) -> float:
         """Return the fraction of a module's attention heads or normalization groups that a sub-model keeps."""
@@ -166,42 +166,44 @@ class WidthSlicer:
                 return self.num_kept_units(group, fraction) / group.num_units
         return 1.0
 
-    def _trace(self, model: nn.Module) -> ChannelTracer:
+    def _trace_channel_coupling(self, model: nn.Module) -> ChannelTracer:
         with preserved_buffers(model), fork_rng(0), torch.no_grad():
             tracer = ChannelTracer(named_float_tensors(model))
             with tracer:
                 self._run_forward(model)
         return tracer
 
-    def _keep_working_groups(self, candidates: list[WidthGroup]) -> None:
+    def _keep_prunable_groups(self, candidates: list[PrunableChannelGroup]) -> None:
         self.groups = candidates
-        if self._submodel_failure() is None:
+        if self._find_submodel_error() is None:
             return
         self.groups = []
         for width in dict.fromkeys(group.num_features for group in candidates):
             added = [group for group in candidates if group.num_features == width]
-            if failure := self._try_adding_groups(added):
-                self._try_adding_groups([group for group in added if group.num_units == width])  # without the heads
+            if failure := self._try_pruning_groups(added):
+                self._try_pruning_groups([group for group in added if group.num_units == width])  # without the heads
                 name, _ = next(key for group in added if group not in self.groups for key in group.indices)
                 self.rejected.append(f"the width {width} of {name} is not sliced: {failure}")
 
-    def _try_adding_groups(self, added: Sequence[WidthGroup]) -> str | None:
+    def _try_pruning_groups(self, added: Sequence[PrunableChannelGroup]) -> str | None:
         """Also narrow the hidden dimensions `added` if all sub-models still work; otherwise return why they fail."""
         previous = self.groups
         self.groups = [*previous, *added]
-        if failure := self._submodel_failure():
+        if failure := self._find_submodel_error():
             self.groups = previous
         return failure
 
-    def _submodel_failure(self) -> str | None:
+    def _find_submodel_error(self) -> str | None:
         """Return why one of the narrowed copies of the model does not work, or None if all do."""
         for fraction in self._fractions:
             try:
-                narrow_units = _units_by_dim(self._trace(self.build_submodel(fraction)))
+                narrow_units = _neuron_ids_by_tensor_dim(self._trace_channel_coupling(self.build_submodel(fraction)))
             except (RuntimeError, ValueError, IndexError, AssertionError) as error:
                 return f"a narrower model raises {type(error).__name__} ({error})"
-            for key, kept in self._leading_slice(fraction).kept.items():
-                if len(kept) > 1 and not _is_same_partition(self._units_by_dim[key][kept], narrow_units[key]):
+            for key, kept in self._slice_of_first_channels(fraction).kept.items():
+                if len(kept) > 1 and not _labels_equal_up_to_renaming(
+                    self._neuron_ids_by_tensor_dim[key][kept], narrow_units[key]
+                ):
                     return (
                         f"a narrower model groups the features of {key[0]} differently "
                         "(if they are attention heads, keep their number in an attribute named num_heads)"
@@ -209,15 +211,15 @@ class WidthSlicer:
         return None
 
 
-def _units_by_dim(tracer: ChannelTracer) -> dict[TensorDim, Tensor]:
+def _neuron_ids_by_tensor_dim(tracer: ChannelTracer) -> dict[TensorDim, Tensor]:
     """Return the number of the neuron, channel or head to which each index of each tensor dimension belongs."""
-    units = tracer.connected_channels()
+    units = tracer.coupled_channel_groups()
     return {key: units[ids] for key, ids in tracer.ids_by_dim.items()}
 
 
-def _find_width_groups(tracer: ChannelTracer) -> list[WidthGroup]:
+def _find_prunable_channel_groups(tracer: ChannelTracer) -> list[PrunableChannelGroup]:
     """Group the neurons, channels or heads that span the same tensor dimensions and are read by another layer."""
-    units = tracer.connected_channels()
+    units = tracer.coupled_channel_groups()
     hidden = {unit for ids in tracer.input_dims for unit in units[ids].tolist()} - {int(units[FIXED_CHANNEL_ID])}
     indices_by_unit = defaultdict[int, dict[TensorDim, list[int]]](dict)
     for key, ids in tracer.ids_by_dim.items():
@@ -228,13 +230,13 @@ def _find_width_groups(tracer: ChannelTracer) -> list[WidthGroup]:
     for indices in indices_by_unit.values():
         alike[tuple((key, len(values)) for key, values in indices.items())].append(indices)
     return [
-        WidthGroup({key: torch.tensor([indices[key] for indices in members]) for key in members[0]})
+        PrunableChannelGroup({key: torch.tensor([indices[key] for indices in members]) for key in members[0]})
         for members in alike.values()
         if len(members) > 1
     ]
 
 
-def _is_same_partition(left: Tensor, right: Tensor) -> bool:
+def _labels_equal_up_to_renaming(left: Tensor, right: Tensor) -> bool:
     """Return whether two vectors of labels are equal up to renaming the labels."""
     pairs = set(zip(left.tolist(), right.tolist(), strict=True))
     return len(pairs) == len(set(left.tolist())) == len(set(right.tolist()))
@@ -261,7 +263,7 @@ def _update_size_attributes(module: Any, full_module: nn.Module, head_fraction: 
             vars(module)[name] = new_sizes.get(value, value)
 
 
-def _input_width(module: Any) -> int:
+def _fan_in(module: Any) -> int:
     """Return the number of input features that a linear or convolution layer sums over, or 1 for other modules."""
     if is_linear(module):
         return int(module.weight.shape[1 - output_dim(module)])

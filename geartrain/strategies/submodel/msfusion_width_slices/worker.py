@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from geartrain.distributed.collectives.p2p import post_exchange, wait_all
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.compute.offload import host_copy_cost
-from geartrain.strategies.submodel.msfusion_width_slices.contrastive import ModelContrastiveLoss
-from geartrain.strategies.submodel.msfusion_width_slices.width_slicing import WidthSlice, WidthSlicer
-from geartrain.strategies.submodel.msfusion_width_slices.windows import SlidingWindows
+from geartrain.strategies.submodel.msfusion_width_slices.contrastive_loss import ModelContrastiveLoss
+from geartrain.strategies.submodel.msfusion_width_slices.neuron_windows import RollingNeuronWindows
+from geartrain.strategies.submodel.msfusion_width_slices.width_slicing import SubmodelBuilder, SubmodelSlice
 from geartrain.training.core.backward import cache_op_costs_if_static_graph
 from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.initial_sync import check_same_weights
@@ -33,24 +33,24 @@ class SubmodelTrainingConfig:
     """The options of `MSFusion`, with one width fraction for each worker."""
 
     widths: Sequence[float]
-    windows: SlidingWindows
+    windows: RollingNeuronWindows
     period: int
     rescale: bool
     contrastive_weight: float
     temperature: float
 
 
-def build_width_slicer(task: Task, model: nn.Module, widths: Sequence[float]) -> WidthSlicer:
+def create_submodel_builder(task: Task, model: nn.Module, widths: Sequence[float]) -> SubmodelBuilder:
     """Analyze how a task's model can be narrowed to `widths`. Raises `StrategyError` if no layer can."""
     batch = task.example_batch(2)
-    slicer = WidthSlicer(model, lambda module: task.compute_loss(module, batch.map(torch.clone)), widths)
+    slicer = SubmodelBuilder(model, lambda module: task.compute_loss(module, batch.map(torch.clone)), widths)
     if min(widths) < 1 and not slicer.groups:
         reason = "; ".join(slicer.rejected) or "it has no hidden width between linear, convolution or attention layers"
         raise StrategyError(f"msfusion cannot narrow this model: {reason}.\n  use local_sgd, which trains all of it")
     return slicer
 
 
-def average_slices_into(full: Tensor, slices: Sequence[tuple[tuple[Tensor, ...], Tensor, float]]) -> None:
+def average_overlapping_slices_into(full: Tensor, slices: Sequence[tuple[tuple[Tensor, ...], Tensor, float]]) -> None:
     """Set each element of `full` to its weighted mean over the `(index, values, weight)` slices that contain it.
 
     Elements in no slice are unchanged. A running mean keeps a value on which all slices agree exact.
@@ -87,9 +87,9 @@ class SubmodelWorker(Stateful, Worker):
         self._num_steps = self._round_samples = self._local_batch = 0
         self.model = task.build_model(ctx.seed)
         check_same_weights(self.model, ctx)
-        self._slicer = build_width_slicer(task, self.model, config.widths)
+        self._slicer = create_submodel_builder(task, self.model, config.widths)
         self._submodel = self._slicer.build_submodel(config.widths[ctx.rank], config.rescale).to(ctx.device)
-        self._slices_of_round(0)[ctx.rank].copy_to_submodel(self.model, self._submodel)
+        self._worker_slices_for_round(0)[ctx.rank].copy_to_submodel(self.model, self._submodel)
         self._contrastive = None
         if config.contrastive_weight:
             self._contrastive = ModelContrastiveLoss(
@@ -104,7 +104,9 @@ class SubmodelWorker(Stateful, Worker):
         self._gradient_scale = config.widths[ctx.rank] if config.rescale else 1.0
         self._trainable = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
         total = sum(parameter.numel() for parameter in self._trainable.values())
-        shares = dict.fromkeys(f"{sum(self._numels(part)) / total:.0%}" for part in self._slices_of_round(0))
+        shares = dict.fromkeys(
+            f"{sum(self._submodel_parameter_numels(part)) / total:.0%}" for part in self._worker_slices_for_round(0)
+        )
         self.notes = (f"a worker trains {' or '.join(shares)} of the parameters at a time", *self._slicer.rejected)
 
     @property
@@ -127,30 +129,30 @@ class SubmodelWorker(Stateful, Worker):
         self._round_samples += batch.num_samples
         self._local_batch = batch.num_samples
         if self._num_steps % self._config.period == 0:
-            self._finish_round()
+            self._average_and_load_next_slice()
         return StepResult(loss.mean.item(), batch.num_samples, items=loss.items)
 
     @uncharged()
-    def _slices_of_round(self, round_index: int) -> list[WidthSlice]:
+    def _worker_slices_for_round(self, round_index: int) -> list[SubmodelSlice]:
         """Return the part of the model that each worker trains between two model averages."""
         windows = {}
         for index, group in enumerate(self._slicer.groups):
             widths = [self._slicer.num_kept_units(group, fraction) for fraction in self._config.widths]
-            windows[group] = self._config.windows.units_by_worker(group.num_units, widths, index, round_index)
+            windows[group] = self._config.windows.neuron_indices_by_worker(group.num_units, widths, index, round_index)
         return [
-            WidthSlice(self.model, {group: units[rank] for group, units in windows.items()})
+            SubmodelSlice(self.model, {group: units[rank] for group, units in windows.items()})
             for rank in range(self._ctx.num_workers)
         ]
 
-    def _numels(self, part: WidthSlice) -> list[int]:
+    def _submodel_parameter_numels(self, part: SubmodelSlice) -> list[int]:
         return [part.shape(name).numel() for name in self._trainable]
 
     @torch.no_grad()
-    def _finish_round(self) -> None:
+    def _average_and_load_next_slice(self) -> None:
         """Average all workers' sub-models into the full model, and load this worker's next slice."""
         round_index = (self._num_steps - 1) // self._config.period
-        slices = self._slices_of_round(round_index)
-        next_slice = self._slices_of_round(round_index + 1)[self._ctx.rank]
+        slices = self._worker_slices_for_round(round_index)
+        next_slice = self._worker_slices_for_round(round_index + 1)[self._ctx.rank]
         messages = self._exchange_submodels(slices)
         # The average runs on the host. A simulation charges the copies to and from it.
         add_simulated_op_time(
@@ -168,29 +170,31 @@ class SubmodelWorker(Stateful, Worker):
                 self._reset_optimizer_state()
         self._round_samples = 0
 
-    def _exchange_submodels(self, slices: Sequence[WidthSlice]) -> list[Tensor]:
+    def _exchange_submodels(self, slices: Sequence[SubmodelSlice]) -> list[Tensor]:
         """Return every worker's flattened trainable parameters, each followed by its mean local batch size."""
         rank = self._ctx.rank
         parts = [parameter.flatten() for parameter in trainable_parameters(self._submodel)]
         own = torch.cat([*parts, parts[0].new_full([1], self._round_samples / self._config.period)])
         messages = [
-            own if peer == rank else own.new_empty(sum(self._numels(part)) + 1) for peer, part in enumerate(slices)
+            own if peer == rank else own.new_empty(sum(self._submodel_parameter_numels(part)) + 1)
+            for peer, part in enumerate(slices)
         ]
         peers = [peer for peer in range(len(slices)) if peer != rank]
         received = [(messages[peer], peer) for peer in peers]
         wait_all(post_exchange(received, [(own, peer) for peer in peers], self._ctx.workers))
         return messages
 
-    def _average_submodels(self, slices: Sequence[WidthSlice], messages: Sequence[Tensor]) -> None:
+    def _average_submodels(self, slices: Sequence[SubmodelSlice], messages: Sequence[Tensor]) -> None:
         chunks = [
-            torch.split(flat.cpu(), [*self._numels(part), 1]) for part, flat in zip(slices, messages, strict=True)
+            torch.split(flat.cpu(), [*self._submodel_parameter_numels(part), 1])
+            for part, flat in zip(slices, messages, strict=True)
         ]
         for position, (name, full) in enumerate(self._trainable.items()):
             contributions = [
                 (part.index(name), values[position].view(part.shape(name)).to(full.dtype), float(values[-1]))
                 for part, values in zip(slices, chunks, strict=True)
             ]
-            average_slices_into(full, contributions)
+            average_overlapping_slices_into(full, contributions)
 
     def _reset_optimizer_state(self) -> None:
         """Reset momentum and other optimizer state, which belongs to the neurons that this worker trained before."""
@@ -200,7 +204,7 @@ class SubmodelWorker(Stateful, Worker):
 
     def finish(self) -> None:
         if self._round_samples:
-            self._finish_round()
+            self._average_and_load_next_slice()
         self._recompute_batch_norm_statistics()
 
     def prepare_evaluation(self) -> None:

@@ -18,12 +18,12 @@ from geartrain.analysis.planner.plan_types import Plan, PlanCandidate, PlanReque
 from geartrain.analysis.predict.analytical import predict
 from geartrain.models import get_workload
 from geartrain.perf.cluster import typical_cluster
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice
+from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout
 
 # The frameworks warn of missing GPU libraries when they are imported.
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 
-SHARDED = LayoutChoice(ranks=16, batch=128, dp_shard=16, num_microbatches=4)
+SHARDED = CandidateLayout(ranks=16, batch=128, dp_shard=16, num_microbatches=4)
 PIPELINED = replace(SHARDED, dp_shard=2, tp=2, cp=2, pp=2, sequence_parallel=True, activation_checkpoint="full")
 MODEL_PARALLEL_CASES = [
     ("llama3-8b", None),
@@ -43,7 +43,7 @@ def write_plan(folder, target_name, model, layout):
         request = PlanRequest(
             workload=get_workload(model), cluster=cluster, ranks=layout.ranks, framework=target.framework
         )
-        step = predict(request.run_spec(layout.to_parallel(), layout.ranks, layout.batch))
+        step = predict(request.run_spec(layout.to_parallel_strategy(), layout.ranks, layout.batch))
         job = JobEstimate(Plan(request=request, best=PlanCandidate(analytical=step, layout=layout)), tokens=1e9)
         files = target.render(job, ModelAndClusterNames(kind="workload", model_name=model, cluster="h100"))
     for name, text in files.items():
@@ -152,7 +152,7 @@ def test_deepspeed_loads_the_config(layout, stage, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "layout",
     [
-        LayoutChoice(ranks=1, batch=8, num_microbatches=8, activation_checkpoint="full"),
+        CandidateLayout(ranks=1, batch=8, num_microbatches=8, activation_checkpoint="full"),
         replace(SHARDED, dp_shard=1),
         replace(SHARDED, activation_checkpoint="full"),
         replace(SHARDED, dp_shard=8, sharding="zero3_no_reshard"),

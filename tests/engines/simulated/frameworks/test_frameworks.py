@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from geartrain.strategies.model_parallel.layout_choices import LayoutChoice
+from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout
 from tests.analysis.planner.emit.test_framework_parsers import write_plan
 from tests.engines.simulated.frameworks.assets import write_assets
 
@@ -41,7 +41,7 @@ def test_deepspeed_zero_matches_a_plain_loop(tmp_path):
     stages = [{"stage": 1}, {"stage": 2}, {"stage": 3}, {"stage": 2, "offload_optimizer": on_cpu}]
     stages.append({"stage": 3, "offload_optimizer": on_cpu, "offload_param": on_cpu})
     configs = [json.dumps({"zero_optimization": {**zero, "reduce_bucket_size": 1000}}) for zero in stages]
-    write_plan(tmp_path, "deepspeed", "llama3.2-1b", LayoutChoice(ranks=2, batch=8, dp_shard=2, num_microbatches=2))
+    write_plan(tmp_path, "deepspeed", "llama3.2-1b", CandidateLayout(ranks=2, batch=8, dp_shard=2, num_microbatches=2))
     output = simulate_in(tmp_path, HERE / "deepspeed_train.py", *configs, (tmp_path / "deepspeed.json").read_text())
     check_losses(output, [1e-5] * len(stages) + [1e-2])  # the planned config uses bf16
     assert "DeepSpeed CPUAdam, DeepSpeed FusedAdam" in " ".join(output.split())
@@ -58,7 +58,7 @@ def test_trl_matches_a_plain_loop(tmp_path):
 
 
 def test_torchtitan_with_cuda_graphs_matches_a_planned_recipe_with_flex_attention(tmp_path):
-    write_plan(tmp_path, "torchtitan", "llama3.2-1b", LayoutChoice(ranks=2, batch=16, dp_shard=2))
+    write_plan(tmp_path, "torchtitan", "llama3.2-1b", CandidateLayout(ranks=2, batch=16, dp_shard=2))
     recipe = tmp_path / "torchtitan_plan.py"
     text = recipe.read_text().replace('"1B"', '"debugmodel", attn_backend="flex"')
     recipe.write_text(re.sub(r"SEQ_LEN = \d+", "SEQ_LEN = 16", text))

@@ -52,7 +52,7 @@ class ChunkQuantizer(ABC):
     sends_exponents_first: bool
 
     @abstractmethod
-    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
+    def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         """Return the scaling exponent for each packet's local values. The switch takes the maximum over workers."""
 
     @abstractmethod
@@ -85,7 +85,7 @@ class BlockFloatingPoint(ChunkQuantizer):
         """Return, for each packet, the power of two by which its values are multiplied before rounding to int32."""
         return np.ldexp(np.ones(1, self._dtype), self._shift - exponents)
 
-    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
+    def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
         finite = np.isfinite(largest)
         exponents = np.frexp(np.where(finite, largest, 0))[1]
@@ -125,7 +125,7 @@ class FixedScaleQuantizer(ChunkQuantizer):
         self._factor, self._dtype = factor, dtype
         self._max_magnitude = (INT32_MAX + 1 - num_workers) / (num_workers * factor)
 
-    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
+    def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
         exponents = np.where(largest <= self._max_magnitude, NO_EXPONENT, OVERFLOW_EXPONENT)
         return np.where(np.isfinite(largest), exponents, NONFINITE_EXPONENT).astype(np.int32)
@@ -154,7 +154,7 @@ class IdentityQuantizer(ChunkQuantizer):
 
     sends_exponents_first = False
 
-    def exponents(self, chunks: PacketPayloadArray) -> Int32Array:
+    def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:
         return np.full(len(chunks), NO_EXPONENT, np.int32)
 
     def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:

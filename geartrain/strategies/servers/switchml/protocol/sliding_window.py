@@ -86,7 +86,7 @@ def num_header_only_packets(num_chunks: int, slots: int, *, exponents_ahead: boo
     return min(slots, num_chunks) if exponents_ahead else 0
 
 
-def burst_size(num_chunks: int, burst: int) -> int:
+def packets_per_burst(num_chunks: int, burst: int) -> int:
     """Return how many packets to send at once: at most an eighth of a tensor, so that sends and replies overlap."""
     return max(1, min(burst, -(-num_chunks // 8)))
 
@@ -130,7 +130,7 @@ class SlidingWindowSender:
 
     @property
     def done(self) -> bool:
-        """Whether all sums have been received."""
+        """Whether the switch has returned the sums for all packets of the tensor."""
         return self._remaining == 0
 
     @property
@@ -169,7 +169,7 @@ class SlidingWindowSender:
                 else rows[:, EXPONENT_HEADER_INDEX]
             )
             self._chunks[chunk] = self._quantizer.dequantize(rows[:, HEADER_WORDS:], exponents)
-        return self._send(self._unblocked_packets(index), now)
+        return self._send(self._next_sendable_packets(index), now)
 
     def on_timeout(self, now: float) -> list[PacketRows]:
         """Return the timed-out packets for retransmission."""
@@ -189,7 +189,7 @@ class SlidingWindowSender:
         self._received[index] = True
         self._remaining -= len(index)
 
-    def _unblocked_packets(self, index: Indices) -> Indices:
+    def _next_sendable_packets(self, index: Indices) -> Indices:
         """Return the packets that may be sent now that the results for `index` have arrived."""
         extra, slots = self._extra, self._slots
         steps = {slots, extra} - {0}
@@ -213,7 +213,9 @@ class SlidingWindowSender:
         sequence_numbers(rows)[:] = self._first + index
         rows[:, WORKER_HEADER_INDEX], rows[:, EXPONENT_HEADER_INDEX] = self._worker, NO_EXPONENT
         known = int(np.searchsorted(index, self._num_chunks))
-        rows[:known, EXPONENT_HEADER_INDEX] = own = self._quantizer.exponents(select_rows(self._chunks, index[:known]))
+        rows[:known, EXPONENT_HEADER_INDEX] = own = self._quantizer.scale_exponents(
+            select_rows(self._chunks, index[:known])
+        )
         begin = int(np.searchsorted(index, self._extra))
         chunk = index[begin:] - self._extra
         if len(chunk):

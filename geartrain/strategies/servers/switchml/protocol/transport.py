@@ -1,8 +1,8 @@
 """Runs the SwitchML state machines over datagrams, with the same code on every engine.
 
-Workers use `SwitchAllReduce`, and the switch runs `serve`. Packets are sent in bursts, each of which is one simulator
-message or about one system call. The switch replies immediately, so results also arrive in bursts. The number of slots
-is limited so that the windows of all workers fit into the smallest receive buffer.
+Workers use `SwitchAllReduce`, and the switch runs `run_switch`. Packets are sent in bursts, each of which is one
+simulator message or about one system call. The switch replies immediately, so results also arrive in bursts. The number
+of slots is limited so that the windows of all workers fit into the smallest receive buffer.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from geartrain.strategies.servers.switchml.protocol.quantization import (
 from geartrain.strategies.servers.switchml.protocol.sliding_window import (
     RetransmissionTimer,
     SlidingWindowSender,
-    burst_size,
+    packets_per_burst,
 )
 from geartrain.strategies.servers.switchml.protocol.switch import SwitchState
 from geartrain.training.core.context import Context
@@ -85,7 +85,7 @@ class ProtocolConfig:
         return FixedScaleQuantizer(num_workers, self.scale, dtype)
 
 
-class PacketPort:
+class LossyDatagramSocket:
     """Sends and receives datagrams in bursts, and drops some at random to simulate packet loss.
 
     Attributes:
@@ -134,7 +134,7 @@ class SwitchAllReduce:
 
     def __init__(self, ctx: Context, config: ProtocolConfig, switch: int) -> None:
         self._ctx, self._config, self._switch = ctx, config, switch
-        self._port = PacketPort(ctx, config)
+        self._port = LossyDatagramSocket(ctx, config)
         self._timer = RetransmissionTimer(config.timeout, _MAX_RETRANSMIT_BACKOFF_FACTOR * config.timeout)
         self.packets = 0
 
@@ -146,7 +146,7 @@ class SwitchAllReduce:
         with self._port.operation("all_reduce", flat.nbytes, range(group.size())):
             add_simulated_op_time(quantize_cost(numel, element_size, dtype))
             with uncharged():
-                chunks = to_chunks(flat, self._config.values_per_packet)
+                chunks = split_into_packet_payloads(flat, self._config.values_per_packet)
                 self._stream_through_switch(chunks, self._config.make_quantizer(group.size(), chunks.dtype))
                 if not flat.is_meta:
                     flat.copy_(torch.from_numpy(chunks.reshape(-1)[:numel]))
@@ -156,7 +156,7 @@ class SwitchAllReduce:
         clock, port = self._ctx.clock, self._port
         stream = SlidingWindowSender(self._ctx.rank, chunks, quantizer, port.slots, self.packets, self._timer)
         self.packets += stream.num_packets
-        burst = burst_size(len(chunks), self._config.burst)
+        burst = packets_per_burst(len(chunks), self._config.burst)
         last_progress = clock.now()
         outgoing = stream.start(last_progress)
         while not stream.done:
@@ -183,9 +183,9 @@ class SwitchAllReduce:
         self._port.close()
 
 
-def serve(ctx: Context, config: ProtocolConfig) -> None:
+def run_switch(ctx: Context, config: ProtocolConfig) -> None:
     """Run the switch forever. Raise `RunError` if workers wait too long for one that sends nothing."""
-    port = PacketPort(ctx, config)
+    port = LossyDatagramSocket(ctx, config)
     state = SwitchState(ctx.num_workers, port.slots, config.values_per_packet)
     workers = range(ctx.num_workers)
     last_check = last_progress = ctx.clock.now()
@@ -207,10 +207,10 @@ def serve(ctx: Context, config: ProtocolConfig) -> None:
         # on a reliable transport, the engine detects the deadlock
         if port.is_lossy and now >= last_check + _STRAGGLER_CHECK_SECONDS:
             last_check = now
-            _check_missing_workers(state.missing_workers(), now - last_progress)
+            _raise_if_workers_timed_out(state.missing_workers(), now - last_progress)
 
 
-def _check_missing_workers(missing: Sequence[int], waited: float) -> None:
+def _raise_if_workers_timed_out(missing: Sequence[int], waited: float) -> None:
     if missing and waited > STRAGGLER_TIMEOUT:
         raise RunError(
             f"the other workers have waited {waited:.0f} s for worker(s) {', '.join(map(str, missing))}, "
@@ -220,7 +220,7 @@ def _check_missing_workers(missing: Sequence[int], waited: float) -> None:
         )
 
 
-def to_chunks(flat: Tensor, width: int) -> PacketPayloadArray:
+def split_into_packet_payloads(flat: Tensor, width: int) -> PacketPayloadArray:
     """Return `flat` as a zero-padded NumPy array of shape `(chunks, width)`, without copying if possible.
 
     A meta tensor gives a read-only array of zeros that takes no memory.

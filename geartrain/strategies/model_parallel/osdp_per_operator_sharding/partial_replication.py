@@ -12,7 +12,7 @@ from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, an
 from geartrain.perf.graph.partitioned_model import partition_workload
 from geartrain.perf.module_patterns import format_module_pattern
 from geartrain.perf.workload.spec import ParameterSpec, Workload
-from geartrain.strategies.model_parallel.layout_search.dynamic_program import LayerwiseOptimum
+from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _MAX_CHOICES_PER_BLOCK = 48
@@ -27,7 +27,7 @@ class _ReplicationChoice(NamedTuple):
     replicated_bytes: float
 
 
-class ReplicationPlans:
+class PartiallyReplicatedLayouts:
     """Partly replicated variants of an FSDP layout that trade memory for less communication, by increasing memory.
 
     An operator is a linear layer or a whole block. Tied and very small blocks stay sharded.
@@ -41,8 +41,8 @@ class ReplicationPlans:
             self._identical_blocks.setdefault((block.template, tuple(self._linear_layers(block))), []).append(block)
         self._choices = list[list[_ReplicationChoice]]()
         for blocks in self._identical_blocks.values():
-            self._choices += [self._list_choices(blocks[0])] * len(blocks)
-        self._optimum = LayerwiseOptimum(
+            self._choices += [self._list_replication_choices(blocks[0])] * len(blocks)
+        self._optimum = PerLayerKnapsackSolver(
             [[choice.seconds for choice in row] for row in self._choices],
             [[choice.replicated_bytes for choice in row] for row in self._choices],
             max_levels=_MEMORY_LEVELS,
@@ -52,7 +52,9 @@ class ReplicationPlans:
         return len(self._optimum.budgets)
 
     def __getitem__(self, index: int) -> Parallel:
-        chosen = (row[option] for row, option in zip(self._choices, self._optimum.choices(index), strict=True))
+        chosen = (
+            row[option] for row, option in zip(self._choices, self._optimum.best_option_per_layer(index), strict=True)
+        )
         modules = list[str]()
         for blocks in self._identical_blocks.values():
             # Replicate the last blocks, whose all-reduces the rest of backward can hide.
@@ -76,7 +78,7 @@ class ReplicationPlans:
                 layers.setdefault(module.removeprefix(block.name), []).append(parameter)
         return layers
 
-    def _list_choices(self, block: ModelBlock) -> list[_ReplicationChoice]:
+    def _list_replication_choices(self, block: ModelBlock) -> list[_ReplicationChoice]:
         """Return ways to replicate a sharded block's linear layers, one per total size, and one for the whole block."""
         layers = self._linear_layers(block)
         subset_by_bytes: dict[float, tuple[str, ...]] = {0: ()}

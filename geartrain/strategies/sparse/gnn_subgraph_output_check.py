@@ -23,7 +23,9 @@ SubgraphForward = Callable[[nn.Module, NodeGraph], tuple[Tensor, Tensor]]
 """Runs a model on parts of a graph, and returns some node numbers with the outputs for those nodes."""
 
 
-def find_subgraph_mismatch(task: Task, forward: SubgraphForward, *, training: bool, likely_cause: str) -> str | None:
+def find_subgraph_output_mismatch(
+    task: Task, forward: SubgraphForward, *, training: bool, likely_cause: str
+) -> str | None:
     """Return why `forward` does not reproduce the model's outputs on the whole graph, or None if it does.
 
     Args:
@@ -37,7 +39,7 @@ def find_subgraph_mismatch(task: Task, forward: SubgraphForward, *, training: bo
         graph = build_test_graph(task.unwrap(GraphTask).graph_source.load())
         reference, model = build_test_model(task, training), build_test_model(task, training)
         with _DropoutDisabled():
-            expected = _run_unchanged_model(task, reference, graph)
+            expected = _compute_reference_outputs(task, reference, graph)
             is_random = training and not torch.equal(
                 expected, reference(graph.features, graph.edge_index, **graph.edge_inputs)
             )
@@ -51,7 +53,7 @@ def find_subgraph_mismatch(task: Task, forward: SubgraphForward, *, training: bo
     return None if is_random or is_close else likely_cause
 
 
-def _run_unchanged_model(task: Task, model: nn.Module, graph: NodeGraph) -> Tensor:
+def _compute_reference_outputs(task: Task, model: nn.Module, graph: NodeGraph) -> Tensor:
     with explain_model_errors(graph):
         outputs: Tensor = model(graph.features, graph.edge_index, **graph.edge_inputs)
         task.unwrap(GraphTask).sum_metrics(model, NodeBatch.from_mask(graph, graph.train_mask))

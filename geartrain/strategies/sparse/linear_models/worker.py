@@ -29,7 +29,7 @@ _NO_JACOBIANS = np.empty((0, 0, 0))
 
 def import_sgd_kernels() -> Any:
     """Return the module of compiled SGD loops. Raises `TaskError` if Numba is not installed."""
-    return import_from_extra("geartrain.strategies.sparse.linear.kernels", "linear")
+    return import_from_extra("geartrain.strategies.sparse.linear_models.sgd_kernels", "linear")
 
 
 def count_sgd_multiply_adds(samples: float, nonzeros: float, outputs: int) -> float:
@@ -37,14 +37,14 @@ def count_sgd_multiply_adds(samples: float, nonzeros: float, outputs: int) -> fl
     return outputs * (2 * nonzeros + _MULTIPLY_ADDS_PER_LOSS * samples)
 
 
-class SgdUpdateRule(NamedTuple):
+class SgdHyperparameters(NamedTuple):
     """SGD settings of a linear model: the loss function's index, the learning rate and the weight decay factor."""
 
     loss: int
     lr: float
     decay: float
 
-    def decay_after(self, num_updates: int) -> float:
+    def cumulative_weight_decay(self, num_updates: int) -> float:
         """Return the total weight decay factor of `num_updates` updates. Raises `StrategyError` if it underflows."""
         if self.decay <= 0 or self.decay**num_updates < _SMALLEST_WEIGHT_SCALE:
             raise StrategyError(
@@ -104,12 +104,14 @@ class SparseLinearWorker(Worker):
         assert isinstance(batches, CyclicRowBatches)
         data = self._problem.source.load(cache=False)
         for index in range(batches.batches_per_epoch):
-            self.shards.append(list(self._extract_shards(data, batches.global_batch_rows(index))))
+            self.shards.append(list(self._extract_local_batch_shards(data, batches.global_batch_rows(index))))
 
-    def _extract_shards(self, data: LabeledMatrix, batch_rows: NDArray[np.int64]) -> Iterator[SparseBatchShard]:
+    def _extract_local_batch_shards(
+        self, data: LabeledMatrix, batch_rows: NDArray[np.int64]
+    ) -> Iterator[SparseBatchShard]:
         from scipy import sparse  # slow to import
 
-        position_ranges = self._local_positions(len(batch_rows))
+        position_ranges = self._local_sample_ranges(len(batch_rows))
         rows = np.concatenate([batch_rows[positions.start : positions.stop] for positions in position_ranges])
         matrix, targets = data.features[rows], self._problem.encode_labels(data.labels[rows])
         if self._problem.fit_intercept:
@@ -123,7 +125,7 @@ class SparseLinearWorker(Worker):
             start = stop
 
     @abstractmethod
-    def _local_positions(self, global_batch_size: int) -> list[range]:
+    def _local_sample_ranges(self, global_batch_size: int) -> list[range]:
         """Return the positions of this worker's samples in a global batch, one range per synchronization."""
 
     def step(self, batches: Batches) -> StepResult:
@@ -132,7 +134,7 @@ class SparseLinearWorker(Worker):
             self.prepare_data(batches)
         options = self._optimizer.optimizer.param_groups[0]
         lr = float(options["lr"])
-        rule = SgdUpdateRule(list(LINEAR_LOSSES).index(self._problem.loss), lr, 1 - lr * options["weight_decay"])
+        rule = SgdHyperparameters(list(LINEAR_LOSSES).index(self._problem.loss), lr, 1 - lr * options["weight_decay"])
         shards = self.shards[batches.take_batch_index()]
         total_loss = self._train_on_batch(shards, rule)
         self._optimizer.advance_lr_schedule()
@@ -141,14 +143,14 @@ class SparseLinearWorker(Worker):
         return StepResult(total_loss / samples if samples else None, len(counted))
 
     @abstractmethod
-    def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdUpdateRule) -> float:
+    def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdHyperparameters) -> float:
         """Train on `shards`, synchronize with the other workers, and return the sum of the samples' losses."""
 
     def _run_per_sample_sgd(
         self,
         shard: SparseBatchShard,
         weights: NDArray[np.float64],
-        rule: SgdUpdateRule,
+        rule: SgdHyperparameters,
         scale: float = 1.0,
         jacobians: NDArray[np.float64] = _NO_JACOBIANS,
     ) -> float:
@@ -163,7 +165,7 @@ class SparseLinearWorker(Worker):
             add_simulated_op_time(host_loop_cost(0, self.weights.size))
 
     def _gather_weights(self) -> NDArray[np.float64]:
-        """Return the weights of all features. Called on all workers at the same point."""
+        """Gather the linear model's full weight matrix from the feature shards. All workers must call this."""
         return self.weights
 
     @property

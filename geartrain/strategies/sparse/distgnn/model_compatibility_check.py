@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks.graph.data import NodeGraph, compute_gcn_degrees, select_rows
 from geartrain.models.tasks.graph.networks import import_graph_library
-from geartrain.strategies.sparse.gnn_partition_check import find_subgraph_mismatch
-from geartrain.strategies.sparse.gnn_partition_layers import LocalGraph, run_on_subgraph
+from geartrain.strategies.sparse.gnn_subgraph_message_passing import LocalGraph, patch_layers_for_subgraph
+from geartrain.strategies.sparse.gnn_subgraph_output_check import find_subgraph_output_mismatch
 from geartrain.training.task.definition import Task
 
 _LIKELY_CAUSE = (
@@ -23,12 +23,14 @@ _LIKELY_CAUSE = (
 def check_model_can_be_partitioned(task: Task) -> None:
     """Raise `StrategyError` unless the task's model gives the same outputs on a partitioned graph."""
     for training in (False, True):
-        if reason := find_subgraph_mismatch(task, _forward_partitioned, training=training, likely_cause=_LIKELY_CAUSE):
+        if reason := find_subgraph_output_mismatch(
+            task, _forward_partitioned, training=training, likely_cause=_LIKELY_CAUSE
+        ):
             raise StrategyError(f"distgnn cannot train this model: {reason}.\n  try neighbor_sampling, or use single")
 
 
 @dataclass
-class _InProcessReducer:
+class _InProcessReplicaReducer:
     """Combines the rows of one tensor that are copies of the same graph node in different partitions."""
 
     node_ids: Tensor
@@ -63,5 +65,5 @@ def _forward_partitioned(model: nn.Module, graph: NodeGraph) -> tuple[Tensor, Te
     node_ids = torch.cat([nodes, nodes, nodes + num_nodes])
     degrees = compute_gcn_degrees(replace(graph, features=features))[node_ids]
     subgraph = LocalGraph(edges, graph.edge_inputs, degrees, is_root=torch.arange(3 * num_nodes) >= num_nodes)
-    with run_on_subgraph(model, subgraph, _InProcessReducer(node_ids)):
+    with patch_layers_for_subgraph(model, subgraph, _InProcessReplicaReducer(node_ids)):
         return node_ids[: 2 * num_nodes], model(features, edges, **graph.edge_inputs)[: 2 * num_nodes]

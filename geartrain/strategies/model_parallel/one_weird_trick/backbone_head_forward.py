@@ -23,7 +23,7 @@ from geartrain.training.task.rng import fork_rng, peek_random_numbers
 _NUM_EXAMPLE_SAMPLES = 2
 
 
-class _BackboneFinished(Exception):
+class _StopForwardAtHead(Exception):
     """Ends a forward pass early, at the input of the classifier head."""
 
 
@@ -50,11 +50,11 @@ class BackboneHeadForward:
 
         def capture(module: nn.Module, args: tuple[Tensor]) -> None:
             captured.append(args[0])
-            raise _BackboneFinished
+            raise _StopForwardAtHead
 
         self._meta_outputs = []
         self._num_samples = batch.num_samples
-        with ExitStack() as stack, suppress(_BackboneFinished):
+        with ExitStack() as stack, suppress(_StopForwardAtHead):
             stack.enter_context(self._first_layer.register_forward_pre_hook(capture))
             for module in self._skippable:
                 stack.callback(intercept_module_calls(module, partial(self._record_output_shapes, module)))
@@ -122,7 +122,7 @@ def find_final_linear_layers(task: Task, model: nn.Module) -> list[str]:
     return names
 
 
-def verify_head(task: Task, model: nn.Module, head: ShardedHead) -> None:
+def verify_head_can_be_sharded(task: Task, model: nn.Module, head: ShardedHead) -> None:
     """Raise `StrategyError` unless a sample's loss depends on the model only through its own row of the head's output.
 
     Everything else that the loss could read is set to NaN: the backbone's outputs, the rows of other samples, and the
@@ -166,8 +166,8 @@ def _reject_random_loss_function(task: Task, model: nn.Module) -> None:
                 "one_weird_trick calls the loss function once per round, but it draws random numbers before calling "
                 "the model.\n  move the augmentation into the dataset or collate_fn"
             )
-        raise _BackboneFinished
+        raise _StopForwardAtHead
 
-    with fork_rng(0), model.register_forward_pre_hook(check_no_draws), suppress(_BackboneFinished):
+    with fork_rng(0), model.register_forward_pre_hook(check_no_draws), suppress(_StopForwardAtHead):
         expected = peek_random_numbers()
         task.compute_loss(model, batch)

@@ -6,33 +6,33 @@ import torch
 
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.call_graph import (
-    CallGraph,
-    trace_calls,
+    SubmoduleCallGraph,
+    trace_submodule_calls,
     unsuitable_model_error,
 )
 from geartrain.strategies.model_parallel.ampnet_async_dataflow.executor import DataflowExecutor
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.messages import DataflowMessage, encode_value
-from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import NUM_EXAMPLE_SAMPLES, NodePlacement
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.messages import DataflowMessage, serialize_nested_tensors
+from geartrain.strategies.model_parallel.ampnet_async_dataflow.placement import NUM_EXAMPLE_SAMPLES, SubmodulePlacement
 from geartrain.training.strategy_api import Task
 from geartrain.training.task.rng import fork_rng
 
 _CPU = torch.device("cpu")
 
 
-def verify_message_passing(task: Task, num_workers: int, replicas: int) -> None:
+def verify_gradients_match_autograd(task: Task, num_workers: int, replicas: int) -> None:
     """Raise `StrategyError` unless splitting the submodules over `num_workers` ranks preserves the gradients."""
     model = task.build_model(0)
-    placement = NodePlacement(task, model)
+    placement = SubmodulePlacement(task, model)
     batch = task.example_batch(NUM_EXAMPLE_SAMPLES)
     with fork_rng(0), preserved_buffers(model):
-        trace_calls(task, model, placement.module_names, batch.map(torch.clone))  # also check training mode
+        trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))  # also check training mode
     if not placement.nodes:
         raise unsuitable_model_error("none of its submodules has parameters")
-    placement.distribute(num_workers, replicas, _CPU)
+    placement.assign_to_ranks(num_workers, replicas, _CPU)
     model.eval()  # ranks draw dropout masks in another order
     with fork_rng(0), preserved_buffers(model):
-        graph = trace_calls(task, model, placement.module_names, batch.map(torch.clone))
-        _run_all_ranks(placement, [graph] if graph.num_items else [], num_workers)
+        graph = trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))
+        _run_all_ranks_in_process(placement, [graph] if graph.num_items else [], num_workers)
     with fork_rng(0):
         task.compute_loss(model, batch).mean.backward()
     actual = {p: gradient / len(node.ranks) for node in placement.nodes for p, gradient in node.gradients.items()}
@@ -46,11 +46,13 @@ def verify_message_passing(task: Task, num_workers: int, replicas: int) -> None:
             )
 
 
-def _run_all_ranks(placement: NodePlacement, graphs: list[CallGraph], num_workers: int) -> None:
+def _run_all_ranks_in_process(
+    placement: SubmodulePlacement, graphs: list[SubmoduleCallGraph], num_workers: int
+) -> None:
     """Accumulate all submodules' gradients by running every rank's forward and backward calls in this thread."""
 
     def send(rank: int, message: DataflowMessage) -> None:
-        encode_value(message.payload, [])  # raises if it cannot be sent
+        serialize_nested_tensors(message.payload, [])  # raises if it cannot be sent
         executors[rank].receive(message)
 
     executors = [
@@ -66,5 +68,5 @@ def _run_all_ranks(placement: NodePlacement, graphs: list[CallGraph], num_worker
         )
         for rank in range(num_workers)
     ]
-    while ready := [executor for executor in executors if executor.has_ready_call]:
-        ready[0].run_next_call()
+    while ready := [executor for executor in executors if executor.has_runnable_node]:
+        ready[0].run_next_ready_node()

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 ProlongationKind = Literal["path", "grid", "shuffled"]
 
 
-class PairProlongation(nn.Module):
+class OrthonormalUpsampler(nn.Module):
     """An orthonormal 2x upsampling matrix P, of shape `(size, ceil(size / 2))`, that copies each value to two places.
 
     Args:
@@ -25,15 +25,15 @@ class PairProlongation(nn.Module):
     def __init__(self, size: int, kind: ProlongationKind) -> None:
         super().__init__()
         self.coarse_size = -(-size // 2)
-        coarse_index = _coarse_index_by_position(size, kind)
+        coarse_index = _fine_to_coarse_indices(size, kind)
         self.register_buffer("coarse_index", coarse_index, persistent=False)
         self.register_buffer("num_copies", coarse_index.bincount(), persistent=False)
 
-    def prolong(self, coarse: Tensor, dim: int) -> Tensor:
+    def upsample(self, coarse: Tensor, dim: int) -> Tensor:
         """Upsample dimension `dim` of `coarse` to twice its size."""
         return self._normalize(coarse, dim).index_select(dim, self.coarse_index)
 
-    def restrict(self, fine: Tensor, dim: int) -> Tensor:
+    def downsample(self, fine: Tensor, dim: int) -> Tensor:
         """Downsample dimension `dim` of `fine` to half its size, with the transpose of the upsampling matrix."""
         coarse = torch.zeros_like(fine.narrow(dim, 0, self.coarse_size))
         return self._normalize(coarse.index_add(dim, self.coarse_index, fine), dim)
@@ -44,7 +44,7 @@ class PairProlongation(nn.Module):
         return (coarse.movedim(dim, -1) * self.num_copies.to(coarse.dtype).rsqrt()).movedim(-1, dim)
 
 
-def _coarse_index_by_position(size: int, kind: ProlongationKind) -> Tensor:
+def _fine_to_coarse_indices(size: int, kind: ProlongationKind) -> Tensor:
     positions = torch.arange(size, device="cpu")
     side = math.isqrt(size)
     if kind == "path":
@@ -57,7 +57,7 @@ def _coarse_index_by_position(size: int, kind: ProlongationKind) -> Tensor:
     return row // 2 * (side // 2) + column // 2 + (column % 2 == 0) * (size // 4)
 
 
-class MultilevelWeight(nn.Module):
+class MultiResolutionWeight(nn.Module):
     """A `torch.nn.utils.parametrize` parametrization that adds upsampled low-resolution corrections to a weight.
 
     Each level halves the first two dimensions, the output and input features. The corrections start at zero.
@@ -69,10 +69,10 @@ class MultilevelWeight(nn.Module):
     def __init__(self, weight: Tensor, depth: int, kind: ProlongationKind) -> None:
         super().__init__()
         self.corrections = nn.ParameterList()
-        self._maps = list[list[PairProlongation]]()
+        self._maps = list[list[OrthonormalUpsampler]]()
         shape = list(weight.shape)
         for _ in range(depth):
-            self._maps.append([PairProlongation(size, kind).to(weight.device) for size in shape[:2]])
+            self._maps.append([OrthonormalUpsampler(size, kind).to(weight.device) for size in shape[:2]])
             shape[:2] = [pair_map.coarse_size for pair_map in self._maps[-1]]
             self.corrections.append(nn.Parameter(weight.new_zeros(shape)))
 
@@ -81,24 +81,24 @@ class MultilevelWeight(nn.Module):
         levels: list[Tensor] = [original, *self.corrections]
         total = levels.pop()
         for level in reversed(range(len(levels))):
-            total = levels[level] + self._prolong(total, level)
+            total = levels[level] + self._upsample(total, level)
         return total
 
     @torch.no_grad()
-    def transfer(self, original: Tensor, source: int, target: int) -> None:
+    def move_between_resolutions(self, original: Tensor, source: int, target: int) -> None:
         """Shift as much as possible of a weight's component at one resolution to an adjacent one, keeping their sum."""
         levels: list[Tensor] = [original, *self.corrections]
         fine = min(source, target)
-        moved = self._restrict(levels[fine], fine) if target > source else -levels[source]
+        moved = self._downsample(levels[fine], fine) if target > source else -levels[source]
         levels[fine + 1].add_(moved)
-        levels[fine].sub_(self._prolong(moved, fine))
+        levels[fine].sub_(self._upsample(moved, fine))
 
-    def _prolong(self, tensor: Tensor, fine_level: int) -> Tensor:
+    def _upsample(self, tensor: Tensor, fine_level: int) -> Tensor:
         for dim, pair_map in reversed(list(enumerate(self._maps[fine_level]))):
-            tensor = pair_map.prolong(tensor, dim)
+            tensor = pair_map.upsample(tensor, dim)
         return tensor
 
-    def _restrict(self, tensor: Tensor, fine_level: int) -> Tensor:
+    def _downsample(self, tensor: Tensor, fine_level: int) -> Tensor:
         for dim, pair_map in enumerate(self._maps[fine_level]):
-            tensor = pair_map.restrict(tensor, dim)
+            tensor = pair_map.downsample(tensor, dim)
         return tensor

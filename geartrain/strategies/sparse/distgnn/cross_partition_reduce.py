@@ -15,7 +15,7 @@ from geartrain.strategies.sparse.distgnn.partition import GraphPartition
 
 
 @dataclass
-class _IncomingRows:
+class _PendingAllToAll:
     """The output buffer of an all-to-all that may still be running."""
 
     rows: Tensor
@@ -28,7 +28,7 @@ class _IncomingRows:
         return self.rows
 
 
-class _ReplicaRoutes:
+class _BoundaryNodeExchange:
     """The node features that this rank exchanges with each peer, for one of `num_bins` subsets of shared graph nodes.
 
     Attributes:
@@ -38,33 +38,33 @@ class _ReplicaRoutes:
 
     def __init__(self, partition: GraphPartition, group: dist.ProcessGroup, index: int = 0, num_bins: int = 1) -> None:
         self._group = group
-        self.leaves, self._leaves_per_peer = self._select_bin(partition.leaf_links, index, num_bins)
-        self.roots, self._roots_per_peer = self._select_bin(partition.root_links, index, num_bins)
+        self.leaves, self._leaves_per_peer = self._select_node_subset(partition.leaf_links, index, num_bins)
+        self.roots, self._roots_per_peer = self._select_node_subset(partition.root_links, index, num_bins)
 
-    def _select_bin(self, links: Tensor, index: int, num_bins: int) -> tuple[Tensor, list[int]]:
+    def _select_node_subset(self, links: Tensor, index: int, num_bins: int) -> tuple[Tensor, list[int]]:
         nodes, peers, _ = links[links[:, 2] % num_bins == index].T
         return nodes.contiguous(), torch.bincount(peers, minlength=self._group.size()).tolist()
 
-    def send_to_roots(self, values: Tensor) -> _IncomingRows:
+    def send_to_owners(self, values: Tensor) -> _PendingAllToAll:
         return self._start_all_to_all(values.index_select(0, self.leaves), self._leaves_per_peer, self._roots_per_peer)
 
-    def send_to_leaves(self, values: Tensor) -> _IncomingRows:
+    def send_to_replicas(self, values: Tensor) -> _PendingAllToAll:
         return self._start_all_to_all(values.index_select(0, self.roots), self._roots_per_peer, self._leaves_per_peer)
 
     def sum_between_two_ranks(self, values: Tensor) -> Tensor:
-        """Return the totals of `values` in a group of two, by swapping them: the same bytes in one round."""
+        """Sum the features of shared graph nodes over exactly two ranks, with one exchange instead of two."""
         counts = [sum(pair) for pair in zip(self._leaves_per_peer, self._roots_per_peer, strict=True)]
         incoming = self._start_all_to_all(values.index_select(0, torch.cat([self.leaves, self.roots])), counts, counts)
         totals = values.clone()  # overlaps the transfer
         return totals.index_add_(0, torch.cat([self.roots, self.leaves]), incoming.wait())
 
-    def _start_all_to_all(self, rows: Tensor, send_counts: list[int], receive_counts: list[int]) -> _IncomingRows:
+    def _start_all_to_all(self, rows: Tensor, send_counts: list[int], receive_counts: list[int]) -> _PendingAllToAll:
         received = rows.new_empty(sum(receive_counts), *rows.shape[1:])
         work = dist.all_to_all_single(received, rows, receive_counts, send_counts, group=self._group, async_op=True)
-        return _IncomingRows(received, work)
+        return _PendingAllToAll(received, work)
 
 
-class _ReplaceWithReplicaTotals(torch.autograd.Function):
+class _CrossPartitionSumFunction(torch.autograd.Function):
     """Autograd function that replaces local partial sums by `totals`, and applies `reduce_grad` in backward."""
 
     @staticmethod
@@ -77,11 +77,11 @@ class _ReplaceWithReplicaTotals(torch.autograd.Function):
         return ctx.reduce_grad(grad), None, None
 
 
-_substitute_totals: Callable[[Tensor, Tensor, Callable[[Tensor], Tensor]], Tensor] = _ReplaceWithReplicaTotals.apply
+_substitute_totals: Callable[[Tensor, Tensor, Callable[[Tensor], Tensor]], Tensor] = _CrossPartitionSumFunction.apply
 
 
-class BlockingReplicaReducer:
-    """Combines the current values of all replicas of each graph node.
+class BlockingCrossPartitionReducer:
+    """Sums or maximizes each graph node's values over all partitions that hold it, with blocking all-to-alls.
 
     Args:
         exchange_gradients: Also sum the replicas' gradients, which makes backward exact. Otherwise each replica assumes
@@ -91,29 +91,29 @@ class BlockingReplicaReducer:
     includes_all_replicas = True
 
     def __init__(self, partition: GraphPartition, group: dist.ProcessGroup, exchange_gradients: bool = True) -> None:
-        self._routes = _ReplicaRoutes(partition, group)
+        self._routes = _BoundaryNodeExchange(partition, group)
         self._num_ranks = group.size()
-        self._reduce_grad = self._sum_rows if exchange_gradients else partition.num_replicas.unsqueeze(1).mul
+        self._reduce_grad = self._sum_over_replicas if exchange_gradients else partition.num_replicas.unsqueeze(1).mul
 
     def sum(self, values: Tensor) -> Tensor:
-        return _substitute_totals(values, self._sum_rows(values.detach()), self._reduce_grad)
+        return _substitute_totals(values, self._sum_over_replicas(values.detach()), self._reduce_grad)
 
     def max(self, values: Tensor) -> Tensor:
-        received = self._routes.send_to_roots(values).wait()
+        received = self._routes.send_to_owners(values).wait()
         roots = self._routes.roots.unsqueeze(1).expand_as(received)
-        return self._copy_roots_to_leaves(values.scatter_reduce(0, roots, received, "amax"))
+        return self._copy_from_owners_to_replicas(values.scatter_reduce(0, roots, received, "amax"))
 
-    def _sum_rows(self, values: Tensor) -> Tensor:
+    def _sum_over_replicas(self, values: Tensor) -> Tensor:
         if self._num_ranks == 2:
             return self._routes.sum_between_two_ranks(values)
-        received = self._routes.send_to_roots(values).wait()
-        return self._copy_roots_to_leaves(values.index_add(0, self._routes.roots, received))
+        received = self._routes.send_to_owners(values).wait()
+        return self._copy_from_owners_to_replicas(values.index_add(0, self._routes.roots, received))
 
-    def _copy_roots_to_leaves(self, values: Tensor) -> Tensor:
-        return values.index_copy_(0, self._routes.leaves, self._routes.send_to_leaves(values).wait())
+    def _copy_from_owners_to_replicas(self, values: Tensor) -> Tensor:
+        return values.index_copy_(0, self._routes.leaves, self._routes.send_to_replicas(values).wait())
 
 
-class DelayedReplicaReducer:
+class DelayedCrossPartitionReducer:
     """Synchronizes `1 / delay` of the graph nodes shared between ranks per step, using results `delay` steps later.
 
     This is DistGNN's cd-r. Nodes outside the step's bin keep their local sums, and no gradients are exchanged.
@@ -122,19 +122,19 @@ class DelayedReplicaReducer:
     includes_all_replicas = False
 
     def __init__(self, partition: GraphPartition, group: dist.ProcessGroup, delay: int) -> None:
-        self._bins = [_ReplicaRoutes(partition, group, index, delay) for index in range(delay)]
+        self._bins = [_BoundaryNodeExchange(partition, group, index, delay) for index in range(delay)]
         self._num_replicas = partition.num_replicas.unsqueeze(1)
-        self._in_flight: dict[str, _IncomingRows] = {}
+        self._in_flight: dict[str, _PendingAllToAll] = {}
         self._step, self._layer = 0, 0
 
     def sum(self, values: Tensor) -> Tensor:
         routes = self._bins[self._step % len(self._bins)]
         totals, grad_scale = values.detach().clone(), torch.ones_like(self._num_replicas)
-        from_leaves = self._swap_in_flight("to_roots", routes.send_to_roots(totals))
+        from_leaves = self._swap_pending_all_to_all("to_roots", routes.send_to_owners(totals))
         if from_leaves is not None:
             totals.index_add_(0, routes.roots, from_leaves)
             grad_scale[routes.roots] = self._num_replicas[routes.roots]
-            from_roots = self._swap_in_flight("to_leaves", routes.send_to_leaves(totals))
+            from_roots = self._swap_pending_all_to_all("to_leaves", routes.send_to_replicas(totals))
             if from_roots is not None:
                 totals.index_copy_(0, routes.leaves, from_roots)
                 grad_scale[routes.leaves] = self._num_replicas[routes.leaves]
@@ -144,7 +144,7 @@ class DelayedReplicaReducer:
     def max(self, values: Tensor) -> Tensor:
         raise StrategyError("a softmax over edges cannot use delayed values")
 
-    def _swap_in_flight(self, direction: str, started: _IncomingRows) -> Tensor | None:
+    def _swap_pending_all_to_all(self, direction: str, started: _PendingAllToAll) -> Tensor | None:
         """Store a pending all-to-all, and return the previous one's result for this layer and node subset, if any."""
         key = f"layer {self._layer} bin {self._step % len(self._bins)} {direction}"
         previous = self._in_flight.get(key)
@@ -164,4 +164,4 @@ class DelayedReplicaReducer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._step, device = state["step"], self._num_replicas.device
-        self._in_flight = {key: _IncomingRows(rows.to(device)) for key, rows in state["received"].items()}
+        self._in_flight = {key: _PendingAllToAll(rows.to(device)) for key, rows in state["received"].items()}

@@ -14,7 +14,7 @@ _NUM_DISTINCT_STRIDES = 3
 
 
 @dataclass(frozen=True, kw_only=True)
-class SlidingWindows:
+class RollingNeuronWindows:
     """Assigns each worker a cyclic range of a layer's neurons, offset per worker and moved after each model average.
 
     Attributes:
@@ -27,20 +27,20 @@ class SlidingWindows:
     initial_overlap: float
     overlap_rounds: int
 
-    def units_by_worker(
+    def neuron_indices_by_worker(
         self, num_units: int, widths: Sequence[int], layer_index: int, round_index: int
     ) -> list[Tensor]:
         """Return the indices of the `widths[r]` neurons or heads that each worker r trains, out of `num_units`."""
         final_overlap = max(0.0, 1 - num_units / sum(widths))
         remaining = max(0.0, 1 - round_index / self.overlap_rounds) if self.overlap_rounds else 0.0
         overlap = final_overlap + max(0.0, self.initial_overlap - final_overlap) * remaining**2
-        start = round_index * self._stride(num_units, layer_index)
+        start = round_index * self._window_shift_per_round(num_units, layer_index)
         offsets = [round(sum(widths[:rank]) * (1 - overlap)) for rank in range(len(widths))]
         return [
             (start + offset + torch.arange(width)) % num_units for offset, width in zip(offsets, widths, strict=True)
         ]
 
-    def _stride(self, num_units: int, layer_index: int) -> int:
+    def _window_shift_per_round(self, num_units: int, layer_index: int) -> int:
         """Return by how many neurons or heads each worker's slice of a layer moves after a model average.
 
         It is coprime with the width, so that every unit is trained equally often. Adjacent layers get different

@@ -13,14 +13,14 @@ from geartrain.perf.layout import ActivationCheckpoint, BlockPlan, MeshAxes
 _SHARD_FIELDS = ("param_shard", "grad_shard", "optim_shard")
 
 
-def format_list(value: Any) -> str:
+def format_option_value(value: Any) -> str:
     """Format an option value for a strategy string: sequences as `a+b`, or "off" if empty; booleans in lowercase."""
     if isinstance(value, list | tuple | range):
         return "+".join(map(str, value)) or "off"
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def parse_axes(text: str) -> MeshAxes:
+def parse_mesh_axes(text: str) -> MeshAxes:
     """Parse device mesh axis names joined by `+`, such as "dp_shard+cp", or "off" for no axes.
 
     "dp_shard" also selects "ep", because the expert-parallel axis is split off from the sharded data-parallel one.
@@ -29,11 +29,11 @@ def parse_axes(text: str) -> MeshAxes:
     return (*axes, "ep") if "dp_shard" in axes else axes
 
 
-def factor_axis(axis: str, size: int) -> dict[str, int]:
+def factorize_mesh_axis(axis: str, size: int) -> dict[str, int]:
     """Split a mesh axis into sub-axes of prime size, outermost and largest first.
 
     Example:
-        >>> factor_axis("tp", 12)
+        >>> factorize_mesh_axis("tp", 12)
         {'tp.0': 3, 'tp.1': 2, 'tp.2': 2}
     """
     factors = list[int]()
@@ -43,7 +43,7 @@ def factor_axis(axis: str, size: int) -> dict[str, int]:
     return {f"{axis}.{index}": factor for index, factor in enumerate(factors)}
 
 
-def expand_sub_axes(plan: BlockPlan, mesh: Mapping[str, int]) -> BlockPlan:
+def expand_mesh_sub_axes(plan: BlockPlan, mesh: Mapping[str, int]) -> BlockPlan:
     """Return `plan` with each axis that `mesh` has split, such as "tp", replaced by its sub-axes "tp.0", "tp.1", ..."""
 
     def expand(axis: str) -> list[str]:
@@ -64,7 +64,7 @@ def parse_rank_order(text: str) -> tuple[int, ...]:
     return tuple(map(int, text.split("+")))
 
 
-def format_overrides(overrides: Mapping[str, Any]) -> str:
+def format_block_overrides(overrides: Mapping[str, Any]) -> str:
     """Format per-block parallelism overrides as a string like `layers.0:param_shard=off/layers.1:...`.
 
     `overrides` maps patterns of module names to a `BlockPlan` or to a dict of its fields.
@@ -74,11 +74,11 @@ def format_overrides(overrides: Mapping[str, Any]) -> str:
         if not isinstance(plan, BlockPlan | Mapping):
             raise StrategyError(f"the override of {pattern!r} is {plan!r}; give a dict like {{'param_shard': 'off'}}")
         changes = vars(plan) if isinstance(plan, BlockPlan) else plan
-        items.append(":".join([pattern, *(f"{key}={format_list(value)}" for key, value in changes.items())]))
+        items.append(":".join([pattern, *(f"{key}={format_option_value(value)}" for key, value in changes.items())]))
     return "/".join(items)
 
 
-def parse_overrides(text: str, default: BlockPlan) -> tuple[tuple[str, BlockPlan], ...]:
+def parse_block_overrides(text: str, default: BlockPlan) -> tuple[tuple[str, BlockPlan], ...]:
     """Parse per-block parallelism overrides like `layers.0:param_shard=off/...` into (pattern, plan) pairs.
 
     Fields that an override omits are taken from `default`. `shard` sets all three sharding fields.
@@ -102,13 +102,13 @@ def _parse_block_override_value(key: str, text: str) -> Any:
     if key not in defaults:
         raise UnknownNameError("override field", key, defaults)
     if isinstance(defaults[key], tuple):
-        return parse_axes(text)
+        return parse_mesh_axes(text)
     if type(defaults[key]) is int:
         if not text.isdecimal() or int(text) < 1:
             raise StrategyError(f"an override has {key}={text}; give 1 or more")
         return int(text)
     options = (True, False) if isinstance(defaults[key], bool) else get_args(ActivationCheckpoint)
-    choices = {format_list(option): option for option in options}
+    choices = {format_option_value(option): option for option in options}
     if text not in choices:
         raise StrategyError(f"an override has {key}={text}; give {' or '.join(choices)}")
     return choices[text]

@@ -24,7 +24,7 @@ _THREAD_BLOCKS_PER_MULTIPROCESSOR = 2
 
 
 @dataclass(frozen=True)
-class KernelDemand:
+class KernelResourceUsage:
     """The time and resources that a kernel needs when it runs alone.
 
     Attributes:
@@ -42,20 +42,22 @@ class KernelDemand:
 
 @dataclass
 class ScheduledKernel:
-    """A kernel's stream, and its start and end in seconds."""
+    """The stream on which a kernel is scheduled, and its start and end times in seconds."""
 
     index: int
-    demand: KernelDemand
+    demand: KernelResourceUsage
     stream: int
     start: float
     end: float = math.inf
 
 
-def estimate_demand(cost: OpCost, numel: int, device: Device, compute_model: ComputeModel) -> KernelDemand:
+def estimate_resource_usage(
+    cost: OpCost, numel: int, device: Device, compute_model: ComputeModel
+) -> KernelResourceUsage:
     """Estimate an operator's time and GPU occupancy. On a device without SMs, it occupies the whole device."""
     seconds = compute_model.seconds(cost, device) if cost.num_kernels else 0.0
     if not seconds:
-        return KernelDemand(0.0)
+        return KernelResourceUsage(0.0)
     peak_flops = device.flops_of(cost.dtype if cost.dtype in device.flops else "fp32")
     host_seconds = sum(launch.host for launch in compute_model.launches(cost, device))
     utilization = (
@@ -64,10 +66,10 @@ def estimate_demand(cost: OpCost, numel: int, device: Device, compute_model: Com
         min(1.0, max(host_seconds, cost.num_kernels * device.launch_overhead) / seconds),
     )
     slots = device.multiprocessors * _THREAD_BLOCKS_PER_MULTIPROCESSOR if device.multiprocessors else 1
-    return KernelDemand(seconds, utilization, min(1.0, math.ceil(numel / _ELEMENTS_PER_THREAD_BLOCK) / slots))
+    return KernelResourceUsage(seconds, utilization, min(1.0, math.ceil(numel / _ELEMENTS_PER_THREAD_BLOCK) / slots))
 
 
-def remaining_path_lengths(dependencies: Dependencies, durations: Sequence[float]) -> list[float]:
+def critical_path_lengths(dependencies: Dependencies, durations: Sequence[float]) -> list[float]:
     """Return the duration of the longest dependency chain from each kernel. The maximum is the critical path."""
     lengths = list(durations)
     for index in reversed(range(len(lengths))):
@@ -76,13 +78,13 @@ def remaining_path_lengths(dependencies: Dependencies, durations: Sequence[float
     return lengths
 
 
-def schedule_seconds(schedule: Sequence[ScheduledKernel]) -> float:
+def schedule_makespan(schedule: Sequence[ScheduledKernel]) -> float:
     """Return the time at which the last kernel ends."""
     return max((kernel.end for kernel in schedule), default=0.0)
 
 
 def schedule_kernels(
-    dependencies: Dependencies, demands: Sequence[KernelDemand], streams: int, max_workspace: float = math.inf
+    dependencies: Dependencies, demands: Sequence[KernelResourceUsage], streams: int, max_workspace: float = math.inf
 ) -> list[ScheduledKernel]:
     """Schedule kernels on streams as soon as resources allow, critical path first, and return them by start time.
 
@@ -91,7 +93,7 @@ def schedule_kernels(
     """
     if any(demand.workspace > max_workspace for demand in demands):
         raise StrategyError(f"a kernel needs more workspace than the limit of {max_workspace} B; raise the limit")
-    priority = remaining_path_lengths(dependencies, [demand.seconds for demand in demands])
+    priority = critical_path_lengths(dependencies, [demand.seconds for demand in demands])
     sorter = TopologicalSorter(dict(enumerate(dependencies)))
     sorter.prepare()
     free_streams = list(reversed(range(streams)))  # a stack, so that a chain stays on one stream
@@ -109,7 +111,7 @@ def schedule_kernels(
                 seconds_left[index] = demands[index].seconds
                 ready.remove(index)
         finished = min(seconds_left, key=seconds_left.__getitem__)
-        slowdown = _sharing_slowdown([demands[index] for index in seconds_left])
+        slowdown = _resource_contention_slowdown([demands[index] for index in seconds_left])
         progress = seconds_left.pop(finished)
         seconds_left = {index: seconds - progress for index, seconds in seconds_left.items()}
         started[finished].end = now = now + progress * slowdown
@@ -118,46 +120,48 @@ def schedule_kernels(
     return list(started.values())
 
 
-def _can_run_concurrently(demands: Sequence[KernelDemand], max_workspace: float) -> bool:
+def _can_run_concurrently(demands: Sequence[KernelResourceUsage], max_workspace: float) -> bool:
     occupancy = math.fsum(demand.occupancy for demand in demands)
     return occupancy <= 1 and sum(demand.workspace for demand in demands) <= max_workspace
 
 
-def _sharing_slowdown(running: Sequence[KernelDemand]) -> float:
+def _resource_contention_slowdown(running: Sequence[KernelResourceUsage]) -> float:
     by_resource = zip(*(demand.utilization for demand in running), strict=True)
     return max(1.0, *map(math.fsum, by_resource))
 
 
-def fastest_algorithms(candidates: Sequence[Sequence[KernelDemand]], max_workspace: float) -> list[KernelDemand]:
+def fastest_algorithm_per_kernel(
+    candidates: Sequence[Sequence[KernelResourceUsage]], max_workspace: float
+) -> list[KernelResourceUsage]:
     """Return for each kernel the algorithm that is fastest alone within the workspace, as an autotuner would."""
     return [
         min(options, key=lambda demand: (demand.workspace > max_workspace, demand.seconds)) for options in candidates
     ]
 
 
-def select_algorithms_jointly(
-    dependencies: Dependencies, candidates: Sequence[Sequence[KernelDemand]], streams: int, max_workspace: float
+def select_algorithms_for_concurrency(
+    dependencies: Dependencies, candidates: Sequence[Sequence[KernelResourceUsage]], streams: int, max_workspace: float
 ) -> list[ScheduledKernel]:
     """Return a multi-stream schedule in which each kernel's algorithm is chosen for concurrent execution.
 
-    Starts from `fastest_algorithms`, tries all combinations for each two kernels with a choice that start in
+    Starts from `fastest_algorithm_per_kernel`, tries all combinations for each two kernels with a choice that start in
     succession, and keeps those that shorten the schedule.
     """
-    chosen = fastest_algorithms(candidates, max_workspace)
+    chosen = fastest_algorithm_per_kernel(candidates, max_workspace)
     best = schedule_kernels(dependencies, chosen, streams, max_workspace)
     fitting = [[demand for demand in options if demand.workspace <= max_workspace] for options in candidates]
-    for changes in _algorithm_changes([kernel.index for kernel in best], fitting):
+    for changes in _candidate_algorithm_swaps([kernel.index for kernel in best], fitting):
         trial = [changes.get(index, demand) for index, demand in enumerate(chosen)]
         if trial != chosen:
             schedule = schedule_kernels(dependencies, trial, streams, max_workspace)
-            if schedule_seconds(schedule) < schedule_seconds(best):
+            if schedule_makespan(schedule) < schedule_makespan(best):
                 chosen, best = trial, schedule
     return best
 
 
-def _algorithm_changes(
-    order: Sequence[int], candidates: Sequence[Sequence[KernelDemand]]
-) -> Iterator[dict[int, KernelDemand]]:
+def _candidate_algorithm_swaps(
+    order: Sequence[int], candidates: Sequence[Sequence[KernelResourceUsage]]
+) -> Iterator[dict[int, KernelResourceUsage]]:
     with_choice = [index for index in order if len(candidates[index]) > 1]
     for position in range(len(with_choice)):
         pair = with_choice[position : position + 2]

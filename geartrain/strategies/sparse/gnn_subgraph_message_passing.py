@@ -22,7 +22,7 @@ from geartrain.models.tasks.graph.networks import import_graph_library
 _SUM_OR_MEAN_AGGREGATIONS = ("add", "sum", "mean")
 
 
-class ReplicaReducer(Protocol):
+class CrossPartitionReducer(Protocol):
     """Combines per-node values of shape `(nodes, width)` over all graph partitions that hold the node.
 
     Attributes:
@@ -125,7 +125,9 @@ def is_attention_layer(module: nn.Module) -> bool:
 
 
 @contextmanager
-def run_on_subgraph(model: nn.Module, subgraph: LocalGraph, reducer: ReplicaReducer | None = None) -> Iterator[None]:
+def patch_layers_for_subgraph(
+    model: nn.Module, subgraph: LocalGraph, reducer: CrossPartitionReducer | None = None
+) -> Iterator[None]:
     """Adapt the message-passing layers of `model` to `subgraph` within this context.
 
     Args:
@@ -137,7 +139,7 @@ def run_on_subgraph(model: nn.Module, subgraph: LocalGraph, reducer: ReplicaRedu
     with ExitStack() as undo:
         for layer in model.modules():
             if isinstance(layer, import_graph_library().nn.MessagePassing):
-                for name, value in _LayerAdapter(layer, subgraph, reducer).attribute_overrides().items():
+                for name, value in _MessagePassingAdapter(layer, subgraph, reducer).layer_attribute_patches().items():
                     own = vars(layer)
                     undo.callback(partial(own.update, {name: own[name]}) if name in own else partial(own.pop, name))
                     own[name] = value
@@ -145,14 +147,14 @@ def run_on_subgraph(model: nn.Module, subgraph: LocalGraph, reducer: ReplicaRedu
 
 
 @dataclass
-class _LayerAdapter:
+class _MessagePassingAdapter:
     """Replacements for those methods of a PyG layer that reduce over a node's edges."""
 
     layer: Any
     subgraph: LocalGraph
-    reducer: ReplicaReducer | None
+    reducer: CrossPartitionReducer | None
 
-    def attribute_overrides(self) -> dict[str, Any]:
+    def layer_attribute_patches(self) -> dict[str, Any]:
         layer, layers = self.layer, import_graph_library().nn
         if layer.aggr not in _SUM_OR_MEAN_AGGREGATIONS:
             if self.reducer is None:
@@ -213,13 +215,15 @@ class _LayerAdapter:
         if edge_index is not self.subgraph.edge_index or self.layer.flow != "source_to_target":
             return type(self.layer).propagate(self.layer, edge_index, x=x, size=size)
         neighbor_sum = self.subgraph.neighbor_sum
-        return self._finish_aggregation(neighbor_sum(x[0]), neighbor_sum.counts)
+        return self._aggregate_across_partitions(neighbor_sum(x[0]), neighbor_sum.counts)
 
     def _aggregate_messages(self, inputs: Tensor, index: Tensor, dim_size: int, ptr: Tensor | None = None) -> Tensor:
         sums = inputs.new_zeros(dim_size, *inputs.shape[1:]).index_add_(0, index, inputs)
-        return self._finish_aggregation(sums.flatten(1), torch.bincount(index, minlength=dim_size)).reshape(sums.shape)
+        return self._aggregate_across_partitions(sums.flatten(1), torch.bincount(index, minlength=dim_size)).reshape(
+            sums.shape
+        )
 
-    def _finish_aggregation(self, sums: Tensor, counts: Tensor) -> Tensor:
+    def _aggregate_across_partitions(self, sums: Tensor, counts: Tensor) -> Tensor:
         """Turn the sums over local edges into the layer's sum or mean over the edges of all graph partitions."""
         if self.layer.aggr != "mean":
             return self.reducer.sum(sums) if self.reducer else sums

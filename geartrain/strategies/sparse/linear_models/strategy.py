@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from geartrain.models.tasks.sparse_linear.task import SPARSE_LINEAR_TASKS, SparseLinearTask
-from geartrain.strategies.sparse.linear.worker import import_sgd_kernels
+from geartrain.strategies.sparse.linear_models.worker import import_sgd_kernels
 from geartrain.training.strategy_api import Strategy, Task
 
 

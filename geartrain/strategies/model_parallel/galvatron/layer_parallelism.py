@@ -12,7 +12,7 @@ from typing import Any
 
 from geartrain.perf.layout import ActivationCheckpoint, MeshAxes, exclude_axes
 from geartrain.perf.module_patterns import format_module_pattern
-from geartrain.strategies.model_parallel.layout_options import factor_axis
+from geartrain.strategies.model_parallel.layout_option_parsing import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 
@@ -31,7 +31,7 @@ class LayerParallelism:
     zero_stage: int = 0
     activation_checkpoint: ActivationCheckpoint = "none"
 
-    def tensor_axes(self, sub_axes: Mapping[str, int]) -> MeshAxes:
+    def tensor_parallel_axes(self, sub_axes: Mapping[str, int]) -> MeshAxes:
         """Return the mesh axes of a pipeline stage that are tensor-parallel, given all axis sizes, outermost first."""
         names, sizes = tuple(sub_axes), list(sub_axes.values())
         outer_size = self.tp if self.strided_tp else self.dp
@@ -46,7 +46,7 @@ def enumerate_layer_parallelism(stage_size: int) -> Iterator[LayerParallelism]:
         >>> [len(list(enumerate_layer_parallelism(size))) for size in (8, 4, 2, 1)]
         [11, 7, 3, 1]
     """
-    for outer in reversed(list(accumulate(factor_axis("", stage_size).values(), mul, initial=1))):
+    for outer in reversed(list(accumulate(factorize_mesh_axis("", stage_size).values(), mul, initial=1))):
         inner = stage_size // outer
         orders = [LayerParallelism(tp=inner, dp=outer)]
         if inner > 1 and outer > 1:
@@ -68,13 +68,14 @@ def build_per_layer_strategy(
     """
     if not layers:
         return replace(base, dp_shard=0 if zero_stage else 1)
-    default = _enclosing_parallelism(list(layers.values()), zero_stage)
+    default = _model_wide_default_parallelism(list(layers.values()), zero_stage)
     modules_by_choice = dict[LayerParallelism, list[str]]()
     for name, choice in layers.items():
         if choice != default:
             modules_by_choice.setdefault(choice, []).append(name)
     overrides = {
-        format_module_pattern(names): _override_fields(choice, default) for choice, names in modules_by_choice.items()
+        format_module_pattern(names): _fields_differing_from_default(choice, default)
+        for choice, names in modules_by_choice.items()
     }
     needs_shard_axis = default.dp > 1 and bool(default.zero_stage or overrides)
     state_axes = "off" if needs_shard_axis and default.zero_stage < 3 else Parallel.param_shard
@@ -92,7 +93,7 @@ def build_per_layer_strategy(
     )
 
 
-def _enclosing_parallelism(choices: Sequence[LayerParallelism], zero_stage: int) -> LayerParallelism:
+def _model_wide_default_parallelism(choices: Sequence[LayerParallelism], zero_stage: int) -> LayerParallelism:
     """Return a model-wide default parallelism whose tensor-parallel groups contain those of all per-layer `choices`.
 
     Layers then only split batches. Concatenating those of several ranks would fail if they are padded differently.
@@ -103,15 +104,15 @@ def _enclosing_parallelism(choices: Sequence[LayerParallelism], zero_stage: int)
     return LayerParallelism(tp, stage_size // tp, False, zero_stage if tp < stage_size else 0, checkpoint)
 
 
-def _override_fields(choice: LayerParallelism, default: LayerParallelism) -> dict[str, Any]:
+def _fields_differing_from_default(choice: LayerParallelism, default: LayerParallelism) -> dict[str, Any]:
     """Return the fields of a `BlockPlan` in which `choice` differs from `default`."""
-    sub_axes = factor_axis("dp_shard", default.dp) | factor_axis("tp", default.tp)
-    tensor = choice.tensor_axes(sub_axes)
+    sub_axes = factorize_mesh_axis("dp_shard", default.dp) | factorize_mesh_axis("tp", default.tp)
+    tensor = choice.tensor_parallel_axes(sub_axes)
     fields = dict[str, Any]()
-    if tensor != default.tensor_axes(sub_axes):
-        fields["tensor"] = _abbreviate_sub_axes(tensor, sub_axes)
+    if tensor != default.tensor_parallel_axes(sub_axes):
+        fields["tensor"] = _collapse_mesh_sub_axes(tensor, sub_axes)
     if fields or choice.zero_stage != default.zero_stage:
-        data = _abbreviate_sub_axes(exclude_axes(sub_axes, tensor), sub_axes)
+        data = _collapse_mesh_sub_axes(exclude_axes(sub_axes, tensor), sub_axes)
         fields["shard"] = data if choice.zero_stage == 3 else ()
         if choice.zero_stage == 1:
             fields["optim_shard"] = data
@@ -120,7 +121,7 @@ def _override_fields(choice: LayerParallelism, default: LayerParallelism) -> dic
     return fields
 
 
-def _abbreviate_sub_axes(selected: MeshAxes, sub_axes: Mapping[str, int]) -> MeshAxes:
+def _collapse_mesh_sub_axes(selected: MeshAxes, sub_axes: Mapping[str, int]) -> MeshAxes:
     """Replace sub-axes such as "tp.0" and "tp.1" by "tp" if all of them are selected."""
     incomplete = {name.partition(".")[0] for name in sub_axes if name not in selected}
     parents = {name: name.partition(".")[0] for name in selected}

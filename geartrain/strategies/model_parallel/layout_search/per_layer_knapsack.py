@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 _RELATIVE_TOLERANCE = 1e-10
 
 
-class LayerwiseOptimum:
-    """The fastest choice of one option per layer, as a function of the memory budget.
+class PerLayerKnapsackSolver:
+    """Chooses one (time, memory) option per layer to minimize the total time, for every memory budget.
 
     Args:
         seconds, memory: Cost of each option of each layer.
@@ -32,8 +32,8 @@ class LayerwiseOptimum:
         seconds: The total time at each of these budgets.
 
     Example:
-        >>> optimum = LayerwiseOptimum([[3.0, 1.0], [3.0, 2.0]], [[1, 4], [1, 2]])
-        >>> optimum.budgets, optimum.choices(optimum.index_within(5))
+        >>> optimum = PerLayerKnapsackSolver([[3.0, 1.0], [3.0, 2.0]], [[1, 4], [1, 2]])
+        >>> optimum.budgets, optimum.best_option_per_layer(optimum.memory_budget_index(5))
         ([2.0, 3.0, 5.0, 6.0], [1, 0])
     """
 
@@ -53,7 +53,7 @@ class LayerwiseOptimum:
         num_levels = 1 + int(min(spare / unit, sum(row.max() for row in self._levels)))
         for times, levels in zip(seconds, self._levels, strict=True):
             table = np.full((len(times), num_levels), np.inf)
-            for option, before in enumerate(np.broadcast_to(self._best_of_earlier_layers(), table.shape)):
+            for option, before in enumerate(np.broadcast_to(self._min_seconds_of_earlier_layers(), table.shape)):
                 table[option, levels[option] :] = before[: max(0, num_levels - levels[option])] + times[option]
             self._tables.append(table)
         best = self._tables[-1].min(axis=0) if self._tables else np.zeros(1)
@@ -61,18 +61,18 @@ class LayerwiseOptimum:
         self.budgets: list[float] = (sum(map(min, memory)) + unit * self._improving_levels).tolist()
         self.seconds: list[float] = best[self._improving_levels].tolist()
 
-    def _best_of_earlier_layers(self) -> NDArray[np.float64]:
+    def _min_seconds_of_earlier_layers(self) -> NDArray[np.float64]:
         if not self._tables:
             return np.zeros(1)
         if self._switch_seconds is None:
             return np.asarray(self._tables[-1].min(axis=0))
         return np.asarray((self._tables[-1][:, None, :] + self._switch_seconds[:, :, None]).min(axis=0))
 
-    def index_within(self, budget: float) -> int:
+    def memory_budget_index(self, budget: float) -> int:
         """Return the index of the largest of `budgets` that does not exceed `budget`, or -1 if nothing fits."""
         return int(np.searchsorted(self.budgets, budget, side="right")) - 1
 
-    def choices(self, index: int) -> list[int]:
+    def best_option_per_layer(self, index: int) -> list[int]:
         """Return each layer's option in the fastest combination that fits the memory budget `budgets[index]`."""
         level = self._improving_levels[index]
         chosen = list[int]()

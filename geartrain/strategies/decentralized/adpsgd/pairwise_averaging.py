@@ -49,7 +49,7 @@ class SharedModel:
             self._lock.put(None)
 
 
-class PairAverager(ABC):
+class PairwiseModelAverager(ABC):
     """Base class for the background task that averages a worker's model with its partners.
 
     The task starts with the first step, so that a checkpoint can be loaded before.
@@ -78,16 +78,16 @@ class PairAverager(ABC):
     def stop(self) -> None:
         """Stop the background task."""
 
-    def _ensure_started(self, loop: Callable[[], None]) -> None:
+    def _ensure_background_task_started(self, loop: Callable[[], None]) -> None:
         if self._background_task is None:
             self._background_task = self._ctx.spawn(loop, "averaging", daemon=True)
 
-    def _notify(self, item: str | None = None) -> None:
+    def _notify_training_loop(self, item: str | None = None) -> None:
         if self._should_notify:
             self.averaged.put(item)
 
 
-class PassiveAverager(PairAverager):
+class PassiveAverager(PairwiseModelAverager):
     """Replies to averaging requests from any worker until the rank exits."""
 
     def __init__(
@@ -105,7 +105,7 @@ class PassiveAverager(PairAverager):
     def set_max_model_exchanges(self, exchanges: float) -> None:
         if self._background_task is None and self._liveness_group is not None:
             self._ctx.spawn(self._watch_for_dead_peers, "watching", daemon=True)
-        self._ensure_started(self._loop)
+        self._ensure_background_task_started(self._averaging_loop)
 
     def pause(self) -> None:
         return
@@ -113,30 +113,30 @@ class PassiveAverager(PairAverager):
     def stop(self) -> None:
         """Do nothing: a passive rank serves its peers until it exits."""
 
-    def _loop(self) -> None:
+    def _averaging_loop(self) -> None:
         with suppress(*CONNECTION_ERRORS):
             while True:
                 source = self._ctx.recv_any(self._recv_buffer, self._group, _REQUEST_TAG)
-                self._reply(source, self._send_buffer, self._recv_buffer)
+                self._average_and_reply(source, self._send_buffer, self._recv_buffer)
         # A sender died after announcing a request, and gloo can no longer receive from any source (see "Receives from
         # any source" in docs/decisions.md). Fall back to one task and buffer per requester.
         for requester in self._requesters:
-            self._ctx.spawn(partial(self._serve, requester), f"averaging-{requester}", daemon=True)
+            self._ctx.spawn(partial(self._serve_requester, requester), f"averaging-{requester}", daemon=True)
 
-    def _serve(self, requester: int) -> None:
+    def _serve_requester(self, requester: int) -> None:
         send_buffer, recv_buffer = torch.empty_like(self._send_buffer), torch.empty_like(self._recv_buffer)
         with suppress(*CONNECTION_ERRORS):
             while True:
                 wait_all(post_recv(recv_buffer, requester, self._group, _REQUEST_TAG))
-                self._reply(requester, send_buffer, recv_buffer)
+                self._average_and_reply(requester, send_buffer, recv_buffer)
 
-    def _reply(self, source: int, send_buffer: Tensor, recv_buffer: Tensor) -> None:
+    def _average_and_reply(self, source: int, send_buffer: Tensor, recv_buffer: Tensor) -> None:
         with self._shared.locked() as flat:
             copy_or_simulate_copy(send_buffer, flat)
             flat.add_(recv_buffer.sub_(send_buffer), alpha=0.5)
         with suppress(*CONNECTION_ERRORS):  # the requester may have died; its model is already merged
             wait_all(post_send(send_buffer, source, self._group, _REPLY_TAG))
-        self._notify()
+        self._notify_training_loop()
 
     def _watch_for_dead_peers(self) -> None:
         """Block until all peers that may request a model average have exited, so that training stops waiting.
@@ -147,10 +147,10 @@ class PassiveAverager(PairAverager):
         for requester in self._requesters:
             with suppress(*CONNECTION_ERRORS):
                 wait_all(post_recv(torch.empty(1, device=self._ctx.device), requester, self._liveness_group))
-        self._notify(NO_PARTNERS)
+        self._notify_training_loop(NO_PARTNERS)
 
 
-class ActiveAverager(PairAverager):
+class ActiveAverager(PairwiseModelAverager):
     """Repeatedly averages with a random neighbour, up to the allowed number of exchanges.
 
     The background task reads commands from a queue: a number of exchanges, `_PAUSE_COMMAND` or `_STOP_COMMAND`.
@@ -171,7 +171,7 @@ class ActiveAverager(PairAverager):
         self._commands, self._paused = ctx.queue(), ctx.queue()
 
     def set_max_model_exchanges(self, exchanges: float) -> None:
-        self._ensure_started(self._loop)
+        self._ensure_background_task_started(self._averaging_loop)
         self._commands.put(exchanges)
         self._idle = False
 
@@ -187,7 +187,7 @@ class ActiveAverager(PairAverager):
         if self._background_task is not None and self._idle:
             self._background_task.join()
 
-    def _loop(self) -> None:
+    def _averaging_loop(self) -> None:
         remaining: float = 0
         while True:
             while not (remaining and self._partners) or self._commands.ready():
@@ -197,10 +197,10 @@ class ActiveAverager(PairAverager):
                 remaining = 0 if command == _PAUSE_COMMAND else command
                 if command == _PAUSE_COMMAND:
                     self._paused.put(None)
-            self._exchange()
+            self._average_with_random_neighbor()
             remaining -= 1
 
-    def _exchange(self) -> None:
+    def _average_with_random_neighbor(self) -> None:
         partner = gossip_graphs.sample_partner(self._partners, self._ctx.seed, self._index, self.count)
         self.count += 1
         with self._shared.locked() as flat:
@@ -211,9 +211,9 @@ class ActiveAverager(PairAverager):
         except CONNECTION_ERRORS:
             self._partners.remove(partner)
             if not self._partners:
-                self._notify(NO_PARTNERS)
+                self._notify_training_loop(NO_PARTNERS)
             return
         with self._shared.locked() as flat:
             flat.add_(self._recv_buffer.sub_(self._send_buffer), alpha=0.5)
         self._ctx.trace.count("exchanges", 1)
-        self._notify()
+        self._notify_training_loop()

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, fx
 
 from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.strategies.model_parallel.inter_op.kernel_scheduling import ScheduledKernel
 from geartrain.strategies.model_parallel.inter_op.operator_graph import OperatorGraph
-from geartrain.strategies.model_parallel.inter_op.scheduling import ScheduledKernel
 from geartrain.training.core.context import Context, Queue
 
 
@@ -23,9 +23,9 @@ class GraphExecution:
         tensors = graph.captured | dict(zip(graph.inputs, inputs, strict=True))
         self.values: dict[fx.Node, Any] = {node: tensor.detach() for node, tensor in tensors.items()}
         self._pending_users = {op.node: set(op.node.users) for op in graph.operators}
-        fx.map_arg(graph.outputs, self._keep_until_end)
+        fx.map_arg(graph.outputs, self._keep_output_alive)
 
-    def _keep_until_end(self, node: fx.Node) -> None:
+    def _keep_output_alive(self, node: fx.Node) -> None:
         self._pending_users.pop(node, None)
 
     def run_operator(self, index: int) -> None:
@@ -44,7 +44,7 @@ class GraphExecution:
         return fx.map_arg(self.graph.outputs, self.values.__getitem__)
 
 
-class ThreadStreams:
+class ThreadedGraphRunner:
     """Runs each stream of a schedule in its own thread. Stream 0 uses the calling thread."""
 
     def __init__(self, ctx: Context, num_streams: int) -> None:
@@ -52,12 +52,14 @@ class ThreadStreams:
         self._jobs = [ctx.queue() for _ in range(num_streams - 1)]
         self._errors = ctx.queue()
         for stream, jobs in enumerate(self._jobs, start=1):
-            ctx.spawn(partial(_serve_jobs, jobs), f"stream-{stream}", daemon=True)
+            ctx.spawn(partial(_worker_thread_loop, jobs), f"stream-{stream}", daemon=True)
 
     def run(self, execution: GraphExecution, schedule: Sequence[ScheduledKernel]) -> None:
         """Run all operators and wait for them. Re-raises the exception of a failed operator."""
         inboxes = [self._ctx.queue() for _ in range(len(self._jobs) + 1)]
-        run_stream = partial(self._run_stream, execution, schedule, _waiting_streams(execution, schedule), inboxes)
+        run_stream = partial(
+            self._run_stream, execution, schedule, _dependent_streams_by_operator(execution, schedule), inboxes
+        )
         for stream, jobs in enumerate(self._jobs, start=1):
             jobs.put(partial(run_stream, stream))
         run_stream(0)
@@ -92,12 +94,12 @@ class ThreadStreams:
             self._errors.put(None)
 
 
-def _serve_jobs(jobs: Queue) -> None:
+def _worker_thread_loop(jobs: Queue) -> None:
     while True:
         jobs.get()()
 
 
-class CudaKernelStreams:
+class CudaStreamGraphRunner:
     """Launches each stream of a schedule on a CUDA stream, with events for the dependencies between streams."""
 
     def __init__(self, device: torch.device, num_streams: int) -> None:
@@ -106,7 +108,7 @@ class CudaKernelStreams:
     def run(self, execution: GraphExecution, schedule: Sequence[ScheduledKernel]) -> None:
         """Launch all operators after the current stream's work, and make the current stream wait for them."""
         current = torch.accelerator.current_stream()
-        waiting_streams = _waiting_streams(execution, schedule)
+        waiting_streams = _dependent_streams_by_operator(execution, schedule)
         events: dict[int, torch.Event] = {}
         for stream in self._streams:
             stream.wait_stream(current)
@@ -132,7 +134,7 @@ def _mark_used_on_stream(values: Any, stream: torch.Stream) -> None:
             tensor.record_stream(stream)
 
 
-def _waiting_streams(execution: GraphExecution, schedule: Sequence[ScheduledKernel]) -> list[set[int]]:
+def _dependent_streams_by_operator(execution: GraphExecution, schedule: Sequence[ScheduledKernel]) -> list[set[int]]:
     """Return, for each operator, the other streams that have an operator which depends on it."""
     waiting = [set[int]() for _ in schedule]
     for kernel in reversed(schedule):

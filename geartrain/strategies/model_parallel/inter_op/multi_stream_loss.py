@@ -11,16 +11,20 @@ from torch import Tensor, nn
 from geartrain.common.cache import LRUCache
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, simulated_device, uncharged
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.strategies.model_parallel.inter_op.execution import CudaKernelStreams, GraphExecution, ThreadStreams
-from geartrain.strategies.model_parallel.inter_op.operator_graph import OperatorGraph
-from geartrain.strategies.model_parallel.inter_op.scheduling import (
-    KernelDemand,
-    ScheduledKernel,
-    estimate_demand,
-    schedule_kernels,
-    schedule_seconds,
+from geartrain.strategies.model_parallel.inter_op.graph_runners import (
+    CudaStreamGraphRunner,
+    GraphExecution,
+    ThreadedGraphRunner,
 )
-from geartrain.strategies.model_parallel.inter_op.step_capture import batch_signature, record_training_step
+from geartrain.strategies.model_parallel.inter_op.kernel_scheduling import (
+    KernelResourceUsage,
+    ScheduledKernel,
+    estimate_resource_usage,
+    schedule_kernels,
+    schedule_makespan,
+)
+from geartrain.strategies.model_parallel.inter_op.operator_graph import OperatorGraph
+from geartrain.strategies.model_parallel.inter_op.step_capture import batch_shape_signature, record_training_step
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.strategy_api import Batch, Context, Task
 from geartrain.training.task.definition import LossOutput
@@ -34,64 +38,66 @@ class _RecordedTrainingStep:
     schedule: list[ScheduledKernel] = field(default_factory=list)
 
 
-class ScheduledLoss:
+class MultiStreamLoss:
     """Replaces `task.batch_loss` for one model. Each batch shape is recorded and scheduled when it first occurs."""
 
     def __init__(self, ctx: Context, task: Task, num_streams: int) -> None:
         self._ctx, self._task, self._num_streams = ctx, task, num_streams
         self._steps = LRUCache[_RecordedTrainingStep](_MAX_CACHED_BATCH_SHAPES)
-        self._streams: CudaKernelStreams | ThreadStreams | None = None
+        self._streams: CudaStreamGraphRunner | ThreadedGraphRunner | None = None
         if not ctx.control_plane.has_virtual_clock:
             is_cuda = ctx.device.type == "cuda"
-            self._streams = CudaKernelStreams(ctx.device, num_streams) if is_cuda else ThreadStreams(ctx, num_streams)
+            self._streams = (
+                CudaStreamGraphRunner(ctx.device, num_streams) if is_cuda else ThreadedGraphRunner(ctx, num_streams)
+            )
 
     def __call__(self, model: nn.Module, batch: Batch) -> LossOutput:
         step = self._steps.get_or_compute(
-            batch_signature(batch), lambda: _RecordedTrainingStep(record_training_step(self._task, model, batch))
+            batch_shape_signature(batch), lambda: _RecordedTrainingStep(record_training_step(self._task, model, batch))
         )
         with uncharged():  # as when recording, the inputs must be dense and must not alias each other
             execution = GraphExecution(step.graph, batch.map(torch.clone).tensors())
         if self._streams is None:
-            self._simulate(step, execution)
+            self._run_with_simulated_timing(step, execution)
         elif step.schedule:
             self._streams.run(execution, step.schedule)
         else:
-            self._schedule(step, self._run_and_time_operators(execution))
+            self._assign_operators_to_streams(step, self._run_and_time_operators(execution))
         mean, num_items, gradients = execution.outputs()
         attach_gradients: Any = _PrecomputedGradients.apply
         loss: Tensor = attach_gradients(mean, gradients, batch.weight, *trainable_parameters(model))
         return loss if num_items is None else (loss, num_items)
 
-    def _schedule(self, step: _RecordedTrainingStep, demands: list[KernelDemand]) -> None:
+    def _assign_operators_to_streams(self, step: _RecordedTrainingStep, demands: list[KernelResourceUsage]) -> None:
         step.schedule = schedule_kernels([op.dependencies for op in step.graph.operators], demands, self._num_streams)
 
-    def _run_and_time_operators(self, execution: GraphExecution) -> list[KernelDemand]:
+    def _run_and_time_operators(self, execution: GraphExecution) -> list[KernelResourceUsage]:
         demands = []
         for index in range(len(execution.graph.operators)):
             start = self._ctx.clock.now()
             execution.run_operator(index)
             if self._ctx.device.type == "cuda":
                 torch.cuda.synchronize()
-            demands.append(KernelDemand(self._ctx.clock.now() - start))
+            demands.append(KernelResourceUsage(self._ctx.clock.now() - start))
         return demands
 
-    def _simulate(self, step: _RecordedTrainingStep, execution: GraphExecution) -> None:
+    def _run_with_simulated_timing(self, step: _RecordedTrainingStep, execution: GraphExecution) -> None:
         """Run the operators sequentially, but advance the simulated clock only by their multi-stream duration."""
         if not step.schedule:
-            self._schedule(step, _estimate_simulated_demands(step.graph))
+            self._assign_operators_to_streams(step, _estimate_simulated_resource_usage(step.graph))
         with uncharged():
             for kernel in step.schedule:
                 execution.run_operator(kernel.index)
         add_simulated_op_time(
-            OpCost("concurrent operators", flop=0, nbytes=0, fixed_seconds=schedule_seconds(step.schedule))
+            OpCost("concurrent operators", flop=0, nbytes=0, fixed_seconds=schedule_makespan(step.schedule))
         )
 
 
-def _estimate_simulated_demands(graph: OperatorGraph) -> list[KernelDemand]:
+def _estimate_simulated_resource_usage(graph: OperatorGraph) -> list[KernelResourceUsage]:
     device_and_model = simulated_device()
     if device_and_model is None:
-        return [KernelDemand(0.0)] * len(graph.operators)
-    return [estimate_demand(op.cost, op.numel, *device_and_model) for op in graph.operators]
+        return [KernelResourceUsage(0.0)] * len(graph.operators)
+    return [estimate_resource_usage(op.cost, op.numel, *device_and_model) for op in graph.operators]
 
 
 class _PrecomputedGradients(torch.autograd.Function):

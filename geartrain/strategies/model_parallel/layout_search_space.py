@@ -25,7 +25,7 @@ _MAX_ROUND_MICROBATCHES_PER_STAGE = 16  # longer rounds are slow to predict, and
 
 
 @dataclass(frozen=True, kw_only=True)
-class LayoutChoice:
+class CandidateLayout:
     """Parallel degrees and memory options for `ranks` devices and a global batch of `batch` samples.
 
     `sharding` says which state is sharded over `dp_shard`. The other attributes are the options of `Parallel`.
@@ -62,11 +62,11 @@ class LayoutChoice:
         return math.ceil(self.batch / self.dp / self.num_microbatches)
 
     @property
-    def splits_model(self) -> bool:
+    def uses_model_parallelism(self) -> bool:
         """Whether the layout uses tensor, context, pipeline or expert parallelism."""
         return self.tp * self.cp * self.pp * self.ep > 1
 
-    def to_parallel(self) -> Parallel:
+    def to_parallel_strategy(self) -> Parallel:
         """Return the `Parallel` strategy that trains with this layout."""
         return Parallel(
             dp_shard=0 if 1 < self.dp_shard == self.dp else self.dp_shard,  # 0 also suits other world sizes
@@ -87,10 +87,10 @@ class LayoutChoice:
             cpu_offload=self.cpu_offload,
         )
 
-    def to_named_strategy(self) -> Strategy:
+    def to_preset_strategy(self) -> Strategy:
         """Return the equivalent strategy with the most familiar name, such as `fsdp` instead of `parallel`."""
-        parallel = self.to_parallel()
-        if self.splits_model:
+        parallel = self.to_parallel_strategy()
+        if self.uses_model_parallelism:
             return parallel
         if self.dp_shard == 1:
             if self.cpu_offload or self.activation_checkpoint != "none":
@@ -126,7 +126,7 @@ class LayoutChoice:
 
 
 @dataclass(frozen=True, kw_only=True)
-class LayoutSpace:
+class LayoutSearchSpace:
     """The parallel layouts that a training framework can run. The defaults describe geartrain.
 
     Attributes:
@@ -145,24 +145,24 @@ class LayoutSpace:
     schedules: tuple[PipelineScheduleName, ...] = ("1f1b", "interleaved", "zero_bubble")
     uneven_batches: bool = True
     per_layer_plans: bool = True
-    supports: Callable[[LayoutChoice], bool] = lambda layout: True
+    supports: Callable[[CandidateLayout], bool] = lambda layout: True
 
 
-_MEGATRON_LAYOUTS = LayoutSpace(
+_MEGATRON_LAYOUTS = LayoutSearchSpace(
     shardings=("zero1",),
     checkpoints=("none", "full"),
     schedules=("1f1b", "interleaved"),
     uneven_batches=False,
     supports=lambda layout: layout.dp_replicate == 1 and not layout.cpu_offload,
 )
-_FSDP_LAYOUTS = LayoutSpace(
+_FSDP_LAYOUTS = LayoutSearchSpace(
     axes=(),
     shardings=("zero3", "zero3_no_reshard"),
     checkpoints=("none", "full"),
     uneven_batches=False,
     supports=lambda layout: layout.dp_shard > 1 or not layout.cpu_offload,
 )
-LAYOUTS_BY_FRAMEWORK: Mapping[str, LayoutSpace] = {
+LAYOUTS_BY_FRAMEWORK: Mapping[str, LayoutSearchSpace] = {
     **dict.fromkeys(("megatron", "nemo"), _MEGATRON_LAYOUTS),
     **dict.fromkeys(
         ("megatron-deepspeed", "nanotron", "aa-scaling"),
@@ -174,7 +174,7 @@ LAYOUTS_BY_FRAMEWORK: Mapping[str, LayoutSpace] = {
         shardings=("zero3", "zero2", "zero1"),
         supports=lambda layout: layout.dp_replicate == 1 or (layout.dp_shard == 1 and not layout.cpu_offload),
     ),
-    "torchtitan": LayoutSpace(
+    "torchtitan": LayoutSearchSpace(
         shardings=("zero3", "zero3_no_reshard"),
         schedules=("1f1b", "interleaved"),
         uneven_batches=False,
@@ -184,7 +184,7 @@ LAYOUTS_BY_FRAMEWORK: Mapping[str, LayoutSpace] = {
 """The layouts that the planner searches for each framework profile. Other profiles get all layouts."""
 
 
-def over_sharded_replicas(strategy: Strategy, ranks: int, devices_per_node: int) -> Iterator[Parallel]:
+def list_hybrid_sharding_variants(strategy: Strategy, ranks: int, devices_per_node: int) -> Iterator[Parallel]:
     """Yield hybrid configurations that shard the model within groups of ranks and run `strategy` between groups.
 
     They come in order of increasing group size. Yields nothing if `strategy` does not support sharded parameters.
@@ -195,8 +195,8 @@ def over_sharded_replicas(strategy: Strategy, ranks: int, devices_per_node: int)
                 yield Parallel(dp_shard=dp_shard, replicate=strategy)
 
 
-def pipeline_round_counts(num_microbatches: int, stages: int) -> list[int]:
-    """Return the values above 1 that are worth trying as `pipeline_rounds`, in increasing order."""
+def candidate_accumulation_rounds(num_microbatches: int, stages: int) -> list[int]:
+    """Return the numbers of gradient accumulation rounds above 1 to try for a pipeline, in increasing order."""
     if stages == 1 or num_microbatches % stages:
         return []
     per_stage = num_microbatches // stages

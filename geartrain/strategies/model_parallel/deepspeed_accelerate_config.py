@@ -55,7 +55,7 @@ _OFF_VALUES = (False, "no", "NO", "none")
 
 
 @dataclass
-class ImportedConfig:
+class ParsedFrameworkConfig:
     """The contents of a DeepSpeed or Accelerate config that matter for performance.
 
     Attributes:
@@ -81,14 +81,14 @@ def strategy_from_framework_config(path: Path, overrides: Mapping[str, str]) -> 
     return build_strategy(Parallel, {**config.options, **overrides})
 
 
-def read_framework_config(path: Path) -> ImportedConfig:
+def read_framework_config(path: Path) -> ParsedFrameworkConfig:
     """Read a DeepSpeed or Accelerate config. Raises `StrategyError` if it is invalid or cannot be modeled."""
-    settings, config = _ConfigSettings(path), ImportedConfig()
+    settings, config = _FlattenedConfig(path), ParsedFrameworkConfig()
     (_read_accelerate if "distributed_type" in settings.unread else _read_deepspeed)(settings, config)
     return config
 
 
-class _ConfigSettings:
+class _FlattenedConfig:
     """A config file's settings by dotted key. Reading a setting removes it, so that the unused ones remain."""
 
     def __init__(self, path: Path) -> None:
@@ -100,7 +100,7 @@ class _ConfigSettings:
         self.sections = set(content)
         self.unread = dict(_flatten_settings(content))
 
-    def pop_count(self, key: str) -> int | None:
+    def pop_positive_int(self, key: str) -> int | None:
         """Return the positive integer at `key`, or None if it is not set."""
         value: int | None = self.unread.pop(key, None)
         if value is not None and (type(value) is not int or value < 1):
@@ -115,7 +115,7 @@ class _ConfigSettings:
             raise StrategyError(f"{self.path}: {key}={value} is not modeled; supported values: {supported}")
         return value
 
-    def list_unmodeled(self) -> Iterator[str]:
+    def list_ignored_settings(self) -> Iterator[str]:
         """Yield "key=value" for each unread setting that may affect time or memory."""
         for key, value in self.unread.items():
             is_assumed = value in _ASSUMED_VALUES.get(key.rpartition(".")[2], _OFF_VALUES)
@@ -142,7 +142,7 @@ def _flatten_settings(content: Mapping[str, Any], prefix: str = "") -> Iterator[
             yield f"{prefix}{key}", value
 
 
-def _read_deepspeed(settings: _ConfigSettings, config: ImportedConfig) -> None:
+def _read_deepspeed(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
     if not settings.sections & {"zero_optimization", "train_batch_size", "train_micro_batch_size_per_gpu"}:
         raise StrategyError(
             f"{settings.path} is not a DeepSpeed or Accelerate config: it has no zero_optimization, batch size or "
@@ -162,14 +162,14 @@ def _read_deepspeed(settings: _ConfigSettings, config: ImportedConfig) -> None:
     if reduce_dtype := settings.pop_choice("communication_data_type", None, "fp32", "bf16", "fp16"):
         config.options["reduce_dtype"] = reduce_dtype
     _read_deepspeed_batch(settings, config)
-    config.unmodeled += settings.list_unmodeled()
+    config.unmodeled += settings.list_ignored_settings()
 
 
-def _read_deepspeed_batch(settings: _ConfigSettings, config: ImportedConfig) -> None:
+def _read_deepspeed_batch(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
     """Read the batch settings, which satisfy: global batch = micro-batch size x accumulation steps x ranks."""
-    config.batch = settings.pop_count("train_batch_size")
-    size = settings.pop_count("train_micro_batch_size_per_gpu")
-    steps = settings.pop_count("gradient_accumulation_steps")
+    config.batch = settings.pop_positive_int("train_batch_size")
+    size = settings.pop_positive_int("train_micro_batch_size_per_gpu")
+    steps = settings.pop_positive_int("gradient_accumulation_steps")
     if config.batch and size:
         if not steps and config.ranks:
             steps = config.batch // (size * config.ranks)
@@ -186,7 +186,7 @@ def _read_deepspeed_batch(settings: _ConfigSettings, config: ImportedConfig) -> 
 
 
 def _read_zero_stage(
-    settings: _ConfigSettings, config: ImportedConfig, stage_key: str, offload_key: str, default_stage: int
+    settings: _FlattenedConfig, config: ParsedFrameworkConfig, stage_key: str, offload_key: str, default_stage: int
 ) -> None:
     """Read the ZeRO stage and offloading. `offload_key` has a placeholder for "optimizer" or "param"."""
     stage = settings.pop_choice(stage_key, *dict.fromkeys((default_stage, *_OPTIONS_BY_ZERO_STAGE)))
@@ -197,13 +197,13 @@ def _read_zero_stage(
         config.unmodeled.append(f"{offload_key.format('param')}={parameters} (assumed: {optimizer})")
 
 
-def _read_accelerate(settings: _ConfigSettings, config: ImportedConfig) -> None:
+def _read_accelerate(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
     kind = settings.pop_choice(
         "distributed_type", "NO", False, "MULTI_GPU", "FSDP", "DEEPSPEED"
     )  # YAML reads NO as False
     config.options["framework"] = "transformers"
-    config.ranks = settings.pop_count("num_processes")
-    num_nodes = settings.pop_count("num_machines") or 1
+    config.ranks = settings.pop_positive_int("num_processes")
+    num_nodes = settings.pop_positive_int("num_machines") or 1
     if config.ranks and num_nodes > 1:
         config.gpus_per_node = -(-config.ranks // num_nodes)
     precision = settings.pop_choice("mixed_precision", None, "no", False, "bf16", "fp16")
@@ -219,20 +219,20 @@ def _read_accelerate(settings: _ConfigSettings, config: ImportedConfig) -> None:
         _read_accelerate_mesh(settings, config)
     if settings.pop_choice("dynamo_config.dynamo_backend", "NO", False, "INDUCTOR") == "INDUCTOR":
         config.options["framework"] += ":compile=true"
-    config.unmodeled += settings.list_unmodeled()
+    config.unmodeled += settings.list_ignored_settings()
 
 
-def _read_accelerate_deepspeed(settings: _ConfigSettings, config: ImportedConfig) -> None:
-    if steps := settings.pop_count("deepspeed_config.gradient_accumulation_steps"):
+def _read_accelerate_deepspeed(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
+    if steps := settings.pop_positive_int("deepspeed_config.gradient_accumulation_steps"):
         config.options["num_microbatches"] = steps
     if name := settings.unread.pop("deepspeed_config.deepspeed_config_file", None):
         path = Path(str(name))  # Accelerate looks in the working directory
-        _read_deepspeed(_ConfigSettings(path if path.exists() else settings.path.parent / path), config)
+        _read_deepspeed(_FlattenedConfig(path if path.exists() else settings.path.parent / path), config)
     else:
         _read_zero_stage(settings, config, "deepspeed_config.zero_stage", "deepspeed_config.offload_{}_device", 2)
 
 
-def _read_accelerate_fsdp(settings: _ConfigSettings, config: ImportedConfig, num_nodes: int) -> None:
+def _read_accelerate_fsdp(settings: _FlattenedConfig, config: ParsedFrameworkConfig, num_nodes: int) -> None:
     strategy = settings.pop_choice("fsdp_config.fsdp_sharding_strategy", *_FSDP1_STRATEGIES, 1, 2, 3, 4, 5)
     if isinstance(strategy, int):
         strategy = _FSDP1_STRATEGIES[strategy - 1]
@@ -251,9 +251,9 @@ def _read_accelerate_fsdp(settings: _ConfigSettings, config: ImportedConfig, num
     }
 
 
-def _read_accelerate_mesh(settings: _ConfigSettings, config: ImportedConfig) -> None:
+def _read_accelerate_mesh(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
     key = "parallelism_config.parallelism_config_{}_size"
     settings.pop_choice(key.format("sp"), 1)
     for axis in ("dp_replicate", "dp_shard", "tp", "cp"):
-        if degree := settings.pop_count(key.format(axis)):
+        if degree := settings.pop_positive_int(key.format(axis)):
             config.options[axis] = degree

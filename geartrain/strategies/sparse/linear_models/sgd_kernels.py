@@ -29,11 +29,11 @@ _CSR_TYPE = "Tuple((u8[::1], u4[::1], f8[::1]))"
 _SGD_ARGUMENT_TYPES = f"{_CSR_TYPE}, f8[:, ::1], f8[:, ::1], Tuple((i8, f8, f8)), f8"
 
 
-def _compile(signature: str | None = None) -> Callable[[_Function], _Function]:
+def _numba_jit(signature: str | None = None) -> Callable[[_Function], _Function]:
     return cast(Callable[[_Function], _Function], numba.njit(signature, cache=True, nogil=True, error_model="numpy"))
 
 
-@_compile()
+@_numba_jit()
 def _loss_and_derivatives(loss: int, score: float, target: float) -> tuple[float, float, float]:
     """Return a sample's loss, and its first and second derivative with respect to the score."""
     if loss == _SQUARED:
@@ -46,7 +46,7 @@ def _loss_and_derivatives(loss: int, score: float, target: float) -> tuple[float
     return math.log(1 + odds) + max(-margin, 0.0), -target * error, error * (1 - error)
 
 
-@_compile()
+@_numba_jit()
 def _dot_with_row(csr: _Csr, row: int, vector: _Array) -> float:
     indptr, indices, values = csr
     total = 0.0
@@ -55,14 +55,14 @@ def _dot_with_row(csr: _Csr, row: int, vector: _Array) -> float:
     return total
 
 
-@_compile()
+@_numba_jit()
 def _add_scaled_row(csr: _Csr, row: int, factor: float, vector: _Array) -> None:
     indptr, indices, values = csr
     for entry in range(indptr[row], indptr[row + 1]):
         vector[indices[entry]] += factor * values[entry]
 
 
-@_compile()
+@_numba_jit()
 def _update_jacobian(csr: _Csr, row: int, factor: float, jacobian: _Array, scratch: _Array) -> None:
     """Multiply `jacobian` from the left by `I - factor * outer(x, x)`, where x is the sparse row."""
     indptr, indices, values = csr
@@ -77,7 +77,7 @@ def _update_jacobian(csr: _Csr, row: int, factor: float, jacobian: _Array, scrat
             jacobian[feature, column] -= value * scratch[column]
 
 
-@_compile(f"f8({_SGD_ARGUMENT_TYPES}, f8[:, :, ::1])")
+@_numba_jit(f"f8({_SGD_ARGUMENT_TYPES}, f8[:, :, ::1])")
 def run_per_sample_sgd(
     csr: _Csr, targets: _Array, weights: _Array, rule: _Rule, scale: float, jacobians: _Array
 ) -> float:
@@ -103,8 +103,8 @@ def run_per_sample_sgd(
     return total
 
 
-@_compile(f"f8[::1]({_CSR_TYPE}, f8[:, ::1], i8[::1], f8[::1])")
-def compute_row_products(csr: _Csr, weights: _Array, bounds: _Array, zeros: _Array) -> _Array:
+@_numba_jit(f"f8[::1]({_CSR_TYPE}, f8[:, ::1], i8[::1], f8[::1])")
+def compute_scores_and_gram_matrix(csr: _Csr, weights: _Array, bounds: _Array, zeros: _Array) -> _Array:
     """Return each row's dot products with the weights and with all rows of earlier mini-batches, concatenated.
 
     `zeros` is scratch space of shape `(columns,)`, which is zero again afterwards.
@@ -127,8 +127,8 @@ def compute_row_products(csr: _Csr, weights: _Array, bounds: _Array, zeros: _Arr
     return products
 
 
-@_compile(f"f8({_SGD_ARGUMENT_TYPES}, i8[::1], f8[::1])")
-def run_sgd_from_products(
+@_numba_jit(f"f8({_SGD_ARGUMENT_TYPES}, i8[::1], f8[::1])")
+def run_sgd_from_gram_matrix(
     csr: _Csr, targets: _Array, weights: _Array, rule: _Rule, scale: float, bounds: _Array, products: _Array
 ) -> float:
     """Take one SGD step per mini-batch, using dot products summed over all feature shards. Return the total loss."""
