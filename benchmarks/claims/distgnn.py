@@ -15,11 +15,11 @@ from geartrain.models.tasks import get_task
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies.sparse.distgnn.partition import partition_graph
-from geartrain.training.task.pickling import Cloudpickled
+from geartrain.training.task.pickling import CloudpickleMixin
 
 
 @dataclass
-class MeasuredRank(Cloudpickled):
+class MeasuredRank(CloudpickleMixin):
     """Returns a rank's wall and CPU seconds per step, and its peak tensor bytes and resident bytes."""
 
     strategy: gt.Strategy

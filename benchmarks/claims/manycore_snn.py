@@ -13,7 +13,7 @@ from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.device import load_device
-from geartrain.training.task.pickling import Cloudpickled
+from geartrain.training.task.pickling import CloudpickleMixin
 
 WIDE_TASK = "spiking:hidden_size=2048,lr=0.0003"
 
@@ -40,7 +40,7 @@ def speed(quick):
 
 
 @dataclass
-class RankMemory(Cloudpickled):
+class RankMemory(CloudpickleMixin):
     """Returns the megabytes of a rank's weights, gradients and Adam state after a step, and of its process."""
 
     task: gt.Task

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tuning import format_mean, tuned_metric
-from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.models.tasks.digits import Digits
 from geartrain.training.strategy_api import Batches
 from geartrain.training.task.data_source import DataSource

@@ -16,10 +16,10 @@ from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms, time_call
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks import get_task
-from geartrain.models.tasks.sparse_linear.builtin import load_package_word_counts
+from geartrain.models.tasks.sparse_linear.libsvm_task import load_package_word_counts
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.training.task.pickling import Cloudpickled
+from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.trainer import Trainer
 
 EPOCHS = 5
@@ -61,7 +61,7 @@ def time_scikit_learn_epoch(task):
 
 
 @dataclass
-class TimedTrainers(Cloudpickled):
+class TimedTrainers(CloudpickleMixin):
     """Runs the training loop for each `(strategy, task, batch)`. Returns the seconds per epoch, with all overheads."""
 
     runs: list
@@ -103,7 +103,7 @@ def speed(quick):
 
 
 @dataclass
-class RankMemory(Cloudpickled):
+class RankMemory(CloudpickleMixin):
     """Returns, for each strategy, the peak megabytes of a rank's data and model during a step, and of its process."""
 
     task: gt.Task

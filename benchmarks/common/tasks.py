@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.analysis.validation.predicted_metrics import resolve_cluster
-from geartrain.models.tasks.character_lm import Characters
+from geartrain.models.tasks.character_lm import CharacterLMTask
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.resnet import resnet18
@@ -60,7 +60,7 @@ class DigitsWithLR(Digits):
         return torch.optim.SGD(model.parameters(), lr=self.rate, momentum=self.momentum)
 
 
-class SmallCharacters(Characters):
+class SmallCharacters(CharacterLMTask):
     """Next-byte prediction on source code, with a two-layer GPT-2 of hidden size 64."""
 
     def __init__(self, rate: float) -> None:

@@ -73,14 +73,14 @@ def analyze_operators(
     """
     check_int_range("streams", streams, minimum=1)
     check_int_range("max_workspace", max_workspace or 0, minimum=0, maximum=2**62)
-    device, graph = load_device(gpu), _record_on_meta_device(model, inputs, backward)
+    device, graph = load_device(gpu), _trace_operator_graph(model, inputs, backward)
     if max_workspace is None:
         candidates = [
             [kernel_scheduling.estimate_resource_usage(op.cost, op.numel, device, DEFAULT_COMPUTE)]
             for op in graph.operators
         ]
     else:
-        candidates = [_candidate_algorithms(op, device) for op in graph.operators]
+        candidates = [_resource_demand_per_algorithm(op, device) for op in graph.operators]
     dependencies = [op.dependencies for op in graph.operators]
     durations = [
         demand.seconds for demand in kernel_scheduling.fastest_algorithm_per_kernel(candidates, max_workspace or 0)
@@ -97,7 +97,7 @@ def analyze_operators(
     )
 
 
-def _record_on_meta_device(model: nn.Module, inputs: Sequence[Any], backward: bool) -> OperatorGraph:
+def _trace_operator_graph(model: nn.Module, inputs: Sequence[Any], backward: bool) -> OperatorGraph:
     def to_meta(tensor: Tensor) -> Tensor:
         return tensor.detach().to("meta").requires_grad_(backward and tensor.requires_grad)
 
@@ -114,8 +114,8 @@ def _record_on_meta_device(model: nn.Module, inputs: Sequence[Any], backward: bo
         return record_operators(run_model, list(tensors_in(meta_inputs)))
 
 
-def _candidate_algorithms(op: RecordedOperator, device: Device) -> list[kernel_scheduling.KernelResourceUsage]:
-    conv = _plain_convolution_shape(op)
+def _resource_demand_per_algorithm(op: RecordedOperator, device: Device) -> list[kernel_scheduling.KernelResourceUsage]:
+    conv = _unit_stride_conv2d_shape(op)
     if conv is None:
         return [kernel_scheduling.estimate_resource_usage(op.cost, op.numel, device, Roofline())]
     return [
@@ -128,7 +128,7 @@ def _candidate_algorithms(op: RecordedOperator, device: Device) -> list[kernel_s
     ]
 
 
-def _plain_convolution_shape(op: RecordedOperator) -> ConvShape | None:
+def _unit_stride_conv2d_shape(op: RecordedOperator) -> ConvShape | None:
     """Return the shape of a forward 2D convolution without stride, dilation or groups, or None for other operators."""
     if op.node.target is not torch.ops.aten.convolution.default:
         return None

@@ -14,7 +14,7 @@ from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFact
 from geartrain.api.run_config import RunConfig
 from geartrain.common.errors import ConfigurationError, RunError, TaskError
 from geartrain.common.input_files import track_input_files
-from geartrain.common.platforms import IS_POSIX
+from geartrain.common.os_features import IS_POSIX
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import task_workload_if_traceable
@@ -24,8 +24,8 @@ from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
+from geartrain.training.task.dry_run import validate_task
 from geartrain.training.task.evaluation import evaluate_metrics
-from geartrain.training.task.preflight import validate_task
 
 _Value = TypeVar("_Value")
 
@@ -71,7 +71,9 @@ class ComparisonGridOptions:
     cli_options: Mapping[str, Any] = field(default_factory=dict)
 
 
-def build_grid(make_runs: Callable[[], Sequence[RunConfig]], options: ComparisonGridOptions) -> ComparisonGrid:
+def build_comparison_grid(
+    make_runs: Callable[[], Sequence[RunConfig]], options: ComparisonGridOptions
+) -> ComparisonGrid:
     """Build a grid of runs that differ only in cluster, worker count and strategy.
 
     Args:
@@ -81,10 +83,10 @@ def build_grid(make_runs: Callable[[], Sequence[RunConfig]], options: Comparison
         ConfigurationError: If the runs or options are invalid.
     """
     with track_input_files() as files:
-        return replace(_grid_from_runs(make_runs(), options), files=files)
+        return replace(_comparison_grid_from_runs(make_runs(), options), files=files)
 
 
-def _grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGridOptions) -> ComparisonGrid:
+def _comparison_grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGridOptions) -> ComparisonGrid:
     first = runs[0]
     task = first.task or _as_meta_tensor_task(first)
     clusters = _unique(run.cluster for run in runs)
@@ -105,11 +107,11 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGridOptions) -
         ranks=list(batches),
         engine=engine_factory,
         engine_name=first.engine,
-        steps=_num_steps(first, strategies, options),
+        steps=_choose_num_steps(first, strategies, options),
         batch=batches,
         seed=options.seed,
-        seeds=_parse_list("--seeds", options.seeds, int, "integers, like 0,1,2"),
-        lr_scales=_parse_list("--lr-scales", options.lr_scales, float, "numbers, like 0.3,1,3"),
+        seeds=_parse_distinct_values("--seeds", options.seeds, int, "integers, like 0,1,2"),
+        lr_scales=_parse_distinct_values("--lr-scales", options.lr_scales, float, "numbers, like 0.3,1,3"),
         uses_default_compute=engine_factory.uses_default_compute,
         # Specialized strategies do other work per step than a plain loop, so that is no baseline for their efficiency.
         single=None if task.kind and task.kind.exclusive else parse("single"),
@@ -131,7 +133,7 @@ def _grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGridOptions) -
     )
 
 
-def _parse_list(
+def _parse_distinct_values(
     flag: str, given: Iterable[object] | None, parse_item: Callable[[str], _Value], expected: str
 ) -> tuple[_Value, ...]:
     """Return the values of a list or a comma-separated string, which must be distinct."""
@@ -197,7 +199,7 @@ def _validate_and_estimate_model_bytes(
     )
 
 
-def _num_steps(run: RunConfig, strategies: Sequence[Strategy], options: ComparisonGridOptions) -> int:
+def _choose_num_steps(run: RunConfig, strategies: Sequence[Strategy], options: ComparisonGridOptions) -> int:
     if options.steps is not None:
         return options.steps
     period = max(
@@ -230,7 +232,7 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
             raise ConfigurationError("--charge-evaluation has no effect without --target-metric or --evaluate-every")
         return None
     if options.target_metric is not None and not isinstance(task, TimingOnlyTask):
-        _check_metric_target(task, options.target_metric, options.seed)
+        _validate_target_metric(task, options.target_metric, options.seed)
     return StoppingTargets(
         loss=options.target_loss,
         metric=options.target_metric,
@@ -239,7 +241,7 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
     )
 
 
-def _check_metric_target(task: Task, target: float, seed: int) -> None:
+def _validate_target_metric(task: Task, target: float, seed: int) -> None:
     """Raise `ConfigurationError` if the task has no metric, or if its untrained model already meets `target`."""
     try:
         metrics = evaluate_metrics(task, task.build_model(seed))

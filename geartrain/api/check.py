@@ -16,7 +16,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.training.core.strategy import check_batch_size
-from geartrain.training.task.preflight import validate_task
+from geartrain.training.task.dry_run import validate_task
 from geartrain.training.task.rng import fork_rng
 
 _BATCH_PER_WORKER = 8

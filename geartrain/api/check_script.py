@@ -14,7 +14,7 @@ from geartrain.analysis.script_check.script_report import ScriptCheckReport
 from geartrain.api import user_args
 from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.user_args import ClusterLike
-from geartrain.api.user_script_result import validate_script_request
+from geartrain.api.user_script_result import validate_script_launch_args
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.usercode.main_module import MainModule
@@ -70,7 +70,7 @@ def check_script(
     check_int_range("--seed", user_args.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
     if steps is not None:
         check_int_range("--steps", user_args.require_int("steps", steps), minimum=2)
-    validate_script_request(script, workers, module=module, simulated=True)
+    validate_script_launch_args(script, workers, module=module, simulated=True)
     ignored, main = parse_ignored_rules(ignore), MainModule(str(script), tuple(map(str, args)), module)
 
     def record_run(cluster: ClusterLike, num_ranks: int, options: RecordingOptions) -> ScriptRecording:

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from geartrain.analysis.compare.runner import Comparison
-from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid
-from geartrain.api.run_comparison import run_on_all_processes
+from geartrain.api.run_comparison import run_comparison_on_all_processes
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
@@ -124,4 +124,4 @@ def compare(
                 batch_split=batch_split,
             )
 
-        return run_on_all_processes(build_grid(make_runs, options), progress)
+        return run_comparison_on_all_processes(build_comparison_grid(make_runs, options), progress)

@@ -23,10 +23,10 @@ def init() -> Context:
         ctx = geartrain.init()
         print(ctx.rank, ctx.num_workers, ctx.device)
     """
-    return _simulated_context() or script_context()
+    return _current_simulated_rank_context() or script_context()
 
 
-def _simulated_context() -> Context | None:
+def _current_simulated_rank_context() -> Context | None:
     if "geartrain.engines.simulated" not in sys.modules:  # always imported in a simulation
         return None
     from geartrain.engines.simulated.discrete_event.scheduler import current_sim_thread

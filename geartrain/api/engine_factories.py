@@ -13,8 +13,8 @@ from geartrain.api.run_config import (
     resolve_compute_model,
 )
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import write_files_atomically
-from geartrain.common.platforms import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.units import format_time
 from geartrain.engines.base import Engine
@@ -57,7 +57,7 @@ class RealEngineFactory:
 
         return RealEngine(None if has_gpu_per_worker(self._max_workers) else "cpu", self._timeout, self._max_restarts)
 
-    def report(self) -> list[str]:
+    def user_notes(self) -> list[str]:
         """Return a note for the user if the runs use the CPU because there are fewer GPUs than workers."""
         from geartrain.engines.real.engine import has_gpu_per_worker
 
@@ -90,7 +90,7 @@ class SimulatedEngineFactory:
         )
         self._compute_by_cluster = {run.cluster.name: run.compute or DEFAULT_COMPUTE_MODEL for run in runs}
         self._saved_timings = (
-            _load_saved_timings(timings_file) if timings_file and resume and timings_file.exists() else None
+            _load_saved_op_timings(timings_file) if timings_file and resume and timings_file.exists() else None
         )
         self._compute_models: dict[str, ComputeModel] = {}
         self._device_notes: dict[str, None] = {}
@@ -113,7 +113,7 @@ class SimulatedEngineFactory:
         """Return whether operator times on `cluster` are estimated in the default way, as in predictions."""
         return self.compute_model_name(cluster) == DEFAULT_COMPUTE_MODEL
 
-    def report(self) -> list[str]:
+    def user_notes(self) -> list[str]:
         """Return notes for the user on how the runs were simulated and how compute time was estimated."""
         mode_notes = [] if self._task else [META_EXECUTION_NOTE]
         model_notes = [line for model in self._compute_models.values() for line in model.report()]
@@ -131,7 +131,7 @@ class SimulatedEngineFactory:
         return table
 
 
-def _load_saved_timings(path: Path) -> TimingTable:
+def _load_saved_op_timings(path: Path) -> TimingTable:
     """Load the op timings used by the earlier runs of a resumed comparison."""
     try:
         return TimingTable.from_dict(read_checksummed_json(path, "table of measured times"), repr(str(path)))
@@ -174,7 +174,7 @@ class EmulatedEngineFactory(Engine):
         meta: bool = False,
     ) -> RunRecord:
         record = self._engine.run(main, cluster, workers=workers, services=services, seed=seed, meta=meta)
-        self._notes_by_run[f"{cluster.name} with {workers} worker(s)"] = describe_emulation(record.emulation)
+        self._notes_by_run[f"{cluster.name} with {workers} worker(s)"] = describe_emulation_accuracy(record.emulation)
         return record
 
     def compute_model_name(self, cluster: Cluster) -> str:
@@ -184,7 +184,7 @@ class EmulatedEngineFactory(Engine):
         """Return False, because emulated runs have this machine's CPU overhead, not the one predictions assume."""
         return False
 
-    def report(self) -> list[str]:
+    def user_notes(self) -> list[str]:
         """Return notes on emulation accuracy, from the last run on each cluster and worker count."""
         return [f"{run_label}: {line}" for run_label, lines in self._notes_by_run.items() for line in lines]
 
@@ -193,7 +193,7 @@ class EmulatedEngineFactory(Engine):
         self._engine.close()
 
 
-def describe_emulation(emulation: dict[str, Any]) -> list[str]:
+def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
     """Return lines that describe how accurately the network and devices were emulated."""
     if not emulation:
         return []

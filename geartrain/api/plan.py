@@ -224,7 +224,7 @@ def _resolve_hardware(
         gpu = "all"
     if gpu is None:
         return [user_args.resolve_cluster(_DEFAULT_CLUSTER if cluster is None else cluster)]
-    return user_args.resolve_gpus(list(load_list_prices()) if gpu == "all" else gpu, cluster)
+    return user_args.resolve_gpu_presets(list(load_list_prices()) if gpu == "all" else gpu, cluster)
 
 
 def _build_cluster(hardware: str | Cluster, workers: int) -> Cluster:

@@ -137,14 +137,16 @@ def plan_many(
     check_int_range("--ranks", user_args.require_int("workers", workers), minimum=1)
     if batch is not None:
         check_int_range("--batch", user_args.require_int("batch", batch), minimum=1)
-    completed = _resolve_completed_steps(completed_steps, len(workloads), batch)
-    gpu, *others = user_args.resolve_gpus(gpu, None)
+    completed = _validate_completed_steps(completed_steps, len(workloads), batch)
+    gpu, *others = user_args.resolve_gpu_presets(gpu, None)
     if others:
         raise ConfigurationError("several workloads share one set of GPUs; give --gpu a single type")
     length = None if tokens is None else parse_token_count(tokens)
     options = PlanOptions(workload=None, task=None, batch=batch, tokens=length, framework=framework, compute=compute)
     with status_reporter(progress) as report_status:
-        estimate = cache(lambda name: _jobs_by_gpu_count(replace(options, workload=name), gpu, workers, report_status))
+        estimate = cache(
+            lambda name: _best_plan_by_gpu_count(replace(options, workload=name), gpu, workers, report_status)
+        )
         jobs = [estimate(name) for name in workloads]
         times = list(map(_remaining_seconds_by_gpu_count, workloads, jobs, completed))
         report_status("scheduling the trials")
@@ -160,7 +162,7 @@ def plan_many(
     )
 
 
-def _resolve_completed_steps(steps: Sequence[int] | None, num_trials: int, batch: int | None) -> Sequence[int]:
+def _validate_completed_steps(steps: Sequence[int] | None, num_trials: int, batch: int | None) -> Sequence[int]:
     if steps is None:
         return [0] * num_trials
     if not isinstance(steps, list | tuple) or len(steps) != num_trials:
@@ -179,7 +181,9 @@ def _remaining_seconds_by_gpu_count(name: str, jobs: Mapping[int, JobEstimate], 
     return {count: job.seconds * (1 - completed / total) for count, job in jobs.items()}
 
 
-def _jobs_by_gpu_count(options: PlanOptions, gpu: str, workers: int, progress: ProgressFn) -> dict[int, JobEstimate]:
+def _best_plan_by_gpu_count(
+    options: PlanOptions, gpu: str, workers: int, progress: ProgressFn
+) -> dict[int, JobEstimate]:
     """Return a trial's best layout and its duration on each number of GPUs on which it fits."""
     batch, jobs = options.batch or options.build_request(gpu, workers, uniform_only=True).batch, {}
     if batch is None:

@@ -78,7 +78,7 @@ class PlanResult(Result):
             shown = self.plan.runners_up[: None if details else _NUM_ALTERNATIVES_IN_SUMMARY]
             yield from (Paragraph(""), summary.alternatives_table(self.job, shown, abbreviate=not details))
         if details:
-            yield from self._explanation()
+            yield from self._explanation_paragraphs()
 
     def _summary_fields(self) -> Iterator[Paragraph]:
         yield from summary.summary_paragraphs(self.job)
@@ -95,7 +95,7 @@ class PlanResult(Result):
             hardware = [name for name in self.infeasible if self.infeasible[name] == reason]
             yield Paragraph(f"{', '.join(hardware)}: {reason}", label="No plan")
 
-    def _explanation(self) -> Iterator[Paragraph]:
+    def _explanation_paragraphs(self) -> Iterator[Paragraph]:
         for heading, lines in summary.explanation_sections(self.plan).items():
             yield Paragraph(f"\n{heading}", "bold")
             yield from (Paragraph(wrap_text(line, "- ")) for line in lines)
@@ -126,10 +126,10 @@ class PlanResult(Result):
         }
 
     def files(self) -> Mapping[str, bytes]:
-        texts = {**self._runnable_files(), "plan.html": self.to_html()}
+        texts = {**self._launch_scripts_and_configs(), "plan.html": self.to_html()}
         return {name: text.encode() for name, text in texts.items()} | {"plan.json": pretty_json(self.as_json())}
 
-    def _runnable_files(self) -> dict[str, str]:
+    def _launch_scripts_and_configs(self) -> dict[str, str]:
         return {
             **self.config_files,
             "plan.sh": export.as_command(self.plan, self.names) + "\n",
@@ -138,4 +138,6 @@ class PlanResult(Result):
         }
 
     def to_html(self) -> str:
-        return render_plan_page(self.job, self.compared, list(self._summary_fields()), self._runnable_files())
+        return render_plan_page(
+            self.job, self.compared, list(self._summary_fields()), self._launch_scripts_and_configs()
+        )

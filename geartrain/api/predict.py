@@ -107,7 +107,9 @@ def build_prediction_specs(
         runs = expand_run_grid(cluster=cluster, strategies=strategies, workers=workers, **options)
     else:
         runs, node_size = [], next((config.gpus_per_node for config in configs if config.gpus_per_node), None)
-        for name, count in product(user_args.resolve_gpus(gpu, cluster), user_args.resolve_worker_counts(workers)):
+        for name, count in product(
+            user_args.resolve_gpu_presets(gpu, cluster), user_args.resolve_worker_counts(workers)
+        ):
             servers = typical_cluster(name, count, gpus_per_node=node_size)
             runs += expand_run_grid(cluster=servers, strategies=strategies, workers=count, **options)
     specs = to_run_specs(runs)

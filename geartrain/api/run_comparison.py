@@ -8,7 +8,7 @@ from pathlib import Path
 from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.analysis.compare.grid_results import num_runs
 from geartrain.analysis.compare.runner import Comparison, run_grid
-from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.run_config import RunConfig
@@ -30,15 +30,17 @@ def train_single_run(
         options = ComparisonGridOptions(
             steps=steps, seed=seed, out=None if out is None else Path(out), overwrite=overwrite
         )
-        return run_on_all_processes(replace(build_grid(lambda: [training_run], options), single=None), progress)
+        return run_comparison_on_all_processes(
+            replace(build_comparison_grid(lambda: [training_run], options), single=None), progress
+        )
 
 
-def run_on_all_processes(grid: ComparisonGrid, progress: ProgressOption) -> Comparison:
+def run_comparison_on_all_processes(grid: ComparisonGrid, progress: ProgressOption) -> Comparison:
     """Execute all runs of a comparison. With the real engine, all launched processes take part and get the result."""
 
     def execute() -> Comparison:
         with make_progress(progress, num_runs(grid)) as bar:
-            return run_grid_and_clean_up(grid, bar)
+            return run_comparison_and_close_engine(grid, bar)
 
     if not isinstance(grid.engine, RealEngineFactory):
         return execute()
@@ -47,7 +49,7 @@ def run_on_all_processes(grid: ComparisonGrid, progress: ProgressOption) -> Comp
     return run_multinode_command(execute)
 
 
-def run_grid_and_clean_up(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
+def run_comparison_and_close_engine(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
     """Execute all runs of a comparison, then tear down any emulated networks built for it."""
     engine_factory = grid.engine
     try:
@@ -56,5 +58,5 @@ def run_grid_and_clean_up(grid: ComparisonGrid, progress: ProgressReporter) -> C
         if isinstance(engine_factory, EmulatedEngineFactory):
             engine_factory.close()
     if isinstance(engine_factory, RealEngineFactory | SimulatedEngineFactory | EmulatedEngineFactory):
-        comparison.notes = engine_factory.report()
+        comparison.notes = engine_factory.user_notes()
     return comparison

@@ -82,7 +82,7 @@ class RunConfig:
         for name, value in values.items():
             object.__setattr__(self, name, value)
         check_task_kind(self.strategy, self.task)
-        _check_engine(self)
+        _check_engine_options(self)
         if framework is not None:
             if not isinstance(framework, str):
                 raise user_args.argument_type_error("framework", framework, "a string like 'torchtitan'")
@@ -162,7 +162,7 @@ def validate_batch_size(batch: int) -> int:
     return count
 
 
-def _check_engine(run: RunConfig) -> None:
+def _check_engine_options(run: RunConfig) -> None:
     """Raise `ConfigurationError` if the run's engine is unknown or incompatible with its other arguments."""
     if run.engine not in get_args(EngineName):
         raise UnknownNameError("engine", run.engine, get_args(EngineName))

@@ -8,7 +8,7 @@ from pathlib import Path
 from geartrain.api import user_args
 from geartrain.api.run_config import DEFAULT_COMPUTE_MODEL, resolve_compute_model
 from geartrain.api.user_args import ClusterLike
-from geartrain.api.user_script_result import ScriptRun, validate_script_request
+from geartrain.api.user_script_result import ScriptRun, validate_script_launch_args
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.engines.simulated.user_scripts.run import simulate_script
 from geartrain.perf.compute.compute_models import ComputeModel
@@ -61,7 +61,7 @@ def simulate(
     """
     with use_argument_names_in_errors():
         ranks = user_args.require_int("workers", workers)
-        validate_script_request(script, ranks, module=module, simulated=True)
+        validate_script_launch_args(script, ranks, module=module, simulated=True)
         resolved_cluster = user_args.resolve_cluster_or_gpu(cluster, gpu, ranks)
         compute_model = resolve_compute_model(compute)
         record = simulate_script(

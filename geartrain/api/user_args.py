@@ -122,7 +122,7 @@ def resolve_clusters(value: ClusterLike | Iterable[ClusterLike]) -> list[Cluster
     return [resolve_cluster(item) for item in _as_nonempty_list("cluster", value, "clusters")]
 
 
-def resolve_gpus(value: str | Iterable[str], cluster: object = None) -> list[str]:
+def resolve_gpu_presets(value: str | Iterable[str], cluster: object = None) -> list[str]:
     """Return the device presets for GPU names such as "h100,a100". Rejects a `cluster` that was given as well."""
     if cluster is not None:
         raise ConfigurationError(
@@ -136,7 +136,7 @@ def resolve_cluster_or_gpu(cluster: ClusterLike | None, gpu: str | None, ranks: 
     """Return the given cluster, typical servers for `ranks` GPUs of one type, or else this machine."""
     if gpu is None:
         return resolve_cluster(LOCAL_CLUSTER_NAME if cluster is None else cluster)
-    return typical_cluster(resolve_gpus([gpu], cluster)[0], ranks)
+    return typical_cluster(resolve_gpu_presets([gpu], cluster)[0], ranks)
 
 
 def resolve_worker_counts(value: int | Iterable[int]) -> list[int]:

@@ -85,7 +85,7 @@ class ScriptRun(Result):
         yield from (Paragraph(f"Restart: {restart}") for restart in record.restarts)
         yield from (Paragraph(f"Noticed: {finding}") for finding in record.findings)
         if record.virtual:
-            yield Paragraph(self._describe_measured_times(), "dim")
+            yield Paragraph(self._describe_measured_host_times(), "dim")
         for note in (*diagnosis.caveats, *record.notes, *self.notes):
             yield Paragraph(note, "dim")
 
@@ -98,7 +98,7 @@ class ScriptRun(Result):
             f"{ranks}, {diagnosis.steps} steps ({diagnosis.warmup_steps} as warm-up), {format_time(self.time)} in total"
         )
 
-    def _describe_measured_times(self) -> str:
+    def _describe_measured_host_times(self) -> str:
         measured = [f"{name} ({format_time(time)})" for name, time in self.diagnosis.measured_on_host.items()]
         if not measured:
             return "No host time was measured on this machine; all of it is modeled."
@@ -135,7 +135,7 @@ class ScriptRun(Result):
         return Path(file)
 
 
-def validate_script_request(
+def validate_script_launch_args(
     script: str | Path,
     ranks: int,
     *,

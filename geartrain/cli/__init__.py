@@ -60,11 +60,11 @@ def _run_command(args: list[str]) -> None:
     from geartrain.cli.app import app
     from geartrain.cli.error_reporting import exit_with_error
     from geartrain.cli.output import print_notes
-    from geartrain.common.usercode.trust_policy import allow_command_line_files
+    from geartrain.common.usercode.trust_policy import trust_command_line_scripts
 
     try:
         try:
-            with nullcontext() if args[:1] in SCRIPT_COMMANDS else allow_command_line_files(args, print_notes):
+            with nullcontext() if args[:1] in SCRIPT_COMMANDS else trust_command_line_scripts(args, print_notes):
                 app(args, prog_name="geartrain")
         finally:
             flush_stdout()

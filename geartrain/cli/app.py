@@ -15,7 +15,7 @@ from geartrain.cli.commands import calibrate, check, plan, predict, sweep, train
 from geartrain.cli.error_reporting import CommandGroup
 from geartrain.cli.help_layout import GroupedHelpCommand
 from geartrain.cli.output import DetailsFlag, JsonFlag, OverwriteFlag
-from geartrain.common.usercode.trust_policy import trust_data_files
+from geartrain.common.usercode.trust_policy import allow_code_from_data_files
 
 app = typer.Typer(
     cls=CommandGroup,
@@ -216,9 +216,9 @@ def compare(
 
     Exit code 1 if a run failed (the others continue), 2 if the request is invalid, 130 after Ctrl-C.
     """
-    from geartrain.cli.import_torch import load_torch
+    from geartrain.cli.import_torch import import_torch_with_gc_paused
 
-    load_torch()
+    import_torch_with_gc_paused()
     from geartrain.cli.commands.compare import CompareOptions
     from geartrain.cli.commands.compare import compare as run_comparison
 
@@ -250,7 +250,7 @@ def compare(
         max_restarts=max_restarts,
         batch_split=batch_split,
     )
-    with trust_data_files(trust):
+    with allow_code_from_data_files(trust):
         raise typer.Exit(run_comparison(options, as_json, details, _explicit_parameters(context)))
 
 
@@ -509,7 +509,7 @@ def validate(
     options = ValidateOptions(
         quick=quick, only=only, files=files, runs=runs, out=out, resume=resume, overwrite=overwrite
     )
-    with trust_data_files(trust):
+    with allow_code_from_data_files(trust):
         raise typer.Exit(run_validation(options, as_json, details))
 
 
@@ -657,6 +657,6 @@ def _explicit_parameters(context: typer.Context) -> frozenset[str]:
 
 
 def _print_list(kind: str, as_json: bool, details: bool) -> None:
-    from geartrain.cli.commands.list_builtins import show_list
+    from geartrain.cli.commands.list_builtins import print_builtin_list
 
-    show_list(kind, as_json, details)
+    print_builtin_list(kind, as_json, details)

@@ -14,7 +14,7 @@ from typer.core import TyperGroup
 
 from geartrain.cli.help_layout import COMMAND_GROUPS, format_command_help
 from geartrain.cli.output import print_error, print_notes
-from geartrain.cli.resume import fill_default_resume_folder
+from geartrain.cli.resume_option import fill_default_resume_folder
 from geartrain.common.cli_flags_in_errors import keep_flag_names_in_errors
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
 from geartrain.common.usercode.exit_guard import intercept_os_exit
@@ -56,7 +56,7 @@ class CommandGroup(TyperGroup):
         if command is not None:
             if any("--resume" in parameter.opts for parameter in command.params):
                 remaining = fill_default_resume_folder(remaining)
-            check_args(command, name, ctx, remaining)
+            check_command_line_args(command, name, ctx, remaining)
         return name, command, remaining
 
     def invoke(self, ctx: Any) -> Any:
@@ -100,7 +100,7 @@ def _reword_usage_errors() -> Iterator[None]:
         raise ConfigurationError(f"{problem}\n  see `{command} --help`") from error
 
 
-def check_args(command: Any, name: str | None, parent: Any, args: list[str]) -> None:
+def check_command_line_args(command: Any, name: str | None, parent: Any, args: list[str]) -> None:
     """Raise `ConfigurationError` if an argument of the command is empty, and warn of options after a script's name.
 
     Python treats an empty path as the current directory, so `--out "$DIR"` would write there if DIR is unset.
@@ -118,7 +118,9 @@ def check_args(command: Any, name: str | None, parent: Any, args: list[str]) -> 
     for parameter, value in parsed.items():
         values = value if isinstance(value, list | tuple) else [value]
         if parameter != _SCRIPT_ARGS_PARAM and any(isinstance(item, str) and not item.strip() for item in values):
-            raise ConfigurationError(f"{_display_name(command, parameter)} is empty: is a shell variable not set?")
+            raise ConfigurationError(
+                f"{_cli_parameter_name(command, parameter)} is empty: is a shell variable not set?"
+            )
     _warn_of_misplaced_options(command, parsed.get("script"), parsed.get(_SCRIPT_ARGS_PARAM))
 
 
@@ -133,7 +135,7 @@ def _warn_of_misplaced_options(command: Any, script: object, script_args: object
                 print_notes(f"warning: {flag} is passed to {script}; options of geartrain go before the script")
 
 
-def _display_name(command: Any, name: str) -> str:
+def _cli_parameter_name(command: Any, name: str) -> str:
     """Return a parameter's flag, or its upper-case name if it is positional."""
     param = next(parameter for parameter in command.params if parameter.name == name)
     return str(param.opts[0] if param.param_type_name == "option" else name.upper())

@@ -9,7 +9,7 @@ from typing import Any
 
 from typer.core import TyperCommand
 
-from geartrain.common.terminal_text import format_definition, wrap_text
+from geartrain.common.terminal_text import format_two_column_entry, wrap_text
 
 COMMAND_GROUPS = {
     "Train and compare": {
@@ -80,17 +80,17 @@ def format_command_help(command: Any, ctx: Any, subcommands: Mapping[str, Mappin
     blocks = [
         " ".join(["Usage:", ctx.command_path, *(["COMMAND"] if subcommands else []), "[OPTIONS]", *arguments]),
         *(wrap_text(" ".join(text.split())) for text in inspect.cleandoc(command.help).split("\n\n")),
-        *_format_sections(subcommands),
-        *_format_sections(options),
+        *_format_help_sections(subcommands),
+        *_format_help_sections(options),
         wrap_text(command.epilog or ""),
     ]
     return "\n\n".join(blocks)
 
 
-def _format_sections(sections: Mapping[str, Mapping[str, str]]) -> Iterable[str]:
+def _format_help_sections(sections: Mapping[str, Mapping[str, str]]) -> Iterable[str]:
     width = min(_MAX_NAME_WIDTH, max((len(name) for rows in sections.values() for name in rows), default=0))
     for heading, rows in sections.items():
         if rows:
             yield "\n".join(
-                [f"{heading}:", *(format_definition(f"  {n}", text, width + 2) for n, text in rows.items())]
+                [f"{heading}:", *(format_two_column_entry(f"  {n}", text, width + 2) for n, text in rows.items())]
             )

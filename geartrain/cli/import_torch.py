@@ -4,7 +4,7 @@ import gc
 from importlib import import_module
 
 
-def load_torch() -> None:
+def import_torch_with_gc_paused() -> None:
     """Import PyTorch with the garbage collector paused, and exclude its objects from later collections.
 
     Collections take a tenth of the import time and find no garbage.

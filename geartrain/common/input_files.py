@@ -193,7 +193,7 @@ def validate_json(
         key: Where the data is in the file, if it is not the whole file.
     """
     try:
-        value: _T = _type_adapter(schema).validate_json(text, strict=True)  # type: ignore[arg-type]  # types are hashable
+        value: _T = _pydantic_adapter(schema).validate_json(text, strict=True)  # type: ignore[arg-type]  # types are hashable
     except ValidationError as problem:
         first = problem.errors()[0]
         key += "".join(f"[{part}]" if isinstance(part, int) else f".{part[:80]}" for part in first["loc"])
@@ -221,5 +221,5 @@ def _describe_validation_error(details: ErrorDetails) -> str:
 
 
 @cache
-def _type_adapter(kind: type[Any]) -> TypeAdapter[Any]:
+def _pydantic_adapter(kind: type[Any]) -> TypeAdapter[Any]:
     return TypeAdapter(kind)

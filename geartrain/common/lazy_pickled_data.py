@@ -14,11 +14,11 @@ import cloudpickle
 _T = TypeVar("_T")
 
 _FILE_PREFIX = ".deferred-data-"  # nodes do not report hidden files back to the launcher
-_folder: ContextVar[Path | None] = ContextVar("deferred_data_folder", default=None)
+_folder: ContextVar[Path | None] = ContextVar("use_lazy_pickle_folder", default=None)
 
 
-class DeferredData(Generic[_T]):
-    """A function that returns `value`. A copy pickled within `deferred_data_folder` holds only a path to it."""
+class LazyPickledData(Generic[_T]):
+    """A function that returns `value`. A copy pickled within `use_lazy_pickle_folder` holds only a path to it."""
 
     def __init__(self, value: _T) -> None:
         self._value = value
@@ -30,17 +30,17 @@ class DeferredData(Generic[_T]):
     def __reduce__(self) -> tuple[Any, ...]:
         folder = _folder.get()
         if folder is None:
-            return DeferredData, (self(),)
+            return LazyPickledData, (self(),)
         name = f"{_FILE_PREFIX}{id(self)}"
         with (folder / name).open("wb") as file:
             cloudpickle.dump(self(), file)
-        return _DeferredDataFile, (name,)
+        return _PickleFileLoader, (name,)
 
 
-class _DeferredDataFile(DeferredData[Any]):
+class _PickleFileLoader(LazyPickledData[Any]):
     def __init__(self, name: str) -> None:
         folder = _folder.get()
-        assert folder is not None, "unpickle within deferred_data_folder"
+        assert folder is not None, "unpickle within use_lazy_pickle_folder"
         self._path = folder / name
 
     def __call__(self) -> Any:
@@ -49,8 +49,8 @@ class _DeferredDataFile(DeferredData[Any]):
 
 
 @contextmanager
-def deferred_data_folder(folder: str | Path) -> Iterator[None]:
-    """Within this context, pickle and unpickle `DeferredData` as files in `folder`, which must be private."""
+def use_lazy_pickle_folder(folder: str | Path) -> Iterator[None]:
+    """Within this context, pickle and unpickle `LazyPickledData` as files in `folder`, which must be private."""
     token = _folder.set(Path(folder))
     try:
         yield
@@ -58,6 +58,6 @@ def deferred_data_folder(folder: str | Path) -> Iterator[None]:
         _folder.reset(token)
 
 
-def read_deferred_data_files(folder: str | Path) -> dict[str, bytes]:
-    """Return the content of the `DeferredData` files in `folder` by name, to copy them to another machine."""
+def read_lazy_pickle_files(folder: str | Path) -> dict[str, bytes]:
+    """Return the content of the `LazyPickledData` files in `folder` by name, to copy them to another machine."""
     return {path.name: path.read_bytes() for path in Path(folder).glob(f"{_FILE_PREFIX}*")}

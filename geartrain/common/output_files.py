@@ -35,7 +35,7 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
     temporary: dict[Path, Path] = {}
     try:
         for target, content in contents.items():
-            with report_write_errors(target):
+            with wrap_write_errors(target):
                 handle, name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name[:200]}.")
                 temporary[target] = Path(name)
                 with os.fdopen(handle, "wb") as file:
@@ -44,7 +44,7 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
                     os.fsync(file.fileno())
                 set_default_permissions(Path(name))
         for target, temp_path in temporary.items():
-            with report_write_errors(target):
+            with wrap_write_errors(target):
                 temp_path.replace(target)
     finally:
         for leftover in temporary.values():
@@ -59,7 +59,7 @@ def write_files_into_folder(folder: Path, contents: Mapping[str, bytes]) -> Path
 
 
 @contextmanager
-def report_write_errors(path: Path) -> Iterator[None]:
+def wrap_write_errors(path: Path) -> Iterator[None]:
     """Convert an `OSError` raised inside this block into an `OutputError` that names `path`."""
     try:
         yield
@@ -180,7 +180,7 @@ def remove_outputs(folder: Path, names: Iterable[str]) -> None:
     """Delete the entries of `folder` that are among `names`, without following symbolic links."""
     selected = set(names)
     for path in [path for path in folder.iterdir() if path.name in selected]:
-        with report_write_errors(path):
+        with wrap_write_errors(path):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
             else:
@@ -199,7 +199,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
     check_no_symlinks(lock_file)
     check_no_symlinks(holder_file)
     lock = FileLock(lock_file, thread_local=False)
-    with report_write_errors(lock_file):
+    with wrap_write_errors(lock_file):
         try:
             lock.acquire(blocking=False)
         except Timeout:

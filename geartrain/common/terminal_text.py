@@ -21,7 +21,7 @@ _SOURCE_LINE = re.compile(r"( {1,20})(\S+:\d+ in \S+:) (.+)")
 _TRACEBACK_LOCATION = re.compile(r'\s*File ".*", line \d+')
 
 
-def resolve_plurals(text: str) -> str:
+def expand_plural_markers(text: str) -> str:
     """Turn "1 worker(s)" into "1 worker", and "2 worker(s)" into "2 workers"."""
     return _OPTIONAL_PLURAL.sub(lambda match: match[1] + match[2] + ("" if match[1] == "1" else match[3]), text)
 
@@ -31,12 +31,12 @@ def wrap_text(text: str, prefix: str = "") -> str:
 
     Shell commands are continued with backslashes. Paths and traceback locations are never broken, even if too long.
     """
-    first, *others = resolve_plurals(text).split("\n")
+    first, *others = expand_plural_markers(text).split("\n")
     lines = [_wrap_line(first, prefix), *(_wrap_line(line, " " * len(prefix)) for line in others)]
     return "\n".join(line.rstrip(" ") for line in lines)
 
 
-def format_definition(name: str, text: str, name_width: int) -> str:
+def format_two_column_entry(name: str, text: str, name_width: int) -> str:
     """Format one entry of a two-column list. A name wider than `name_width` gets a line of its own."""
     if len(name) > name_width:
         return f"{name}\n{wrap_text(text, ' ' * (name_width + 2))}"
@@ -54,7 +54,7 @@ def _wrap_line(line: str, prefix: str) -> str:
     hanging = " " * min(len(prefix) + (indent + 2 if indent else 0), TERMINAL_WIDTH // 2)
     room = TERMINAL_WIDTH - len(hanging)
     line = re.sub(
-        rf"\S{{{room + 1},}}", lambda word: " ".join(_pack_pieces(re.split("(?<=[,+])", word[0]), room)), line
+        rf"\S{{{room + 1},}}", lambda word: " ".join(_pack_into_lines(re.split("(?<=[,+])", word[0]), room)), line
     )
     line = _UNBREAKABLE_PHRASE.sub(lambda m: m[0].replace(" ", _NO_BREAK_SPACE) if len(m[0]) < room - 2 else m[0], line)
     wrapper = textwrap.TextWrapper(TERMINAL_WIDTH, prefix, hanging, break_long_words=False, break_on_hyphens=False)
@@ -70,9 +70,11 @@ def wrap_command(command: str) -> str:
     arguments: list[str] = []
     for argument in _SHELL_ARGUMENT.findall(command):
         arguments += argument.split(" ", 1) if len(argument) > room and re.match(r"-[\w-]+ ", argument) else [argument]
-    lines = [line.rstrip() for line in _pack_pieces((f"{argument} " for argument in arguments), room + 1)]
+    lines = [line.rstrip() for line in _pack_into_lines((f"{argument} " for argument in arguments), room + 1)]
     # Outside single quotes, a word continues on the next line if that line is not indented.
-    lines = [line if "'" in line else "\\\n".join(_pack_pieces(re.split("(?<=[,+/])", line), room)) for line in lines]
+    lines = [
+        line if "'" in line else "\\\n".join(_pack_into_lines(re.split("(?<=[,+/])", line), room)) for line in lines
+    ]
     return indent + f" \\\n{indent}  ".join(lines)
 
 
@@ -86,12 +88,12 @@ def wrap_table_cell(text: str, width: int) -> list[str]:
         room = width - 1  # continuation lines are indented
         words = re.split(r"(?<=[,:+])(?=\S)|(?= )", line)
         pieces = [piece for word in words for piece in (re.split("(?<=[=_/])", word) if len(word) > room else [word])]
-        first, *others = _pack_pieces((p[i : i + room] for p in pieces for i in range(0, len(p), room)), room)
+        first, *others = _pack_into_lines((p[i : i + room] for p in pieces for i in range(0, len(p), room)), room)
         lines += [first, *(" " + other.lstrip() for other in others)]
     return lines
 
 
-def _pack_pieces(pieces: Iterable[str], width: int) -> list[str]:
+def _pack_into_lines(pieces: Iterable[str], width: int) -> list[str]:
     """Concatenate consecutive pieces into as few lines of `width` characters as possible, without splitting any."""
     lines = [""]
     for piece in pieces:

@@ -27,7 +27,7 @@ _BUILTIN_DECODERS: DecodersByTag = {
 
 def dump_tagged_json(value: Any, default: Callable[[Any], dict[str, Any]]) -> bytes:
     """Serialize `value`. `default` converts an object of any other type to a dict, or raises an error."""
-    return json.dumps(_encode(value, default), separators=(",", ":"), allow_nan=False).encode()
+    return json.dumps(_encode_with_type_tags(value, default), separators=(",", ":"), allow_nan=False).encode()
 
 
 def load_tagged_json(data: bytes, decoders: DecodersByTag | None = None) -> Any:
@@ -52,20 +52,20 @@ def load_tagged_json(data: bytes, decoders: DecodersByTag | None = None) -> Any:
         raise ValueError(f"{type(error).__name__}: {error}") from error
 
 
-def _encode(value: Any, default: Callable[[Any], dict[str, Any]]) -> Any:
+def _encode_with_type_tags(value: Any, default: Callable[[Any], dict[str, Any]]) -> Any:
     if value is None or isinstance(value, str | int):
         return value
     if isinstance(value, float):
         return value if math.isfinite(value) else {"$float": str(value)}
     if isinstance(value, list | tuple | set | frozenset | deque):
-        return _encode_collection_with_type_tag(value, [_encode(item, default) for item in value])
+        return _encode_collection_with_type_tag(value, [_encode_with_type_tags(item, default) for item in value])
     if isinstance(value, bytes):
         return {"$bytes": b64encode(value).decode()}
     if not isinstance(value, Mapping):
         value = default(value)
     elif not all(isinstance(key, str) and not key.startswith("$") for key in value):
         value = {"$dict": [list(pair) for pair in value.items()]}
-    return {key: _encode(item, default) for key, item in value.items()}
+    return {key: _encode_with_type_tags(item, default) for key, item in value.items()}
 
 
 def _encode_collection_with_type_tag(collection: Any, items: list[Any]) -> Any:

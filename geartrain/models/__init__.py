@@ -8,8 +8,8 @@ from functools import cache, partial
 from pathlib import Path
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.models.hf_config_file import read_config
-from geartrain.models.hf_configs import NAMED_CONFIGS, known_config, strip_tuning_suffix
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config, strip_finetune_suffix
+from geartrain.models.hf_config_file import read_hf_config
 from geartrain.models.hf_workloads import builtin_config_preset, find_config_file, hf_workload
 from geartrain.models.trace_cache import cached_workload
 from geartrain.models.tracing.model_preset import ModelPreset
@@ -86,12 +86,12 @@ def _is_unprefixed_hf_name(name: str) -> bool:
     """Return whether `name` is a Hub name or a configuration file that was given without "hf:"."""
     if ":" in name or name.endswith(".py"):
         return False
-    return "/" in name or name.endswith(".json") or known_config(name) is not None
+    return "/" in name or name.endswith(".json") or find_builtin_hf_config(name) is not None
 
 
 def _normalize_name(name: str) -> str:
     # The point in a size is kept: gpt3-13b is not gpt3-1.3b.
-    return re.sub(r"[-_]|\.(?!\d+b)", "", strip_tuning_suffix(name).lower())
+    return re.sub(r"[-_]|\.(?!\d+b)", "", strip_finetune_suffix(name).lower())
 
 
 def _source_mtime(name: str) -> int:
@@ -111,7 +111,7 @@ def _build_workload(text: str, transformer_dtype: str, mtime: int) -> Workload:
         return cached_workload(cache_key, partial(preset.workload, text, options))
     if name.startswith(HF_PREFIX):
         hub_name = name.removeprefix(HF_PREFIX)
-        config = known_config(hub_name) or read_config(find_config_file(hub_name))
+        config = find_builtin_hf_config(hub_name) or read_hf_config(find_config_file(hub_name))
         return cached_workload(f"{cache_key} {config}", partial(hf_workload, hub_name, options, name=text))
     path, _, function = name.rpartition(":")
     if path.endswith(".py"):

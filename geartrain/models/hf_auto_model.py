@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.models.hf_config_file import build_transformers_config, hub_offline
+from geartrain.models.hf_config_file import block_hf_hub_requests, build_transformers_config
 from geartrain.models.hf_gpu_kernels import use_expert_and_mamba_kernels, use_flash_attention
 from geartrain.models.tracing.model_preset import TEXT_MODEL_OPTIONS, ModelPreset, example_tokens, language_model_loss
 from geartrain.models.tracing.traceable_model import adamw
@@ -117,7 +117,7 @@ def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.M
         config = build_transformers_config(values, source)
     config.use_cache = False
     kernel = {"attn_implementation": "eager"} if attention == "explicit" else {}
-    with hub_offline():
+    with block_hf_hub_requests():
         auto_class = _auto_model_class(transformers, config)
         module = auto_class.from_config(config, trust_remote_code=False, dtype=torch.float32, **kernel)
     if module.main_input_name not in ("input_ids", "pixel_values"):

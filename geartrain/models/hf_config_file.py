@@ -70,7 +70,7 @@ class _BuiltinArchitectureSchema(_BaseHFConfigSchema, total=False):
     tie_word_embeddings: bool
 
 
-def read_config(path: Path) -> Mapping[str, Any]:
+def read_hf_config(path: Path) -> Mapping[str, Any]:
     """Read a configuration file. Raises `TaskError` if it has no `model_type` or an invalid size."""
     source = repr(str(path))
     config = validate_json(
@@ -95,7 +95,7 @@ def _check_hf_config_values(value: Any, source: str, key: str = "") -> None:
         _validate_against_schema(_PositiveInt, value, source, key)
 
 
-def check_family_config(config: Mapping[str, Any], source: str) -> None:
+def validate_builtin_architecture_config(config: Mapping[str, Any], source: str) -> None:
     """Raise `TaskError` if a GPT-2, Llama, BERT or T5 configuration has a value of the wrong type or out of range."""
     validate_data(_BuiltinArchitectureSchema, config, repr(source), _FILE_LABEL_IN_ERRORS, TaskError)
 
@@ -106,7 +106,7 @@ def load_transformers_config(path: Path) -> Any:
     Raises:
         TaskError: If the file is invalid, or needs code or other files that it names.
     """
-    config = build_transformers_config(read_config(path), repr(str(path)))
+    config = build_transformers_config(read_hf_config(path), repr(str(path)))
     config.name_or_path = str(path.parent)
     return config
 
@@ -124,7 +124,7 @@ def build_transformers_config(values: Mapping[str, Any], source: str) -> Any:
             f"{source}: model_type: expected a model of transformers {transformers.__version__}, "
             f"got {values['model_type'][:40]!r}"
         )
-    with tempfile.TemporaryDirectory() as folder, hub_offline():
+    with tempfile.TemporaryDirectory() as folder, block_hf_hub_requests():
         Path(folder, "config.json").write_text(json.dumps(_strip_code_references(values, source)), encoding="utf-8")
         try:
             config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
@@ -170,7 +170,7 @@ def _validate_against_schema(schema: Any, value: Any, source: str, key: str) -> 
 
 
 @contextmanager
-def hub_offline() -> Iterator[None]:
+def block_hf_hub_requests() -> Iterator[None]:
     """Make all requests to the Hugging Face Hub fail inside the block, before a connection is opened."""
     from huggingface_hub import constants
 

@@ -21,7 +21,7 @@ def use_flash_attention(model: Any) -> None:
     import transformers
 
     transformers.AttentionInterface.register(_ATTENTION_NAME, _fused_attention)
-    transformers.AttentionMaskInterface.register(_ATTENTION_NAME, _placeholder_mask)
+    transformers.AttentionMaskInterface.register(_ATTENTION_NAME, _placeholder_attention_mask)
     model.set_attn_implementation(_ATTENTION_NAME)
 
 
@@ -37,7 +37,7 @@ def use_expert_and_mamba_kernels(model: nn.Module) -> None:
             vars(module)["forward"] = MethodType(_mamba2_forward, module)
 
 
-def _placeholder_mask(batch_size: int, q_length: int, kv_length: int, **unused_settings: Any) -> Tensor:
+def _placeholder_attention_mask(batch_size: int, q_length: int, kv_length: int, **unused_settings: Any) -> Tensor:
     """Return an attention mask that takes no memory, for models that read its shape."""
     return torch.empty((), dtype=torch.bfloat16, device="meta").expand(batch_size, 1, q_length, kv_length)
 
@@ -106,16 +106,16 @@ class _FusedMamba2Scan(torch.autograd.Function):
     def forward(ctx: Any, mixer: Any, projected: Tensor, *parameters: Tensor) -> Tensor:
         ctx.mixer = mixer
         ctx.save_for_backward(projected, *parameters)
-        return _imitate_chunked_scan(mixer, projected)
+        return _run_chunked_scan_proxy_ops(mixer, projected)
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         for _ in range(3):  # the recomputation, and two gradients per matmul
-            _imitate_chunked_scan(ctx.mixer, ctx.saved_tensors[0])
+            _run_chunked_scan_proxy_ops(ctx.mixer, ctx.saved_tensors[0])
         return None, *map(torch.empty_like, ctx.saved_tensors)
 
 
-def _imitate_chunked_scan(mixer: Any, projected: Tensor) -> Tensor:
+def _run_chunked_scan_proxy_ops(mixer: Any, projected: Tensor) -> Tensor:
     """Run operators with the sizes of Mamba-2's kernels, and return `(batch, seq_len, intermediate_size)`."""
     batch, seq_len, _ = projected.shape
     num_chunks = batch * mixer.n_groups * -(-seq_len // mixer.chunk_size)

@@ -25,8 +25,8 @@ from geartrain.models.hf_auto_model import (
     import_transformers,
     language_model_preset,
 )
-from geartrain.models.hf_config_file import check_family_config, read_config
-from geartrain.models.hf_configs import KNOWN_CONFIGS, HFConfig, known_config
+from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS, HFConfig, find_builtin_hf_config
+from geartrain.models.hf_config_file import read_hf_config, validate_builtin_architecture_config
 from geartrain.models.tracing.model_preset import ModelPreset
 from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.zoo.bert import bert_preset
@@ -51,17 +51,17 @@ def hf_workload(hub_name: str, options: WorkloadOptions | None = None, *, name: 
         TaskError: If the file is not a valid configuration.
         ConfigurationError: If the model needs `transformers`, which is not installed.
     """
-    if known := known_config(hub_name):
+    if known := find_builtin_hf_config(hub_name):
         config = known.config
         preset = builtin_config_preset(known, f"config.json of {hub_name}")
     else:
-        config = read_config(find_config_file(hub_name))
-        preset = _zoo_preset(config, hub_name) or auto_model_preset(config, hub_name)
+        config = read_hf_config(find_config_file(hub_name))
+        preset = _builtin_architecture_preset(config, hub_name) or auto_model_preset(config, hub_name)
     workload = preset.workload(name or f"hf:{hub_name}", options)
-    return replace(workload, recipe=replace(workload.recipe, omitted_part=_describe_omitted_part(config)))
+    return replace(workload, recipe=replace(workload.recipe, omitted_part=_describe_untraced_component(config)))
 
 
-def _describe_omitted_part(config: Config) -> str:
+def _describe_untraced_component(config: Config) -> str:
     """Name the costly part of a configured model that tracing leaves out, or return "" if there is none."""
     if config.get("vision_config") or config.get("audio_config"):
         return "the image or audio encoder"
@@ -78,7 +78,7 @@ def _has_task_head(config: Config, *suffixes: str) -> bool:
 
 def builtin_config_preset(known: HFConfig, source: str) -> ModelPreset:
     """Return the preset for a built-in configuration, without importing Transformers."""
-    preset = _zoo_preset(known.config, source) or language_model_preset(known.config, source)
+    preset = _builtin_architecture_preset(known.config, source) or language_model_preset(known.config, source)
     return replace(preset, num_parameters=known.num_parameters)
 
 
@@ -107,12 +107,12 @@ def find_config_file(hub_name: str) -> Path:
         raise UnknownNameError("cached or downloadable Hugging Face model", hub_name, KNOWN_CONFIGS) from error
 
 
-def _zoo_preset(config: Config, source: str) -> ModelPreset | None:
+def _builtin_architecture_preset(config: Config, source: str) -> ModelPreset | None:
     """Return geartrain's own definition of the configured model, or None if it has none."""
     kind = config["model_type"]
     if kind not in PRESET_BUILDERS_BY_MODEL_TYPE:
         return None
-    check_family_config(config, source)
+    validate_builtin_architecture_config(config, source)
     if kind != "bert" and _has_task_head(config, "Classification", "QuestionAnswering"):  # no LM head
         return None
     try:
@@ -121,14 +121,14 @@ def _zoo_preset(config: Config, source: str) -> ModelPreset | None:
         raise TaskError(f"{source}: a {kind} configuration needs {error.args[0]}, which is missing") from None
 
 
-def _has_other_values(config: Config, **expected: Any) -> bool:
-    """Return whether the configuration sets any of the given keys to another value."""
+def _config_differs_from(config: Config, **expected: Any) -> bool:
+    """Return whether a Hugging Face configuration sets any of the given keys to a value other than the given one."""
     return any(config.get(key) not in (None, value) for key, value in expected.items())
 
 
-def _gpt2_from_config(config: Config, source: str) -> ModelPreset | None:
+def _gpt2_preset_from_config(config: Config, source: str) -> ModelPreset | None:
     hidden_size = config["n_embd"]
-    if _has_other_values(config, activation_function="gelu_new"):
+    if _config_differs_from(config, activation_function="gelu_new"):
         return None
     size = GPT2Size(
         hidden_size=hidden_size,
@@ -143,10 +143,10 @@ def _gpt2_from_config(config: Config, source: str) -> ModelPreset | None:
     return gpt_preset(size, None, source)
 
 
-def _llama_from_config(config: Config, source: str) -> ModelPreset | None:
+def _llama_preset_from_config(config: Config, source: str) -> ModelPreset | None:
     heads, hidden_size = config["num_attention_heads"], config["hidden_size"]
     standard = {"attention_bias": False, "mlp_bias": False, "hidden_act": "silu", "sliding_window": None}
-    if _has_other_values(config, head_dim=hidden_size // heads, **standard):
+    if _config_differs_from(config, head_dim=hidden_size // heads, **standard):
         return None
     size = LlamaSize(
         hidden_size=hidden_size,
@@ -161,9 +161,9 @@ def _llama_from_config(config: Config, source: str) -> ModelPreset | None:
     return llama_preset(size, None, source)
 
 
-def _bert_from_config(config: Config, source: str) -> ModelPreset | None:
+def _bert_preset_from_config(config: Config, source: str) -> ModelPreset | None:
     hidden_size = config["hidden_size"]
-    if _has_other_values(config, intermediate_size=4 * hidden_size, type_vocab_size=2, max_position_embeddings=512):
+    if _config_differs_from(config, intermediate_size=4 * hidden_size, type_vocab_size=2, max_position_embeddings=512):
         return None
     return bert_preset(
         hidden_size,
@@ -176,9 +176,9 @@ def _bert_from_config(config: Config, source: str) -> ModelPreset | None:
     )
 
 
-def _t5_from_config(config: Config, source: str) -> ModelPreset | None:
+def _t5_preset_from_config(config: Config, source: str) -> ModelPreset | None:
     num_layers = config["num_layers"]
-    if _has_other_values(config, feed_forward_proj="relu", num_decoder_layers=num_layers, tie_word_embeddings=True):
+    if _config_differs_from(config, feed_forward_proj="relu", num_decoder_layers=num_layers, tie_word_embeddings=True):
         return None
     size = T5Size(
         hidden_size=config["d_model"],
@@ -194,10 +194,10 @@ def _t5_from_config(config: Config, source: str) -> ModelPreset | None:
 
 
 PRESET_BUILDERS_BY_MODEL_TYPE: Mapping[str, Callable[[Config, str], ModelPreset | None]] = {
-    "gpt2": _gpt2_from_config,
-    "llama": _llama_from_config,
-    "mistral": _llama_from_config,
-    "bert": _bert_from_config,
-    "t5": _t5_from_config,
+    "gpt2": _gpt2_preset_from_config,
+    "llama": _llama_preset_from_config,
+    "mistral": _llama_preset_from_config,
+    "bert": _bert_preset_from_config,
+    "t5": _t5_preset_from_config,
 }
 """Functions that turn a Hugging Face configuration into a built-in model definition, by `model_type`."""

@@ -82,9 +82,11 @@ def parse_workload_name(text: str) -> tuple[str, WorkloadOptions]:
     if "lora_rank" in pairs:
         if common.get("tuning", "full") == "full":
             raise ConfigurationError(f"{name}: lora_rank needs tuning=lora or tuning=qlora")
-        rank = {"lora_rank": _parse_value(pairs.pop("lora_rank"))}
+        rank = {"lora_rank": _parse_option_value(pairs.pop("lora_rank"))}
         common |= resolve_model_options(name, rank, {"lora_rank": WorkloadOptions.lora_rank})
-    return name, WorkloadOptions(**common, model_options={key: _parse_value(value) for key, value in pairs.items()})
+    return name, WorkloadOptions(
+        **common, model_options={key: _parse_option_value(value) for key, value in pairs.items()}
+    )
 
 
 def default_transformer_dtype(devices: Sequence[Device]) -> str:
@@ -135,7 +137,7 @@ def resolve_model_options(
     return values
 
 
-def _parse_value(text: str) -> OptionValue:
+def _parse_option_value(text: str) -> OptionValue:
     if text in ("true", "false"):
         return text == "true"
     for read in (parse_int, parse_float):

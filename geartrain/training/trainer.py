@@ -20,7 +20,7 @@ from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointMa
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
-from geartrain.training.core.step_rng_and_batch_norm import StepScope
+from geartrain.training.core.step_rng_and_batch_norm import StepRngAndSyncBatchNorm
 from geartrain.training.core.strategy import (
     OnLostWorker,
     Strategy,
@@ -221,7 +221,7 @@ class _WorkerLoop:
         with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
             self._batches = make_worker_batches(trainer, ctx)
             worker.prepare_data(self._batches)
-        self._step_scope = StepScope(ctx, trainer.strategy, trainer.task)
+        self._seeded_step_context = StepRngAndSyncBatchNorm(ctx, trainer.strategy, trainer.task)
         self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._losses: list[float | None] = []
         self._samples, self._paused_seconds = 0, 0.0
@@ -308,7 +308,7 @@ class _WorkerLoop:
     def _step(self, step: int) -> StepResult:
         ctx = self._ctx
         ctx.mark_step(step, "begin")
-        with self._step_scope(step):
+        with self._seeded_step_context(step):
             result = self._worker.step(self._batches)
         items = {} if result.items is None else {"items": result.items}
         staleness = {} if result.staleness is None else {"staleness": result.staleness}

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from geartrain.common.terminal_text import resolve_plurals, wrap_command, wrap_table_cell, wrap_text
+from geartrain.common.terminal_text import expand_plural_markers, wrap_command, wrap_table_cell, wrap_text
 
 LONG_STRATEGY = "parallel:" + ",".join(f"option_{index}=value" for index in range(12))
 
@@ -36,7 +36,7 @@ def test_table_cells_break_between_options():
 
 def test_plurals_follow_the_count_and_code_is_unchanged():
     text = "1 worker(s), 21 more process(es), a.py:3 print(s)"
-    assert resolve_plurals(text) == "1 worker, 21 more processes, a.py:3 print(s)"
+    assert expand_plural_markers(text) == "1 worker, 21 more processes, a.py:3 print(s)"
 
 
 def test_long_list_of_layers_is_broken_after_plus_signs():

@@ -73,4 +73,4 @@ def test_real_comparison_uses_one_device_type_for_baseline_and_workers(monkeypat
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     factory = RealEngineFactory(None, 0, max_workers)
     assert factory(load_cluster("local")).device == device
-    assert bool(factory.report()) == (device == "cpu")
+    assert bool(factory.user_notes()) == (device == "cpu")

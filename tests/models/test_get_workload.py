@@ -9,7 +9,7 @@ import torch
 from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.models import get_workload
-from geartrain.models.hf_configs import KNOWN_CONFIGS, known_config
+from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS, find_builtin_hf_config
 from geartrain.models.hf_workloads import builtin_config_preset, hf_workload
 from geartrain.models.workload_options import WorkloadOptions, parse_workload_name, resolve_model_options
 
@@ -182,8 +182,8 @@ def test_compare_simulates_workload_string(workdir, capsys):
 
 
 def test_known_org_prefix_is_optional():
-    assert known_config("openai-community/gpt2") is known_config("gpt2") is KNOWN_CONFIGS["gpt2"]
-    assert known_config("somebody/gpt2") is None
+    assert find_builtin_hf_config("openai-community/gpt2") is find_builtin_hf_config("gpt2") is KNOWN_CONFIGS["gpt2"]
+    assert find_builtin_hf_config("somebody/gpt2") is None
 
 
 @pytest.mark.matrix

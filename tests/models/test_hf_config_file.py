@@ -8,7 +8,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.models import get_workload
-from geartrain.models.hf_config_file import hub_offline
+from geartrain.models.hf_config_file import block_hf_hub_requests
 from geartrain.models.hf_workloads import hf_workload
 from geartrain.models.tasks import check_saved_task_is_trusted
 from geartrain.models.tasks.causal_lm import CausalLM
@@ -74,7 +74,7 @@ def test_cached_model_is_found_by_name(load, tmp_path, monkeypatch):
     (repository / "refs" / "main").write_text("a" * 40)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     assert hf_workload("somebody/tiny").num_parameters == transformers.Qwen2ForCausalLM(config).num_parameters()
-    with hub_offline(), pytest.raises(UnknownNameError, match="Hugging Face model 'somebody/tony'"):
+    with block_hf_hub_requests(), pytest.raises(UnknownNameError, match="Hugging Face model 'somebody/tony'"):
         hf_workload("somebody/tony")
 
 

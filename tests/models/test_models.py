@@ -5,7 +5,7 @@ import torch
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.models import PRESETS, WORKLOADS, get_workload
-from geartrain.models.hf_configs import NAMED_CONFIGS
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.models.tasks import get_task
 from geartrain.models.workload_options import resolve_model_options
 from geartrain.models.zoo.alexnet import alexnet

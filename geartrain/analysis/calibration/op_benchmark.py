@@ -32,7 +32,7 @@ from geartrain.analysis.calibration.training_step_recorder import (
     record_step,
 )
 from geartrain.analysis.calibration.wait_for_idle_cpu import IdleHostWaiter
-from geartrain.common.platforms import IS_POSIX
+from geartrain.common.os_features import IS_POSIX
 from geartrain.perf.compute.compute_models import OpCost
 from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
 from geartrain.strategies import parse

@@ -15,7 +15,7 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout, LayoutSearchSpace
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.training.core.optimizer_shardability import updates_whole_tensors
+from geartrain.training.core.optimizer_shardability import optimizer_needs_unsharded_tensors
 from geartrain.training.core.strategy import Strategy
 
 DEFAULT_CHECKPOINTING = ""
@@ -67,7 +67,7 @@ class PlanRequest:
     def optimizer_allows_tensor_sharding(self) -> bool:
         """False if geartrain's trainer would refuse to shard the workload's optimizer within a tensor."""
         is_eager = load_framework(self.framework or "eager").is_eager
-        return not (is_eager and updates_whole_tensors(self.workload.recipe.optimizer))
+        return not (is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer))
 
     def workload_with_activation_checkpointing(self, checkpointing: str) -> Workload:
         """Return the workload with the given activation checkpointing option.

@@ -21,7 +21,7 @@ from markupsafe import Markup
 
 from geartrain import __version__
 from geartrain.analysis.report.charts import COLORS
-from geartrain.common.terminal_text import resolve_plurals
+from geartrain.common.terminal_text import expand_plural_markers
 
 if TYPE_CHECKING:
     import altair as alt
@@ -76,7 +76,7 @@ def template_environment() -> jinja2.Environment:
         script=script,
         script_hash=b64encode(hashlib.sha256(script.encode()).digest()).decode(),
     )
-    environment.filters.update(inline_svg=_inline_svg, breakable=_add_word_breaks, plurals=resolve_plurals)
+    environment.filters.update(inline_svg=_inline_svg, breakable=_add_word_breaks, plurals=expand_plural_markers)
     environment.policies["json.dumps_kwargs"] = {"separators": (",", ":"), "allow_nan": False}
     return environment
 

@@ -15,7 +15,7 @@ from geartrain.analysis.predict.what_if_clusters import with_cluster_value
 from geartrain.analysis.run_tables.csv_columns import RunSettings
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.models import find_preset, get_workload
-from geartrain.models.hf_configs import known_config
+from geartrain.models.hf_builtin_configs import find_builtin_hf_config
 from geartrain.perf.cluster import Cluster, resolve_gpu_name, typical_cluster
 from geartrain.perf.graph.framework_profiles import load_framework, resolve_framework_name, with_framework_options
 from geartrain.perf.graph.model_structure import analyze_structure
@@ -89,7 +89,8 @@ def _workload_spec_string(run: RunSettings, assumptions: list[str]) -> str:
     if run.family in _PRESET_BY_FAMILY and run.layers and run.hidden:
         name = _PRESET_BY_FAMILY[run.family]
         options |= _transformer_dimensions(run, run.hidden, assumptions)
-    elif run.model and (find_preset(run.model) or known_config(run.model)):  # a table must not name code to run
+    elif run.model and (find_preset(run.model) or find_builtin_hf_config(run.model)):
+        # Only built-in names are accepted: a table must not name code to run.
         name = run.model
         if run.layers or run.hidden:
             assumptions.append(f"used the dimensions of the built-in {name}")

@@ -42,7 +42,7 @@ from geartrain.analysis.compare.single_run import ComparisonRunResult, run_compa
 from geartrain.analysis.report.file_schemas import SavedValidationCaseSchema
 from geartrain.analysis.validation.case_config import ValidationCase
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
-from geartrain.common.output_files import report_write_errors, write_files_atomically
+from geartrain.common.output_files import wrap_write_errors, write_files_atomically
 from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
 from geartrain.engines.base import Engine
 from geartrain.engines.real.engine import RealEngine
@@ -208,7 +208,7 @@ class CaseRunner:
         if self._out is not None and not outcome.interrupted:
             file = self._result_path(case)
             try:
-                with report_write_errors(file):
+                with wrap_write_errors(file):
                     file.parent.mkdir(parents=True, exist_ok=True)
                 write_files_atomically({file: checksummed_json(outcome.as_json())})
             except OutputError as error:  # still return the measurements

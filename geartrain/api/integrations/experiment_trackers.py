@@ -139,7 +139,7 @@ def _is_number(value: object) -> bool:
 
 
 def _export_tensorboard(runs: Sequence[ExportedRun], target: str) -> None:
-    _import_optional("tensorboard", "tensorboard")
+    _import_tracker_library("tensorboard", "tensorboard")
     from torch.utils.tensorboard import SummaryWriter
 
     for run in runs:
@@ -154,7 +154,7 @@ def _export_tensorboard(runs: Sequence[ExportedRun], target: str) -> None:
 
 
 def _export_wandb(runs: Sequence[ExportedRun], target: str) -> None:
-    wandb = _import_optional("wandb", "wandb")
+    wandb = _import_tracker_library("wandb", "wandb")
     for run in runs:
         with wandb.init(project=target, name=run.name, config=run.config) as wandb_run:
             for row in run.steps:
@@ -163,7 +163,7 @@ def _export_wandb(runs: Sequence[ExportedRun], target: str) -> None:
 
 
 def _export_mlflow(runs: Sequence[ExportedRun], target: str) -> None:
-    mlflow = _import_optional("mlflow", "mlflow")
+    mlflow = _import_tracker_library("mlflow", "mlflow")
     mlflow.set_experiment(target)
     for run in runs:
         with mlflow.start_run(run_name=run.name):
@@ -181,7 +181,10 @@ def _export_csv(runs: Sequence[ExportedRun], target: str) -> None:
 
 
 def _export_parquet(runs: Sequence[ExportedRun], target: str) -> None:
-    arrow, parquet = _import_optional("pyarrow", "pyarrow"), _import_optional("pyarrow.parquet", "pyarrow")
+    arrow, parquet = (
+        _import_tracker_library("pyarrow", "pyarrow"),
+        _import_tracker_library("pyarrow.parquet", "pyarrow"),
+    )
     make_folder(Path(target))
     contents = {}
     for name, rows in _run_and_step_tables(runs).items():
@@ -201,7 +204,7 @@ def _run_and_step_tables(runs: Sequence[ExportedRun]) -> dict[str, list[Row]]:
     }
 
 
-def _import_optional(module: str, package: str) -> Any:
+def _import_tracker_library(module: str, package: str) -> Any:
     try:
         return import_module(module)
     except ImportError as error:

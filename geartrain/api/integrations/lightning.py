@@ -62,7 +62,7 @@ class GeartrainStrategy(DDPStrategy):
         """Attach the strategy, now that the weights and optimizer are initialized or restored."""
         super().on_train_start()
         trainer = self.lightning_module.trainer
-        self._loop.begin(
+        self._loop.attach_strategy(
             self.lightning_module,
             self.optimizers,
             num_microbatches=trainer.accumulate_grad_batches,
@@ -71,7 +71,7 @@ class GeartrainStrategy(DDPStrategy):
             clips_gradients=bool(trainer.gradient_clip_val),
         )
         if trainer.ckpt_path is not None:
-            self._loop.load(_strategy_state_folder(trainer.ckpt_path))
+            self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
 
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
@@ -94,7 +94,7 @@ class GeartrainStrategy(DDPStrategy):
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
-        self._validation.enter_context(self._loop.common_model())
+        self._validation.enter_context(self._loop.use_synchronized_model())
 
     def on_validation_end(self) -> None:
         super().on_validation_end()
@@ -102,7 +102,7 @@ class GeartrainStrategy(DDPStrategy):
 
     def on_train_end(self) -> None:
         super().on_train_end()
-        self._loop.end()
+        self._loop.detach_strategy()
 
     def teardown(self) -> None:
         """Detach the strategy. Lightning also calls this after errors."""
@@ -112,7 +112,7 @@ class GeartrainStrategy(DDPStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the weights to checkpoint: those used for validation, averaged over workers if replicas differ."""
-        with self._loop.common_model():
+        with self._loop.use_synchronized_model():
             state: dict[str, Any] = super().lightning_module_state_dict()
             if self._loop.optimizer is not None and self.is_global_zero:  # the block ends before the state is written
                 state.update(
@@ -123,7 +123,7 @@ class GeartrainStrategy(DDPStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if "optimizer_states" in checkpoint:  # skip weights-only checkpoints
-            self._loop.save(_strategy_state_folder(filepath))
+            self._loop.save_strategy_state(_strategy_state_folder(filepath))
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
@@ -179,7 +179,7 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         return optimizer
 
     def _attach_strategy(self) -> None:
-        self._loop.begin(
+        self._loop.attach_strategy(
             self._model,
             self._optimizers,
             num_microbatches=1,
@@ -192,7 +192,7 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
 
     def finish(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
-        self._loop.end()
+        self._loop.detach_strategy()
         self._optimizers.clear()
 
     def common_model(self) -> AbstractContextManager[None]:
@@ -200,19 +200,19 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
 
         Replicas that have diverged are averaged. `fabric.save` saves these same weights.
         """
-        return self._loop.common_model()
+        return self._loop.use_synchronized_model()
 
     def save_checkpoint(self, path: str | Path, state: dict[str, Any], *options: Any, **named: Any) -> None:
-        with self._loop.common_model():
+        with self._loop.use_synchronized_model():
             super().save_checkpoint(path, state, *options, **named)
-            self._loop.save(_strategy_state_folder(path))
+            self._loop.save_strategy_state(_strategy_state_folder(path))
 
     def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
         remainder = super().load_checkpoint(path, state, *options, **named)
         if isinstance(state, Mapping) and self._loop.optimizer is not None:  # otherwise nothing is restored
             self._loop.abort()
             self._attach_strategy()
-            self._loop.load(_strategy_state_folder(path))
+            self._loop.load_strategy_state(_strategy_state_folder(path))
         return remainder
 
 

@@ -76,7 +76,7 @@ class StrategyStateStore:
         """Return this worker's state, or None if there is none. If one worker fails, all raise `StrategyError`."""
         state, problem = None, ""
         try:
-            state = self._read_own_state()
+            state = self._read_local_state()
         except ConfigurationError as error:
             problem = str(error).splitlines()[0]
         if (
@@ -95,7 +95,7 @@ class StrategyStateStore:
         dist.all_reduce(count, group=self._ctx.workers)
         return int(count)
 
-    def _read_own_state(self) -> dict[str, Any] | None:
+    def _read_local_state(self) -> dict[str, Any] | None:
         ctx, saved = self._ctx, self._saved_worker_folders()
         if not saved:
             return None

@@ -27,8 +27,7 @@ STATE_FOLDER_SUFFIX = ".geartrain"
 
 
 class TrainingLoopAdapter:
-    """Keeps a strategy attached to a third-party training loop from `begin` until `end`, or until `abort` after an
-    error.
+    """Attaches a strategy to a third-party training loop, and saves and restores its state.
 
     Args:
         strategy: A `Strategy` or a string such as "diloco:period=50".
@@ -46,7 +45,7 @@ class TrainingLoopAdapter:
         self._attach_context: AbstractContextManager[Optimizer] | None = None
         self._swapped: list[tuple[Tensor, Tensor]] | None = None  # model tensors, each with its other value
 
-    def begin(
+    def attach_strategy(
         self,
         model: nn.Module,
         optimizers: Sequence[Optimizer],
@@ -118,11 +117,11 @@ class TrainingLoopAdapter:
             attached(self.optimizer).apply_pending_updates()
 
     @property
-    def _replicas_diverge(self) -> bool:
+    def _replicas_can_differ(self) -> bool:
         return self.strategy.effect in ("local", "gossip") or not attached(self._attached_optimizer).sums_gradients
 
     @contextmanager
-    def common_model(self) -> Iterator[None]:
+    def use_synchronized_model(self) -> Iterator[None]:
         """Give all workers the same model during this block. Enter it on all workers at the same point.
 
         Libraries evaluate on all workers but save worker 0's model, which is only consistent if the replicas are equal.
@@ -134,16 +133,16 @@ class TrainingLoopAdapter:
             yield
             return
         self._swapped = self._synchronized_model_tensors() if self._ctx.num_workers > 1 else []
-        self._swap_local_and_common_weights()
+        self._swap_local_and_synchronized_weights()
         try:
             yield
         finally:
-            self._swap_local_and_common_weights()
+            self._swap_local_and_synchronized_weights()
             self._swapped = None
 
     def _synchronized_model_tensors(self) -> list[tuple[Tensor, Tensor]]:
         ctx, pairs = self._ctx, []
-        if self._replicas_diverge:
+        if self._replicas_can_differ:
             attached(self._attached_optimizer).state_dict()  # waits for in-flight communication
             for parameter in trainable_parameters(self._model):
                 total = parameter.detach().to(torch.promote_types(parameter.dtype, torch.float32), copy=True)
@@ -156,14 +155,14 @@ class TrainingLoopAdapter:
             pairs.append((buffer.data, value.cpu()))
         return pairs
 
-    def _swap_local_and_common_weights(self) -> None:
+    def _swap_local_and_synchronized_weights(self) -> None:
         """Swap the model's weights between this worker's own replica and the version that all workers share."""
         swapped = self._swapped or []
         for index, (tensor, other) in enumerate(swapped):
             swapped[index] = tensor, tensor.to("cpu", copy=True)
             tensor.copy_(other)
 
-    def end(self) -> None:
+    def detach_strategy(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
         attach_context, self._attach_context = self._attach_context, None
         if attach_context is not None:
@@ -171,7 +170,7 @@ class TrainingLoopAdapter:
         self.optimizer = None
 
     def abort(self) -> None:
-        """Detach the strategy after a failure, without communicating. Does nothing after `end`."""
+        """Detach the strategy after a failure, without communicating. Does nothing after `detach_strategy`."""
         attach_context, self._attach_context, self.optimizer = self._attach_context, None, None
         if attach_context is not None:
             error = RuntimeError("training has broken off")
@@ -179,27 +178,27 @@ class TrainingLoopAdapter:
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 
-    def save(self, folder: Path) -> None:
+    def save_strategy_state(self, folder: Path) -> None:
         """Save each worker's strategy state in `folder`. Call on all workers at the same point.
 
-        The library must save its own checkpoint inside `common_model`. It holds only that model and worker 0's
-        optimizer, so if replicas diverge, each worker also saves its own here.
+        The library must save its own checkpoint inside `use_synchronized_model`. It holds only that model and
+        worker 0's optimizer, so if replicas diverge, each worker also saves its own here.
         """
         if self.optimizer is None:
             return
-        with self.common_model():
+        with self.use_synchronized_model():
             store = StrategyStateStore(folder, self._ctx, self.strategy, self._model)
-            self._swap_local_and_common_weights()
+            self._swap_local_and_synchronized_weights()
             try:
                 state: dict[str, Any] = {"attachment": attached(self.optimizer).state_dict()}
-                if self._replicas_diverge:
+                if self._replicas_can_differ:
                     state.update(model=self._model.state_dict(), optimizer=self.optimizer.state_dict())
                 store.write(state if any(state.values()) else None)
             finally:
-                self._swap_local_and_common_weights()
+                self._swap_local_and_synchronized_weights()
 
-    def load(self, folder: Path) -> None:
-        """Restore the state written by `save`, resharding it if the number of workers has changed.
+    def load_strategy_state(self, folder: Path) -> None:
+        """Restore the state written by `save_strategy_state`, resharding it if the number of workers has changed.
 
         Call on all workers at the same point, after the library has restored the model and optimizer.
 

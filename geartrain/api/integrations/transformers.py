@@ -68,7 +68,7 @@ class GeartrainTrainer(Trainer):
         return super().training_step(model, *args, **options)
 
     def _attach_strategy(self) -> None:
-        self._loop.begin(
+        self._loop.attach_strategy(
             self.model,
             [self.optimizer.optimizer],
             num_microbatches=self.args.gradient_accumulation_steps,
@@ -77,18 +77,18 @@ class GeartrainTrainer(Trainer):
             clips_gradients=bool(self.args.max_grad_norm),
         )
         if self._checkpoint is not None:
-            self._loop.load(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
+            self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
         # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it.
         self._original_optimizer, self.optimizer.optimizer = self.optimizer.optimizer, self._loop.optimizer
 
     def _detach_strategy(self) -> None:
         if self._loop.optimizer is not None:
-            self._loop.end()
+            self._loop.detach_strategy()
             self.optimizer.optimizer = self._original_optimizer
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
         """Evaluate or predict with the same weights on all workers, temporarily averaging replicas that differ."""
-        with self._loop.common_model():
+        with self._loop.use_synchronized_model():
             return super().evaluation_loop(*args, **options)
 
     # --- overrides of private Trainer methods ---
@@ -101,12 +101,12 @@ class GeartrainTrainer(Trainer):
         return wrapped
 
     def _save_checkpoint(self, *args: Any, **options: Any) -> None:
-        with self._loop.common_model():
+        with self._loop.use_synchronized_model():
             super()._save_checkpoint(*args, **options)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
-        self._loop.save(Path(output_dir, STATE_FOLDER_SUFFIX))
+        self._loop.save_strategy_state(Path(output_dir, STATE_FOLDER_SUFFIX))
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)

@@ -13,7 +13,7 @@ from typing import Annotated
 from pydantic import BeforeValidator
 
 from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
-from geartrain.api.train.result import global_losses
+from geartrain.api.train.result import global_mean_loss_by_step
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
 from geartrain.common.output_files import output_folder, write_files_atomically
@@ -36,7 +36,7 @@ _Metric = Annotated[float, BeforeValidator(lambda value: math.nan if value is No
 
 
 @contextmanager
-def open_train_folder(out: Path | None, *, resume: bool, overwrite: bool) -> Iterator[Path]:
+def lock_train_output_folder(out: Path | None, *, resume: bool, overwrite: bool) -> Iterator[Path]:
     """Yield `out`, locked against other runs, or a temporary folder if it is None."""
     if out is None:
         with tempfile.TemporaryDirectory(prefix="geartrain-") as folder:
@@ -54,7 +54,7 @@ class TrainHistory:
     evaluations: dict[int, dict[str, _Metric]] = field(default_factory=dict)
 
 
-def preserve_history(folder: Path, start: CheckpointMetadata | None) -> tuple[TrainHistory, tuple[str, ...]]:
+def collect_history_for_resume(folder: Path, start: CheckpointMetadata | None) -> tuple[TrainHistory, tuple[str, ...]]:
     """Collect the losses and metrics logged up to the checkpoint `start`, and warnings about damaged logs.
 
     They are also written to a separate file. Checkpoints with a new parallel layout drop the earlier logs, which would
@@ -65,20 +65,20 @@ def preserve_history(folder: Path, start: CheckpointMetadata | None) -> tuple[Tr
         return history, ()
     history_path = folder / CHECKPOINT_DIR / _HISTORY_FILE
     for path in (folder / RESULT_FILE, history_path):
-        saved, problems = read_history(path, start)
+        saved, problems = read_train_history(path, start)
         history.losses.update(saved.losses)
         history.evaluations.update(saved.evaluations)
         notes += problems
     for logs in read_saved_logs(start):
         with suppress(TypeError, KeyError):  # invalid logged values are reported as missing below
-            history.losses.update(global_losses(logs or ()))
+            history.losses.update(global_mean_loss_by_step(logs or ()))
     if (missing := start.step - len(history.losses)) > 0:
         notes.append(f"the logs in {str(start.path.parent)!r} have no valid loss for {missing} earlier step(s)")
     write_files_atomically({history_path: pretty_json(asdict(history))})
     return history, tuple(notes)
 
 
-def read_history(path: Path, start: CheckpointMetadata) -> tuple[TrainHistory, tuple[str, ...]]:
+def read_train_history(path: Path, start: CheckpointMetadata) -> tuple[TrainHistory, tuple[str, ...]]:
     """Read the losses and metrics up to the checkpoint `start` from `path`, with a warning if it is damaged."""
     description = "training result"
     if not path.exists():

@@ -30,7 +30,7 @@ Evaluation results stay on the screen, while other updates replace each other.
 
 
 @contextmanager
-def step_progress(
+def show_training_progress(
     option: ProgressOption, first_step: int, steps: int, notes: Sequence[str], *, count_calls: bool = False
 ) -> Iterator[StepCallback | None]:
     """Show `notes` and the progress during the block, and yield the `on_step` function for the `Trainer`.
@@ -54,13 +54,13 @@ def step_progress(
         follower = threading.Thread(target=_tail_progress_file, args=(file, report, stop), name="progress", daemon=True)
         follower.start()
         try:
-            yield partial(_append_step_to_file, file)
+            yield partial(_append_to_progress_file, file)
         finally:
             stop.set()
             follower.join()
 
 
-def _append_step_to_file(file: Path, step: int, loss: float | None, metrics: dict[str, float]) -> None:
+def _append_to_progress_file(file: Path, step: int, loss: float | None, metrics: dict[str, float]) -> None:
     with suppress(OSError), file.open("a", encoding="utf-8") as stream:  # not worth ending the training for
         stream.write(json.dumps([step, loss, metrics]) + "\n")
 

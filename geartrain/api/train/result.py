@@ -59,7 +59,7 @@ class TrainResult:
     step_time: float | None
     resumed_from: int | None
     notes: tuple[str, ...]
-    _weights: FinalWeights
+    _weights: FinalWeightsHandle
 
     @property
     def final_loss(self) -> float | None:
@@ -138,7 +138,7 @@ def _learning_curve_figure(name: str, values_by_step: dict[int, float]) -> Figur
     return FigureView(name.capitalize(), "", chart)
 
 
-class FinalWeights:
+class FinalWeightsHandle:
     """A picklable handle to a run's final weights, which are read from `folder` on demand unless `in_memory` is set."""
 
     def __init__(self, folder: Path, *, in_memory: bool) -> None:
@@ -161,7 +161,7 @@ def format_metrics(metrics: dict[str, float]) -> str:
     return ", ".join(f"{name} {format_metric(value)}" for name, value in metrics.items())
 
 
-def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
+def global_mean_loss_by_step(logs: Sequence[RankLog]) -> dict[int, float]:
     """Return each step's loss: the mean of the workers' losses, weighted by the items or samples that they average."""
     sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
     for log in logs:

@@ -13,9 +13,14 @@ from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFactory, SimulatedEngineFactory
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run_config import RunConfig
-from geartrain.api.train.output_folder import RESULT_FILE, find_resume_point, open_train_folder, preserve_history
-from geartrain.api.train.progress import step_progress
-from geartrain.api.train.result import FinalWeights, TrainResult, global_losses
+from geartrain.api.train.output_folder import (
+    RESULT_FILE,
+    collect_history_for_resume,
+    find_resume_point,
+    lock_train_output_folder,
+)
+from geartrain.api.train.progress import show_training_progress
+from geartrain.api.train.result import FinalWeightsHandle, TrainResult, global_mean_loss_by_step
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
@@ -43,7 +48,7 @@ from geartrain.training.core.sparse_gradient_check import reject_sparse_gradient
 from geartrain.training.core.strategy import Strategy, check_batch_size
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task
-from geartrain.training.task.preflight import validate_task
+from geartrain.training.task.dry_run import validate_task
 from geartrain.training.trainer import Trainer, check_finished
 
 DEFAULT_CHECKPOINT_EVERY = 500
@@ -131,17 +136,17 @@ def train(
     def execute() -> TrainResult:
         resolved_task = resolve_task(task)
         options.check(resolved_task, engine)
-        with open_train_folder(options.out, resume=resume, overwrite=overwrite) as folder:
+        with lock_train_output_folder(options.out, resume=resume, overwrite=overwrite) as folder:
             start, notes = find_resume_point(folder) if resume else (None, ())
             run = RunConfig(
                 task=resolved_task,
                 strategy=strategy,
-                workers=default_workers(engine) if workers is None else workers,
+                workers=default_num_workers(engine) if workers is None else workers,
                 batch=start.run.get("batch") if start and batch is None else batch,
                 engine=engine,
                 cluster=cluster,
             )
-            return _train_in_folder(folder, run, options, start, notes)
+            return _train_and_write_outputs(folder, run, options, start, notes)
 
     return run_multinode_command(execute)
 
@@ -182,7 +187,7 @@ class TrainOptions:
             raise ConfigurationError("--timeout does not apply to --engine simulated; leave it out")
 
 
-def default_workers(engine: str) -> int:
+def default_num_workers(engine: str) -> int:
     """Return the number of processes that a launcher started, else of GPUs in a real run, else 1."""
     leader = current_coordinator()
     if leader:
@@ -190,7 +195,7 @@ def default_workers(engine: str) -> int:
     return max(torch.cuda.device_count(), 1) if engine == "real" else 1
 
 
-def _train_in_folder(
+def _train_and_write_outputs(
     folder: Path, run: RunConfig, options: TrainOptions, start: CheckpointMetadata | None, notes: tuple[str, ...]
 ) -> TrainResult:
     assert run.task is not None, "train requires a task"
@@ -201,13 +206,13 @@ def _train_in_folder(
             is_local = run.cluster.name == LOCAL_CLUSTER_NAME
             target = "this machine's CPU cores; describe GPUs with --cluster" if is_local else run.cluster.name
             notes += (f"{run.strategy.name} chose {trainer.strategy} for {target}",)
-        history, history_notes = preserve_history(folder, start)
-        with step_progress(options.progress, start.step if start else 0, options.steps, notes) as on_step:
+        history, history_notes = collect_history_for_resume(folder, start)
+        with show_training_progress(options.progress, start.step if start else 0, options.steps, notes) as on_step:
             record = _run_trainer(folder, replace(trainer, on_step=on_step), run, options)
     notes += (*history_notes, *record.notes, *map(str, record.restarts))
     notes += tuple(f"worker {rank} was lost: {reason}" for rank, reason in record.lost.items())
     outcome, mean = next(filter(None, record.results)), mean_step_statistics(break_down_run(record))
-    losses = history.losses | global_losses(record.logs)
+    losses = history.losses | global_mean_loss_by_step(record.logs)
     result = TrainResult(
         task=trainer.task,
         strategy=str(run.strategy),
@@ -223,7 +228,7 @@ def _train_in_folder(
         step_time=mean.step_time if mean else None,
         resumed_from=start.step if start else None,
         notes=(*notes, *outcome["notes"]),
-        _weights=FinalWeights(folder / WEIGHTS_DIR, in_memory=options.out is None),
+        _weights=FinalWeightsHandle(folder / WEIGHTS_DIR, in_memory=options.out is None),
     )
     if options.out is not None:
         export_final_model(trainer.task, options.seed, folder)
@@ -272,7 +277,7 @@ def build_trainer(folder: Path, run: RunConfig, options: TrainOptions, start: Ch
 
 def _run_trainer(folder: Path, trainer: Trainer, run: RunConfig, options: TrainOptions) -> RunRecord:
     with (
-        open_engine([run], run.workers, options) as engine,
+        open_training_engine([run], run.workers, options) as engine,
         atomic_output_folder(folder / WEIGHTS_DIR) as weights_folder,
     ):
         if options.overwrite:
@@ -287,7 +292,7 @@ def _run_trainer(folder: Path, trainer: Trainer, run: RunConfig, options: TrainO
 
 
 @contextmanager
-def open_engine(runs: Sequence[RunConfig], workers: int, options: TrainOptions) -> Iterator[Engine]:
+def open_training_engine(runs: Sequence[RunConfig], workers: int, options: TrainOptions) -> Iterator[Engine]:
     """Yield the real, simulated or emulated engine for `runs`, which share their engine and cluster."""
     run = runs[0]
     timeout = options.timeout or DEFAULT_TRAIN_TIMEOUT

@@ -13,10 +13,16 @@ from typing import Any
 from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run_config import RunConfig
-from geartrain.api.train.output_folder import RESULT_FILE, find_resume_point, open_train_folder
-from geartrain.api.train.progress import step_progress
-from geartrain.api.train.result import FinalWeights, TrainResult, format_metrics
-from geartrain.api.train.run import DEFAULT_CHECKPOINT_EVERY, TrainOptions, build_trainer, default_workers, open_engine
+from geartrain.api.train.output_folder import RESULT_FILE, find_resume_point, lock_train_output_folder
+from geartrain.api.train.progress import show_training_progress
+from geartrain.api.train.result import FinalWeightsHandle, TrainResult, format_metrics
+from geartrain.api.train.run import (
+    DEFAULT_CHECKPOINT_EVERY,
+    TrainOptions,
+    build_trainer,
+    default_num_workers,
+    open_training_engine,
+)
 from geartrain.api.user_args import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
@@ -32,8 +38,8 @@ from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
 from geartrain.training.core.context import Context
-from geartrain.training.shared_devices import JobQueueTrainer
-from geartrain.training.task.preflight import validate_task
+from geartrain.training.multi_model_trainer import MultiModelTrainer
+from geartrain.training.task.dry_run import validate_task
 from geartrain.training.trainer import Trainer
 
 _SCHEDULE_KEYS = ("worker", "phase", "group", "start_time", "end_time")
@@ -150,7 +156,7 @@ def train_many(
             runs[name] = RunConfig(
                 task=resolved, strategy=strategy, workers=1, batch=task_batch, engine=engine, cluster=cluster
             )
-        return _train_on_shared_devices(runs, options, workers or default_workers(engine), layer_groups)
+        return _train_on_shared_devices(runs, options, workers or default_num_workers(engine), layer_groups)
 
     return run_multinode_command(execute)
 
@@ -164,7 +170,7 @@ def _check_task_names(tasks: Mapping[str, TaskLike]) -> None:
 
 
 @dataclass(frozen=True)
-class _PreparedModel:
+class _TrainingJob:
     """One model's validated trainer, its locked output folder, and the step from which it continues."""
 
     run: RunConfig
@@ -181,10 +187,12 @@ def _train_on_shared_devices(
         models = {}
         for name, run in runs.items():
             out = options.out and options.out / name
-            folder = stack.enter_context(open_train_folder(out, resume=options.resume, overwrite=options.overwrite))
+            folder = stack.enter_context(
+                lock_train_output_folder(out, resume=options.resume, overwrite=options.overwrite)
+            )
             staging = stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder))
             models[name] = _prepare_training_job(run, options, folder, Path(staging).absolute())
-        records = _run_models(list(models.values()), options, workers, layer_groups)
+        records = _run_training_jobs(list(models.values()), options, workers, layer_groups)
         names = list(models)
         schedule = [{"name": names[row["model"]], **{key: row[key] for key in _SCHEDULE_KEYS}} for row in records]
         errors = {names[row["model"]]: row["error"] for row in records if "error" in row}
@@ -196,7 +204,7 @@ def _train_on_shared_devices(
     return TrainManyResult(results=results, errors=errors, schedule=schedule)
 
 
-def _prepare_training_job(run: RunConfig, options: TrainOptions, folder: Path, weights_folder: Path) -> _PreparedModel:
+def _prepare_training_job(run: RunConfig, options: TrainOptions, folder: Path, weights_folder: Path) -> _TrainingJob:
     assert run.task is not None, "train_many requires tasks"
     if run.strategy.roles(1).services:
         raise ConfigurationError(
@@ -205,9 +213,7 @@ def _prepare_training_job(run: RunConfig, options: TrainOptions, folder: Path, w
     start, notes = find_resume_point(folder) if options.resume else (None, ())
     notes += tuple(validate_task(run.task, run.batch, options.seed))
     trainer = build_trainer(folder, run, options, start)
-    return _PreparedModel(
-        run, replace(trainer, weights_folder=weights_folder), folder, start.step if start else 0, notes
-    )
+    return _TrainingJob(run, replace(trainer, weights_folder=weights_folder), folder, start.step if start else 0, notes)
 
 
 def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
@@ -224,10 +230,10 @@ def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
     return cluster
 
 
-def _run_models(
-    models: Sequence[_PreparedModel], options: TrainOptions, workers: int, layer_groups: int | None
+def _run_training_jobs(
+    models: Sequence[_TrainingJob], options: TrainOptions, workers: int, layer_groups: int | None
 ) -> list[dict[str, Any]]:
-    """Train all models, and return a record of each use of a device in start order."""
+    """Train all models, and return a record of each period that a model ran on a device, in start order."""
     cluster, first_steps = models[0].run.cluster, [model.first_step for model in models]
     if layer_groups:
         from geartrain.distributed.parallel.multi_model_offload.offloaded_model import (
@@ -238,14 +244,16 @@ def _run_models(
         for model in models:
             check_layer_groups(model.trainer.task, layer_groups)
     with (
-        step_progress(options.progress, sum(first_steps), options.steps * len(models), (), count_calls=True) as on_step,
-        open_engine([model.run for model in models], workers, options) as engine,
+        show_training_progress(
+            options.progress, sum(first_steps), options.steps * len(models), (), count_calls=True
+        ) as on_step,
+        open_training_engine([model.run for model in models], workers, options) as engine,
         tempfile.TemporaryDirectory(prefix="geartrain-") as scratch,
     ):
         for model in models if options.overwrite else ():
             remove_outputs(model.folder, [CHECKPOINT_DIR, RESULT_FILE])
         trainers = [replace(model.trainer, on_step=on_step) for model in models]
-        main: Callable[[Context], Any] = JobQueueTrainer(trainers)
+        main: Callable[[Context], Any] = MultiModelTrainer(trainers)
         if layer_groups:
             from geartrain.distributed.parallel.multi_model_offload.trainer import SharpTrainer  # slow to import
 
@@ -257,7 +265,7 @@ def _run_models(
     return sorted((row for rows in record.results for row in rows), key=lambda row: row["start_time"])
 
 
-def _save_trained_model(model: _PreparedModel, records: Sequence[dict[str, Any]], options: TrainOptions) -> TrainResult:
+def _save_trained_model(model: _TrainingJob, records: Sequence[dict[str, Any]], options: TrainOptions) -> TrainResult:
     """Move a trained model's weights to their final path, and build its result from its training records."""
     assert model.trainer.weights_folder is not None, "set by _prepare_training_job"
     with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
@@ -278,7 +286,7 @@ def _save_trained_model(model: _PreparedModel, records: Sequence[dict[str, Any]]
         step_time=step_time,
         resumed_from=model.first_step or None,
         notes=(*model.notes, *outcome["notes"]),
-        _weights=FinalWeights(model.folder / WEIGHTS_DIR, in_memory=options.out is None),
+        _weights=FinalWeightsHandle(model.folder / WEIGHTS_DIR, in_memory=options.out is None),
     )
     if options.out is not None:
         export_final_model(result.task, options.seed, model.folder)

@@ -293,7 +293,7 @@ def _open_benchmark_runner(
 
         yield EngineBenchmarkRunner(SimulatedEngine(Roofline()), cluster, ranks), list
         return
-    from geartrain.api.engine_factories import describe_emulation as told_of
+    from geartrain.api.engine_factories import describe_emulation_accuracy as told_of
     from geartrain.engines.emulated.engine import EmulatedEngine
 
     engine = EmulatedEngine()

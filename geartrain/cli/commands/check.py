@@ -53,22 +53,22 @@ def check(
 
     Options go before SCRIPT. Exit code 1 if a problem is found or a run fails, 2 if the request is invalid.
     """
-    task_options = _given_options(task=task, strategies=strategies, batch=batch)
-    script_options = _given_options(module=module or None, ignore=ignore or None)
+    task_options = _drop_unset_options(task=task, strategies=strategies, batch=batch)
+    script_options = _drop_unset_options(module=module or None, ignore=ignore or None)
     if script is not None and task_options:
         raise ConfigurationError(
             f"--{next(iter(task_options))} does not apply to a script; put the script's own options after {script}"
         )
     if script is None and script_options:
         raise ConfigurationError(f"--{next(iter(script_options))} needs a script, as in: geartrain check train.py")
-    from geartrain.cli.import_torch import load_torch
+    from geartrain.cli.import_torch import import_torch_with_gc_paused
 
-    load_torch()
+    import_torch_with_gc_paused()
     from geartrain.analysis.report.result_base import Result, print_display_items
     from geartrain.api.check import check as check_task
     from geartrain.api.check_script import check_script
 
-    options = _given_options(workers=ranks, steps=steps, seed=seed, cluster=cluster)
+    options = _drop_unset_options(workers=ranks, steps=steps, seed=seed, cluster=cluster)
     report: Result
     if script is None:
         report = check_task(**task_options, **options, progress=True)
@@ -82,5 +82,5 @@ def check(
     raise typer.Exit(0 if report else 1)
 
 
-def _given_options(**options: object) -> dict[str, Any]:
+def _drop_unset_options(**options: object) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}

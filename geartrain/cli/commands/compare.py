@@ -20,15 +20,15 @@ from geartrain.analysis.compare.results_table import (
 from geartrain.analysis.compare.runner import Comparison
 from geartrain.analysis.report.html_report import write_report
 from geartrain.analysis.report.result_base import print_display_items
-from geartrain.api.build_comparison import ComparisonGridOptions, build_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid
 from geartrain.api.compare import DEFAULT_STRATEGIES
 from geartrain.api.run import Run, expand_run_grid
-from geartrain.api.run_comparison import run_grid_and_clean_up
+from geartrain.api.run_comparison import run_comparison_and_close_engine
 from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
 from geartrain.cli.launch import run_on_rank_zero
 from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
 from geartrain.cli.parse_world_sizes import parse_worker_counts
-from geartrain.cli.resume import resolve_run_folder
+from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import validate_data
 from geartrain.models.tasks import check_saved_task_is_trusted, get_task
@@ -98,7 +98,7 @@ def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_fla
         if grid.meta:
             raise ConfigurationError("--plot draws the loss, which a workload does not have; give --task")
     with stderr_progress(num_runs(grid)) as progress:
-        comparison = run_grid_and_clean_up(grid, progress)
+        comparison = run_comparison_and_close_engine(grid, progress)
     if as_json:
         print_json([result.as_json() | comparison.seed_statistics(result) for result in comparison.results])
         print_notes(
@@ -193,7 +193,7 @@ def grid_from_options(options: CompareOptions) -> ComparisonGrid:
         resized_from=parse_worker_counts(options.resized_from) if options.resized_from else (),
         cli_options=options.persistent_options(),
     )
-    return build_grid(lambda: _runs_from_options(options), grid_options)
+    return build_comparison_grid(lambda: _runs_from_options(options), grid_options)
 
 
 def _runs_from_options(options: CompareOptions) -> list[Run]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.api.engine_factories import describe_emulation
-from geartrain.api.user_script_result import validate_script_request
-from geartrain.cli.commands.run_script import run_and_report
+from geartrain.api.engine_factories import describe_emulation_accuracy
+from geartrain.api.user_script_result import validate_script_launch_args
+from geartrain.cli.commands.run_script import run_script_and_print_summary
 from geartrain.cli.output import print_notes
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.rank_log import RunRecord
@@ -35,7 +35,7 @@ def emulate(
             return 0
     if script is None:
         raise ConfigurationError("give a SCRIPT to run, or --clean to remove what crashed runs have left")
-    validate_script_request(script, ranks, trace=trace, overwrite=overwrite)
+    validate_script_launch_args(script, ranks, trace=trace, overwrite=overwrite)
     from geartrain.engines.emulated.engine import emulate_script
     from geartrain.engines.emulated.spawn import StartMethod
     from geartrain.engines.launch.local_launcher import parse_timeout
@@ -50,10 +50,10 @@ def emulate(
         record = emulate_script(
             script, args, cluster=resolved_cluster, ranks=ranks, compute=compute_model, timeout=seconds, start=start
         )
-        print_notes(*describe_emulation(record.emulation))
+        print_notes(*describe_emulation_accuracy(record.emulation))
         return record
 
-    return run_and_report(run, trace, as_json, details)
+    return run_script_and_print_summary(run, trace, as_json, details)
 
 
 def _remove_stale_runs() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from geartrain.analysis.predict.number_format import format_count
 from geartrain.cli.output import print_json, print_text
-from geartrain.common.terminal_text import format_definition
+from geartrain.common.terminal_text import format_two_column_entry
 
 TableRow = dict[str, str]
 
@@ -52,7 +52,7 @@ def task_rows() -> list[TableRow]:
 def workload_rows() -> list[TableRow]:
     """Return one row per workload preset and known Hugging Face model, without tracing any."""
     from geartrain.models import HF_PREFIX, PRESETS
-    from geartrain.models.hf_configs import KNOWN_CONFIGS
+    from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS
 
     hf_rows = [
         _make_table_row(f"{HF_PREFIX}{name}", _format_model_size(entry.num_parameters), f"config.json of {name}")
@@ -90,19 +90,19 @@ ROW_BUILDERS_BY_COMMAND: Mapping[str, Callable[[], list[TableRow]]] = {
 }
 
 
-def show_list(kind: str, as_json: bool, details: bool) -> None:
+def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
     """Print the list of strategies, clusters, tasks or workloads."""
     rows = ROW_BUILDERS_BY_COMMAND[kind]()
     if as_json:
         print_json(rows)
         return
     width = min(_MAX_NAME_WIDTH, max(len(row["name"]) for row in rows))
-    for heading, members in _group_rows(kind, rows).items():
+    for heading, members in _group_rows_by_heading(kind, rows).items():
         print_text(heading, "bold")
         for row in members:
             summary = row["summary"].removeprefix("device: ")
             text = f"{summary}\nsource: {row['source']}" if details else summary.partition("; options: ")[0]
-            print_text(format_definition(f"  {row['name']}", text, width + 2))
+            print_text(format_two_column_entry(f"  {row['name']}", text, width + 2))
         print_text("")
     if kind == "strategies" and details:
         fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
@@ -113,8 +113,8 @@ def show_list(kind: str, as_json: bool, details: bool) -> None:
         print_text("--details adds sources" + (" and options." if kind == "workloads" else "."), "dim")
 
 
-def _group_rows(kind: str, rows: Sequence[TableRow]) -> dict[str, Sequence[TableRow]]:
-    """Return the rows of a list by heading."""
+def _group_rows_by_heading(kind: str, rows: Sequence[TableRow]) -> dict[str, Sequence[TableRow]]:
+    """Group the rows of the strategy, cluster, task or workload listing under their section headings."""
     if kind == "strategies":
         from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 

@@ -117,9 +117,9 @@ def plan(
 
     Exit code 2 if the request is invalid, or nothing fits into memory.
     """
-    from geartrain.cli.import_torch import load_torch
+    from geartrain.cli.import_torch import import_torch_with_gc_paused
 
-    load_torch()
+    import_torch_with_gc_paused()
     from geartrain.analysis.planner.emit.registry import EMIT_TARGETS
     from geartrain.analysis.report.result_base import print_display_items
     from geartrain.api.plan import plan as find_plan

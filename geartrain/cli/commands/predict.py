@@ -128,9 +128,9 @@ def predict(
 
     Exit code 1 if a run cannot be predicted or does not fit into memory, 2 if the request is invalid.
     """
-    from geartrain.cli.import_torch import load_torch
+    from geartrain.cli.import_torch import import_torch_with_gc_paused
 
-    load_torch()
+    import_torch_with_gc_paused()
     if runs is not None:
         from geartrain.cli.commands.predict_runs import predict_run_table
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from geartrain.analysis.report.result_base import print_display_items
-from geartrain.api.user_script_result import ScriptRun, validate_script_request
+from geartrain.api.user_script_result import ScriptRun, validate_script_launch_args
 from geartrain.cli.output import output_to_stderr, print_json, print_notes, stdout_console, try_write
 from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import check_int_range
@@ -39,11 +39,11 @@ def simulate(
     details: bool,
 ) -> int:
     """Run a script in virtual time, print a summary, and return the exit code."""
-    validate_script_request(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
-    from geartrain.cli.import_torch import load_torch
+    validate_script_launch_args(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
+    from geartrain.cli.import_torch import import_torch_with_gc_paused
     from geartrain.perf.compute.parsing import parse_compute
 
-    load_torch()
+    import_torch_with_gc_paused()
     from geartrain.api.user_args import resolve_cluster_or_gpu
     from geartrain.engines.simulated.user_scripts.run import simulate_script
     from geartrain.perf.graph.framework_compute import with_eager_timing
@@ -67,7 +67,7 @@ def simulate(
             steps=steps,
         )
 
-    code = run_and_report(run, trace, as_json, details)
+    code = run_script_and_print_summary(run, trace, as_json, details)
     print_notes(*compute_model.report(), *compute_model.cluster_notes(resolved_cluster))
     return code
 
@@ -115,7 +115,7 @@ def _run_on_real_engine(
     as_json: bool,
     details: bool,
 ) -> int:
-    validate_script_request(script, ranks, trace=trace, overwrite=overwrite, module=module)
+    validate_script_launch_args(script, ranks, trace=trace, overwrite=overwrite, module=module)
     from geartrain.engines.launch.local_launcher import parse_timeout
     from geartrain.engines.real.engine import launch_script
 
@@ -125,10 +125,12 @@ def _run_on_real_engine(
     def start() -> RunRecord:
         return launch_script(script, list(args), ranks=ranks, module=module, timeout=seconds, max_restarts=max_restarts)
 
-    return run_and_report(start, trace, as_json, details)
+    return run_script_and_print_summary(start, trace, as_json, details)
 
 
-def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json: bool, details: bool) -> int:
+def run_script_and_print_summary(
+    engine: Callable[[], RunRecord], trace: Path | None, as_json: bool, details: bool
+) -> int:
     """Run a script with `engine`, print a summary, and return the exit code.
 
     With `as_json`, the script's own output is redirected to stderr.
@@ -145,13 +147,13 @@ def run_and_report(engine: Callable[[], RunRecord], trace: Path | None, as_json:
         if trace and isinstance(partial_record, RunRecord):
             try_write(lambda: _save_trace(ScriptRun(partial_record), trace))
         raise
-    write_ok = _report_run(record, trace, as_json, details)
+    write_ok = _save_trace_and_print_summary(record, trace, as_json, details)
     if record.interrupted:
         return 130
     return 0 if write_ok else 1
 
 
-def _report_run(record: RunRecord, trace: Path | None, as_json: bool, details: bool) -> bool:
+def _save_trace_and_print_summary(record: RunRecord, trace: Path | None, as_json: bool, details: bool) -> bool:
     """Write the trace and print the summary. Return False if the trace could not be written."""
     result = ScriptRun(record)
     write_ok = trace is None or try_write(lambda: _save_trace(result, trace))

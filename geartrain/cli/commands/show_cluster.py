@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from geartrain.cli.output import print_json, print_text
-from geartrain.common.terminal_text import format_definition
+from geartrain.common.terminal_text import format_two_column_entry
 from geartrain.perf.cluster import (
     Cluster,
     Device,
@@ -55,7 +55,7 @@ def _print_hardware_specs(
         print_text(f"source: {header.source}", "dim")
     width = min(_MAX_KEY_WIDTH, max(len(key) for key, _ in rows))
     for key, value in rows:
-        print_text(format_definition(key, str(value), width))
+        print_text(format_two_column_entry(key, str(value), width))
         if details and origins:
             print_text(f"    {find_provenance(key, origins) or _NO_SOURCE_TEXT}", "dim")
 

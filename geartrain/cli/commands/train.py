@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from geartrain.cli.resume import resolve_run_folder
+from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.common.errors import ConfigurationError
 
 HELP_EPILOG = (
@@ -69,20 +69,20 @@ def train(
 
     Exit code 1 if the training failed, 2 if the request is invalid, 130 after Ctrl-C.
     """
-    from geartrain.cli.import_torch import load_torch
+    from geartrain.cli.import_torch import import_torch_with_gc_paused
 
     folder = resolve_run_folder(out, resume)
     if folder is None:
         raise ConfigurationError("train needs a folder for the model; give --out DIR, or --resume DIR")
     if out is None and not folder.is_dir():
         raise ConfigurationError(f"there is no training to resume in {str(folder)!r}; begin one with --out")
-    load_torch()
+    import_torch_with_gc_paused()
     from geartrain.cli.launch import run_on_rank_zero
     from geartrain.cli.output import print_json, print_notes, print_text
 
     def command() -> int:
         try:
-            result = _training_function(task, layer_groups, max_restarts)(
+            result = _select_train_or_train_many(task, layer_groups, max_restarts)(
                 steps=steps,
                 strategy=strategy,
                 workers=ranks,
@@ -111,8 +111,8 @@ def train(
     raise typer.Exit(run_on_rank_zero(command))
 
 
-def _training_function(tasks: list[str], layer_groups: int | None, max_restarts: int) -> Callable[..., Any]:
-    """Return `geartrain.train` or `geartrain.train_many`, bound to the arguments that the other lacks."""
+def _select_train_or_train_many(tasks: list[str], layer_groups: int | None, max_restarts: int) -> Callable[..., Any]:
+    """Return `geartrain.train` for one task or `geartrain.train_many` for several, with its own options bound."""
     from geartrain.api.train.run import train as train_one
     from geartrain.api.train.train_many import train_many
 

@@ -33,7 +33,7 @@ from geartrain.cli.output import (
     stdout_console,
     try_write,
 )
-from geartrain.cli.resume import resolve_run_folder
+from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.output_files import output_folder, write_files_atomically
 from geartrain.perf.trace.run_files import pretty_json

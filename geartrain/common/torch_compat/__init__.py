@@ -19,7 +19,9 @@ from geartrain.common.torch_compat.autograd_dispatch import TENSOR_ITEM_OP as TE
 from geartrain.common.torch_compat.autograd_dispatch import DispatchMode as DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import at_end_of_backward as at_end_of_backward
 from geartrain.common.torch_compat.autograd_dispatch import current_graph_task_id as current_graph_task_id
-from geartrain.common.torch_compat.autograd_dispatch import gradient_hooks as gradient_hooks
+from geartrain.common.torch_compat.autograd_dispatch import (
+    disable_subclass_torch_function as disable_subclass_torch_function,
+)
 from geartrain.common.torch_compat.autograd_dispatch import has_step_hooks as has_step_hooks
 from geartrain.common.torch_compat.autograd_dispatch import hide_loader_worker_info as hide_loader_worker_info
 from geartrain.common.torch_compat.autograd_dispatch import in_backward as in_backward
@@ -28,13 +30,13 @@ from geartrain.common.torch_compat.autograd_dispatch import is_composite_op as i
 from geartrain.common.torch_compat.autograd_dispatch import managed_by_fsdp as managed_by_fsdp
 from geartrain.common.torch_compat.autograd_dispatch import mark_optimizer_stepped as mark_optimizer_stepped
 from geartrain.common.torch_compat.autograd_dispatch import meta_flash_attention as meta_flash_attention
-from geartrain.common.torch_compat.autograd_dispatch import record_allocations as record_allocations
+from geartrain.common.torch_compat.autograd_dispatch import post_accumulate_grad_hooks as post_accumulate_grad_hooks
+from geartrain.common.torch_compat.autograd_dispatch import record_cpu_allocations as record_cpu_allocations
 from geartrain.common.torch_compat.autograd_dispatch import run_backward as run_backward
 from geartrain.common.torch_compat.autograd_dispatch import scale_tensors_in_place as scale_tensors_in_place
 from geartrain.common.torch_compat.autograd_dispatch import tree_map as tree_map
 from geartrain.common.torch_compat.autograd_dispatch import wait_for_async_tensor as wait_for_async_tensor
 from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes as without_dispatch_modes
-from geartrain.common.torch_compat.autograd_dispatch import without_subclass_overrides as without_subclass_overrides
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupArgs as ProcessGroupArgs
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupTable as ProcessGroupTable
 from geartrain.common.torch_compat.process_group_registry import add_group_to_world as add_group_to_world
@@ -45,14 +47,14 @@ from geartrain.common.torch_compat.process_group_registry import make_gloo_group
 from geartrain.common.torch_compat.process_group_registry import make_local_store as make_local_store
 from geartrain.common.torch_compat.process_group_registry import make_nccl_group as make_nccl_group
 from geartrain.common.torch_compat.process_group_registry import make_prefix_store as make_prefix_store
-from geartrain.common.torch_compat.process_group_registry import num_collectives as num_collectives
+from geartrain.common.torch_compat.process_group_registry import num_collectives_started as num_collectives_started
 from geartrain.common.torch_compat.process_group_registry import override_rendezvous as override_rendezvous
 from geartrain.common.torch_compat.process_group_registry import per_thread_group_tables as per_thread_group_tables
 from geartrain.common.torch_compat.process_group_registry import (
     redirect_groups_to_backend as redirect_groups_to_backend,
 )
 from geartrain.common.torch_compat.process_group_registry import register_backend as register_backend
-from geartrain.common.torch_compat.process_group_registry import register_groups as register_groups
+from geartrain.common.torch_compat.process_group_registry import register_groups_in_thread as register_groups_in_thread
 from geartrain.common.torch_compat.process_group_registry import reset_group_table as reset_group_table
 from geartrain.common.torch_compat.process_group_registry import set_default_group as set_default_group
 from geartrain.common.torch_compat.process_group_registry import set_thread_group_table as set_thread_group_table

@@ -45,13 +45,13 @@ class DispatchMode(TorchDispatchMode):
     def __init_subclass__(cls) -> None:
         disable_compile(cls)  # replaces that wrapper
 
-    def hide(self) -> None:
-        """Suspend this mode in the current thread until `show` is called. It must be the innermost mode."""
+    def suspend(self) -> None:
+        """Suspend this mode in the current thread until `reactivate` is called. It must be the innermost mode."""
         popped = torch._C._pop_torch_dispatch_stack(None)
         assert popped is self, "another dispatch mode was entered inside this one"
 
-    def show(self) -> None:
-        """Reactivate this dispatch mode in the current thread after `hide` suspended it."""
+    def reactivate(self) -> None:
+        """Reactivate this dispatch mode in the current thread after `suspend` suspended it."""
         torch._C._push_on_torch_dispatch_stack(self)
 
     def run_higher_order_op(self, operator: Any, args: Sequence[Any], kwargs: Any) -> Any:
@@ -80,7 +80,7 @@ def without_dispatch_modes() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def without_modes_of_type(mode_class: type) -> Iterator[list[Any]]:
+def without_dispatch_modes_of_type(mode_class: type) -> Iterator[list[Any]]:
     """Take the dispatch modes of one class off this thread's stack, and yield the modes that remain active."""
 
     def replace_stack(modes: list[Any]) -> None:
@@ -98,13 +98,13 @@ def without_modes_of_type(mode_class: type) -> Iterator[list[Any]]:
         replace_stack(original)
 
 
-def without_subclass_overrides() -> AbstractContextManager[None]:
+def disable_subclass_torch_function() -> AbstractContextManager[None]:
     """Return a context manager in which tensor subclasses' `__torch_function__` is not called."""
     guard: AbstractContextManager[None] = torch._C.DisableTorchFunctionSubclass()
     return guard
 
 
-def record_allocations(run: Callable[[], object]) -> list[int]:
+def record_cpu_allocations(run: Callable[[], object]) -> list[int]:
     """Call `run` and return this thread's CPU tensor allocations in bytes, in order. Frees are negative.
 
     Frees of memory allocated before the call are not included.
@@ -124,17 +124,12 @@ def in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1 and torch._C._current_autograd_node() is not None
 
 
-def backward_pass_id() -> int:
-    """Return a number that identifies the running call to `backward`, or -1 outside of one."""
-    return torch._C._current_graph_task_id()
-
-
-def next_autograd_node_number() -> int:
+def next_autograd_sequence_nr() -> int:
     """Return the sequence number that this thread's next autograd node will get."""
     return int(torch._C._autograd._get_sequence_nr())
 
 
-def running_autograd_node_number() -> int:
+def current_autograd_sequence_nr() -> int:
     """Return the sequence number of the autograd node that this thread is running, or -1 outside backward."""
     node = torch._C._current_autograd_node()
     return -1 if node is None else int(node._sequence_nr())
@@ -145,7 +140,7 @@ def tensor_storages(tensor: Tensor) -> list[Any]:
     if type(tensor) is not Tensor and is_traceable_wrapper_subclass(tensor):
         inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
         return [storage for value in inner if isinstance(value, Tensor) for storage in tensor_storages(value)]
-    with without_subclass_overrides():
+    with disable_subclass_torch_function():
         return [torch._C.TensorBase.untyped_storage(tensor)] if tensor.layout is torch.strided else []
 
 
@@ -177,11 +172,11 @@ def at_end_of_backward(callback: Callable[[], None]) -> None:
 
 
 def current_graph_task_id() -> int:
-    """Return the id of the current backward pass. A nested backward pass has its own id."""
+    """Return the id of the current backward pass, or -1 outside one. A nested backward pass has its own id."""
     return int(torch._C._current_graph_task_id())
 
 
-def gradient_hooks(parameter: Tensor) -> Sequence[Callable[[Tensor], None]]:
+def post_accumulate_grad_hooks(parameter: Tensor) -> Sequence[Callable[[Tensor], None]]:
     """Return the hooks registered with `register_post_accumulate_grad_hook`, in order."""
     hooks: Any = parameter._post_accumulate_grad_hooks
     return tuple(hooks.values()) if hooks else ()

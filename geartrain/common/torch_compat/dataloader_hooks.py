@@ -22,7 +22,7 @@ def wrap_loader_next(wrapper: MethodWrapper) -> None:
     _wrap_method(_BaseDataLoaderIter, "__next__", wrapper)
 
 
-def wrapped_method_caller() -> FrameType:
+def wrapped_method_caller_frame() -> FrameType:
     """Return the frame that called the wrapped method. Call this directly from the `MethodWrapper` installed last."""
     return sys._getframe(3)  # above this function, the wrapper and the patched method
 
@@ -33,7 +33,7 @@ def wrap_batch_fetch(wrapper: MethodWrapper) -> None:
         _wrap_method(fetcher, "fetch", wrapper)
 
 
-def observe_loader_passes(on_start: Callable[[Any, Any], None], on_indices: Callable[[Any, Any], None]) -> None:
+def observe_loader_epochs(on_start: Callable[[Any, Any], None], on_indices: Callable[[Any, Any], None]) -> None:
     """Call `on_start(iterator, loader)` before each pass over a loader, and `on_indices(iterator, indices)` per batch.
 
     `on_start` may be called twice in a row.
@@ -56,7 +56,7 @@ def observe_loader_passes(on_start: Callable[[Any, Any], None], on_indices: Call
     _wrap_method(_BaseDataLoaderIter, "_next_index", notify_indices)
 
 
-def observe_worker_loaders(
+def observe_multiprocess_loaders(
     wrap_collate_fn: Callable[[Any], Any], on_epoch_start: Callable[[Any, Any, bool], None]
 ) -> None:
     """Observe all data loaders that have worker processes.

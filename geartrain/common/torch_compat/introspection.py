@@ -50,7 +50,7 @@ raw_storage: Callable[[Tensor], Any] = torch._C.TensorBase.untyped_storage
 """Return a tensor's storage. Attributes set on it last as long as its memory."""
 
 
-def in_derivative_formula() -> bool:
+def in_gradient_computation() -> bool:
     """Return whether autograd is computing a gradient, as opposed to accumulating or communicating one."""
     node = torch._C._current_autograd_node()
     return node is not None and "AccumulateGrad" not in node.name()

@@ -126,10 +126,10 @@ def set_thread_group_table(table: ProcessGroupTable) -> None:
     """
     local = c10d._world._local
     local.table, local.registered = table, set()
-    register_groups(table)
+    register_groups_in_thread(table)
 
 
-def register_groups(table: ProcessGroupTable) -> int:
+def register_groups_in_thread(table: ProcessGroupTable) -> int:
     """Register all groups of `table` by name in this thread, including those that other threads created.
 
     Functional collectives look groups up in this per-thread registry.
@@ -234,7 +234,7 @@ def wrap_new_groups(wrap: GroupWrapper) -> None:
         if not isinstance(group, dist.ProcessGroup) or isinstance(group, PythonProcessGroup):
             return group, prefix_store
         wrapped = wrap(group, name, tuple(ranks) or tuple(range(size)))
-        _replace_group(group, wrapped)
+        _replace_registered_group(group, wrapped)
         return wrapped, prefix_store
 
     c10d._new_process_group_helper = make_wrapped
@@ -364,7 +364,7 @@ def fake_nccl_available() -> None:
             setattr(module, ProcessGroupNCCL.__name__, ProcessGroupNCCL)
 
 
-def _replace_group(group: dist.ProcessGroup, wrapped: PythonProcessGroup) -> None:
+def _replace_registered_group(group: dist.ProcessGroup, wrapped: PythonProcessGroup) -> None:
     world = c10d._world
     name = world.pg_names[group]
     for table in (world.pg_map, world.pg_names, world.pg_backend_config, world.pg_to_tag):
@@ -377,7 +377,7 @@ def _replace_group(group: dist.ProcessGroup, wrapped: PythonProcessGroup) -> Non
     c10d_bindings._register_process_group(name, wrapped)
 
 
-def num_collectives() -> int:
+def num_collectives_started() -> int:
     """Return the number of collectives that this rank has started, over all groups that count them."""
     total = 0
     for group in list(c10d._world.pg_names):

@@ -60,7 +60,7 @@ def check_download_trusted(description: str) -> None:
 
 
 @contextmanager
-def allow_command_line_files(args: Sequence[str], notify: Callable[[str], None]) -> Iterator[None]:
+def trust_command_line_scripts(args: Sequence[str], notify: Callable[[str], None]) -> Iterator[None]:
     """Allow only the Python files named in the command-line `args` to run inside this block."""
     with _use_trust_policy(
         replace(_active_trust_policy, allowed_files=frozenset(_python_files_in_args(args)), notify=notify)
@@ -83,7 +83,7 @@ def treat_code_as_untrusted() -> Iterator[None]:
 
 
 @contextmanager
-def trust_data_files(enabled: bool = True) -> Iterator[None]:
+def allow_code_from_data_files(enabled: bool = True) -> Iterator[None]:
     """If `enabled`, allow running Python code referenced by configuration or result files inside this block."""
     with _use_trust_policy(replace(_active_trust_policy, trust_all=_active_trust_policy.trust_all or enabled)):
         yield

@@ -8,7 +8,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
 from geartrain.perf.compute.compute_models import update_op_cost
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER
-from geartrain.training.user_loop.parameter_use_order import group_consecutive
+from geartrain.training.user_loop.parameter_use_order import group_consecutive_by_size
 
 
 def module_groups(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:
@@ -20,7 +20,7 @@ def module_groups(workload: Workload, threshold: int | None, count: int | None) 
             modules.append([])
         modules[-1].append(index)
     sizes = [sum(parameters[index].numel for index in module) * workload.element_size for module in modules]
-    groups = group_consecutive(sizes, [0] * len(sizes), threshold=threshold, count=count)
+    groups = group_consecutive_by_size(sizes, [0] * len(sizes), threshold=threshold, count=count)
     return [[index for module in group for index in modules[module]] for group in groups]
 
 

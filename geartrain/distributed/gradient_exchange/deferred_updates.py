@@ -27,7 +27,11 @@ from geartrain.training.core.buckets import (
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.optimizer_shardability import reject_lbfgs
-from geartrain.training.user_loop.parameter_use_order import ForwardUseTracker, group_consecutive, parameters_per_module
+from geartrain.training.user_loop.parameter_use_order import (
+    ForwardParameterUseTracker,
+    group_consecutive_by_size,
+    parameters_per_module,
+)
 
 
 class DeferredUpdateReducer(ABC):
@@ -47,7 +51,7 @@ class DeferredUpdateReducer(ABC):
         reject_lbfgs(optimizer)
         self._ctx, self._model, self._optimizer = ctx, model, optimizer
         self.parameters = trainable_parameters(model)
-        self._first_use = ForwardUseTracker(model, self._update_buckets_up_to)
+        self._first_use = ForwardParameterUseTracker(model, self._update_buckets_up_to)
         self._owned = parameters_per_module(model)
         self._used: set[nn.Parameter] = set()
         self._hyperparameters: list[dict[str, Any]] = []
@@ -74,7 +78,7 @@ class DeferredUpdateReducer(ABC):
         """Group consecutive modules into gradient buckets, and return their flat buffers in forward order."""
         sizes = [sum(p.nbytes for p in owned) for owned in self._owned]
         kinds = [(owned[0].dtype, owned[0].device) for owned in self._owned]
-        members = group_consecutive(sizes, kinds, threshold=bucket_size, count=modules_per_bucket)
+        members = group_consecutive_by_size(sizes, kinds, threshold=bucket_size, count=modules_per_bucket)
         # Within a group in the order of backward, as in the buckets of `synchronous`.
         parameters = [tuple(p for k in group for p in self._owned[k])[::-1] for group in members]
         layouts = [
@@ -99,7 +103,7 @@ class DeferredUpdateReducer(ABC):
 
         `last` is False in backward passes that only accumulate gradients.
         """
-        if not self._first_use.group_was_used(parameter):
+        if not self._first_use.parameter_group_was_used(parameter):
             raise RunError(self._stale_parameter_message(parameter), rank=self._ctx.rank)
         self._used.add(parameter)
         self.buckets.move_grad_to_bucket(parameter)

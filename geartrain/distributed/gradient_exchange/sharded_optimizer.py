@@ -17,7 +17,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_gradient_unused, trainable_parameters
-from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_shardable
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.task.definition import Task
 
@@ -144,7 +144,7 @@ class ShardOptimizer(OptimizerStep):
         norm_group: dist.ProcessGroup | None = None,
     ) -> None:
         super().__init__(task, model, norm_group=norm_group)
-        check_optimizer_supports_split(self.optimizer, scope, "this strategy")
+        check_optimizer_shardable(self.optimizer, scope, "this strategy")
         self.shards, self.scaler = shards, None  # `TaskBackward` reports an overflow as unused parameters
         self._slices = dict(_slice_parameters(model, layout, shards))
         replacements: dict[nn.Parameter, list[nn.Parameter]] = {}

@@ -26,8 +26,8 @@ from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptim
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.distributed.servers.sync_server_cost import sync_server_step_cost
 from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
-from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
-from geartrain.training.core.optimizer_step import lost_overlap_warnings, reason_update_needs_all_gradients
+from geartrain.training.core.optimizer_shardability import check_optimizer_shardable
+from geartrain.training.core.optimizer_step import blocked_overlap_warnings, reason_update_needs_all_gradients
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.strategy_api import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
 
@@ -55,12 +55,12 @@ class SyncServerStrategy(Strategy):
     def check_task(self, task: Task, num_workers: int) -> None:
         model = task.build_model(0)
         scope = ServerPartition.from_model(model, self.make_partition).optimizer_split_granularity
-        check_optimizer_supports_split(task.build_optimizer(model), scope, str(self))
+        check_optimizer_shardable(task.build_optimizer(model), scope, str(self))
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         if len(ServerPartition.from_model(task.build_model(0), self.make_partition).sizes) == 1:
             return ()
-        return lost_overlap_warnings(task, "updates and replies do not overlap with backward or with other pushes")
+        return blocked_overlap_warnings(task, "updates and replies do not overlap with backward or with other pushes")
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         return (

@@ -1,5 +1,5 @@
 """The emulated engine: processes in network namespaces on one host, joined by shaped links."""
 
-from geartrain.common.platforms import require_network_namespaces
+from geartrain.common.os_features import require_network_namespaces
 
 require_network_namespaces()

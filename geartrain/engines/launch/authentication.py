@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.platforms import require_posix
+from geartrain.common.os_features import require_posix
 
 SECRET_ENV_VAR = "GEARTRAIN_SECRET"
 _MIN_SECRET_BYTES = 16

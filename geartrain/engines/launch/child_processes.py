@@ -26,7 +26,7 @@ from typing import Any, Literal, Protocol
 
 import cloudpickle
 
-from geartrain.common.platforms import IS_LINUX, IS_POSIX, require_posix
+from geartrain.common.os_features import IS_LINUX, IS_POSIX, require_posix
 from geartrain.engines.launch import linux_syscalls
 
 KILL_GRACE_SECONDS = 5

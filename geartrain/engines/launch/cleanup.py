@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from geartrain.common.platforms import require_network_namespaces
+from geartrain.common.os_features import require_network_namespaces
 
 RUN_ID_ENV = "GEARTRAIN_EMULATED_RUN"
 """Environment variable that holds the run's id in every process of a run."""

@@ -21,7 +21,7 @@ from pydantic import TypeAdapter, ValidationError
 from torch.distributed.rendezvous import rendezvous
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.platforms import IS_POSIX
+from geartrain.common.os_features import IS_POSIX
 from geartrain.engines.launch.launcher_env import LaunchEnv
 from geartrain.engines.launch.loopback import (
     LOOPBACK_ADDRESS,

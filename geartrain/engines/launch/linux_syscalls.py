@@ -8,7 +8,7 @@ import signal
 from multiprocessing.connection import wait
 from typing import Any
 
-from geartrain.common.platforms import IS_LINUX
+from geartrain.common.os_features import IS_LINUX
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_TIMERSLACK = 1, 36, 29
 _F_SETSIG = 10

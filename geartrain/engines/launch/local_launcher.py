@@ -25,8 +25,8 @@ import cloudpickle
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException, Std
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.common.lazy_pickled_data import deferred_data_folder
-from geartrain.common.platforms import require_posix
+from geartrain.common.lazy_pickled_data import use_lazy_pickle_folder
+from geartrain.common.os_features import require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.common.units import parse_time
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, configure_child_interpreters
@@ -124,7 +124,7 @@ def launch(
     folder = new_run_folder()
     try:
         create_steps_file(folder, len(roles))
-        with deferred_data_folder(folder):
+        with use_lazy_pickle_folder(folder):
             job = RankJob(folder, outcome.roles, start_time, {**os.environ, **LOOPBACK_ENV}, _pickle_program(program))
         with Watchdog(folder, outcome.roles, timeout, lambda rank: can_lose(job, rank, outcome), send) as watchdog:
             attempts = RestartTracker(job, outcome, watchdog, max_restarts)

@@ -31,7 +31,7 @@ import cloudpickle
 import torch
 
 from geartrain.common.errors import GeartrainError, RunError
-from geartrain.common.lazy_pickled_data import deferred_data_folder
+from geartrain.common.lazy_pickled_data import use_lazy_pickle_folder
 from geartrain.engines.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
@@ -125,7 +125,7 @@ def run_rank(job: RankJob) -> None:
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     rank = RankProcess(job, int(os.environ["RANK"]))
     try:
-        with deferred_data_folder(job.folder):
+        with use_lazy_pickle_folder(job.folder):
             program: LaunchProgram = pickle.loads(job.program)
         result = program.run(rank)
         rank.report_result(result)

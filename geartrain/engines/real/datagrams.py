@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from geartrain.common.platforms import IS_LINUX, has_netlink, require_posix
+from geartrain.common.os_features import IS_LINUX, has_netlink, require_posix
 from geartrain.engines.launch.loopback import LOOPBACK_INTERFACE, ipv4_interfaces
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.real.udp import MAX_PACKETS_PER_CALL, make_packet_socket

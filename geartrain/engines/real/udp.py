@@ -24,7 +24,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.common.platforms import IS_LINUX
+from geartrain.common.os_features import IS_LINUX
 from geartrain.engines.launch.linux_syscalls import libc
 
 Address = tuple[str, int]

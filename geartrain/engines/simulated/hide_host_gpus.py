@@ -21,7 +21,7 @@ from unittest.mock import patch
 import torch
 
 from geartrain.common.errors import RunError
-from geartrain.common.platforms import IS_LINUX
+from geartrain.common.os_features import IS_LINUX
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, ChildProcess, stop_processes, temporary_environ
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import (
     clear_thread_group_table,
     per_thread_group_tables,
-    register_groups,
+    register_groups_in_thread,
     set_thread_group_table,
 )
 from geartrain.engines.simulated.comm_matching import PeerLost
@@ -216,7 +216,7 @@ class RankThreads:
         self._running = thread
         state = thread.state
         if 0 <= state.group_table_version != state.rank.process_group_table.pg_names.changes:
-            state.group_table_version = register_groups(state.rank.process_group_table)
+            state.group_table_version = register_groups_in_thread(state.rank.process_group_table)
 
     def run(self) -> None:
         """Run all ranks to completion, then restore the calling thread's state."""

@@ -29,8 +29,8 @@ class OpInterceptor(Protocol):
 
     def num_simulator_calls(self) -> int: ...
     def add_op_times(self, op_costs: OpCostSequence) -> None: ...
-    def hide(self) -> None: ...
-    def show(self) -> None: ...
+    def suspend(self) -> None: ...
+    def reactivate(self) -> None: ...
 
 
 class RepeatedOpCostCache:
@@ -119,11 +119,11 @@ class _ReplayOpCostsContext(OpCostCacheContext):
 
     def resume(self) -> None:
         super().resume()
-        self._mode.hide()
+        self._mode.suspend()
 
     def suspend(self) -> None:
         super().suspend()
-        self._mode.show()
+        self._mode.reactivate()
         self._mode.add_op_times(next(self._segments))
 
     def end(self) -> None:

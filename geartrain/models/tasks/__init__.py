@@ -18,12 +18,12 @@ from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.common.usercode.trust_policy import check_code_trusted, treat_code_as_untrusted
 from geartrain.models import HF_PREFIX, WORKLOADS, get_workload
 from geartrain.models.tasks.causal_lm import CausalLM
-from geartrain.models.tasks.character_lm import Characters
+from geartrain.models.tasks.character_lm import CharacterLMTask
 from geartrain.models.tasks.debian_package_classification import PackagesText
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.graph.debian_packages import PackagesGraph
-from geartrain.models.tasks.sparse_linear.builtin import LibsvmFileTask
-from geartrain.models.tasks.spiking.builtin import SpikeFileTask
+from geartrain.models.tasks.graph.debian_packages import DebianPackageGraphTask
+from geartrain.models.tasks.sparse_linear.libsvm_task import LibsvmFileTask
+from geartrain.models.tasks.spiking.spike_file_task import SpikeFileTask
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -31,9 +31,9 @@ from geartrain.training.task.rng import fork_rng
 TASKS: Mapping[str, type[Task]] = PluginRegistry(
     {
         "causal-lm": CausalLM,
-        "characters": Characters,
+        "characters": CharacterLMTask,
         "digits": Digits,
-        "packages-graph": PackagesGraph,
+        "packages-graph": DebianPackageGraphTask,
         "packages-text": PackagesText,
         "sparse-linear": LibsvmFileTask,
         "spiking": SpikeFileTask,

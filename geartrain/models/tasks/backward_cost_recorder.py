@@ -29,8 +29,8 @@ GradState = tuple[bool, bool]
 
 
 @dataclass(frozen=True)
-class RecordedBackward:
-    """A recorded backward pass.
+class RecordedBackwardCosts:
+    """The operator costs and gradient order of a backward pass, for the simulator to replay.
 
     Attributes:
         grad_events: Operator costs, each with the index of the parameter whose gradient is ready afterwards.
@@ -41,7 +41,7 @@ class RecordedBackward:
     costs_after_last_grad: OpCostSequence
 
 
-class BackwardRecorder(DispatchMode):
+class BackwardCostRecorder(DispatchMode):
     """Dispatch mode that records a backward pass as operator costs and the points at which gradients are ready.
 
     Costs added with `charge` are recorded too. Other dispatch modes do not see the operators.
@@ -71,16 +71,18 @@ class BackwardRecorder(DispatchMode):
         """Record that the gradient of parameter `position` is ready."""
         self._grad_events.append((self._take_pending_costs(), position))
 
-    def finish(self) -> RecordedBackward:
+    def finish(self) -> RecordedBackwardCosts:
         """Return the recorded backward pass."""
-        return RecordedBackward(tuple(self._grad_events), self._take_pending_costs())
+        return RecordedBackwardCosts(tuple(self._grad_events), self._take_pending_costs())
 
     def _take_pending_costs(self) -> OpCostSequence:
         op_costs, self._pending = OpCostSequence(tuple(self._pending)), []
         return op_costs
 
 
-def record_backward(model: nn.Module, states: Sequence[GradState], forward: Callable[[], Tensor]) -> RecordedBackward:
+def record_backward_costs(
+    model: nn.Module, states: Sequence[GradState], forward: Callable[[], Tensor]
+) -> RecordedBackwardCosts:
     """Record the operator costs and gradient order of a backward pass. This modifies `model`, so pass a spare copy.
 
     Args:
@@ -88,7 +90,7 @@ def record_backward(model: nn.Module, states: Sequence[GradState], forward: Call
         states: Gradient state to set on each parameter.
         forward: Callable that runs the model and returns the loss.
     """
-    recorder = BackwardRecorder()
+    recorder = BackwardCostRecorder()
     for position, (parameter, (requires_grad, has_gradient)) in enumerate(zip(model.parameters(), states, strict=True)):
         parameter.requires_grad_(requires_grad)
         parameter.grad = parameter.new_empty(parameter.shape) if has_gradient else None

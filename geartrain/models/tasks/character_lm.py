@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.training.task.definition import Task
 
@@ -78,7 +78,7 @@ def _split_into_sequences(text: Tensor) -> tuple[Tensor, Tensor]:
     return windows[:, :-1], windows[:, 1:]
 
 
-def _test_sequences() -> tuple[Tensor, Tensor]:
+def _eval_sequences() -> tuple[Tensor, Tensor]:
     """Return inputs and next-byte targets of 128 evaluation sequences, spread evenly over the held-out text."""
     inputs, targets = _split_into_sequences(_load_corpus()[1])
     chosen = torch.linspace(0, len(inputs) - 1, _NUM_TEST_SEQUENCES).long()
@@ -86,7 +86,7 @@ def _test_sequences() -> tuple[Tensor, Tensor]:
 
 
 @dataclass(frozen=True)
-class Characters(Task):
+class CharacterLMTask(Task):
     """Predict the next byte of Python source text.
 
         loss = mean over the 64 bytes of a window of -log p(byte | the bytes before it in the window)
@@ -114,10 +114,10 @@ class Characters(Task):
         super().__init__(
             model=lambda: gpt2(_MODEL_SIZE),
             train_data=lambda: TensorDataset(*_split_into_sequences(_load_corpus()[0])),
-            eval_data=lambda: TensorDataset(*_test_sequences()),
+            eval_data=lambda: TensorDataset(*_eval_sequences()),
             eval_batch_size=4096,
             loss=classification_loss,
-            metrics=_byte_metrics,
+            metrics=_next_byte_prediction_metrics,
             optimizer=lambda model: torch.optim.AdamW(
                 model.parameters(), lr=0.001, betas=(0.9, 0.95), weight_decay=0.1, foreach=True
             ),
@@ -125,6 +125,6 @@ class Characters(Task):
         )
 
 
-def _byte_metrics(model: nn.Module, batch: Sequence[Tensor]) -> dict[str, float]:
+def _next_byte_prediction_metrics(model: nn.Module, batch: Sequence[Tensor]) -> dict[str, float]:
     metrics = classification_metrics(model, batch)
     return {"bits_per_byte": metrics["loss"] / math.log(2), **metrics}

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.training.task.definition import Task
 
 DEBIAN_PACKAGES_FILE = Path(__file__).with_name("packages") / "debian-packages.npz"
@@ -93,7 +93,7 @@ class PackagesText(Task):
 
     def __post_init__(self) -> None:
         super().__init__(
-            model=lambda: _build_network(self.sparse),
+            model=lambda: _build_bag_of_words_classifier(self.sparse),
             train_data=lambda: TensorDataset(*_load_split(_TRAIN)),
             eval_data=lambda: TensorDataset(*_load_split(_TEST)),
             eval_batch_size=4096,
@@ -104,6 +104,6 @@ class PackagesText(Task):
         )
 
 
-def _build_network(sparse: bool) -> nn.Module:
+def _build_bag_of_words_classifier(sparse: bool) -> nn.Module:
     words = BagOfWordsLayer(_NUM_WORDS, _HIDDEN_SIZE, sparse)
     return nn.Sequential(OrderedDict(words=words, relu=nn.ReLU(), head=nn.Linear(_HIDDEN_SIZE, _NUM_SECTIONS)))

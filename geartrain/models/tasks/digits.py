@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.training.task.definition import Task
 
 _DATASET_FILE = Path(__file__).with_name("images") / "digits.npz"

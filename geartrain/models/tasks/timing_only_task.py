@@ -18,8 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
-from geartrain.common.torch_compat import gradient_hooks, without_dispatch_modes
-from geartrain.models.tasks.backward_cost_recorder import GradState, RecordedBackward, record_backward
+from geartrain.common.torch_compat import post_accumulate_grad_hooks, without_dispatch_modes
+from geartrain.models.tasks.backward_cost_recorder import GradState, RecordedBackwardCosts, record_backward_costs
 from geartrain.perf.capture.compute_accounting import OpCostSequence, add_simulated_op_time, add_simulated_op_times
 from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost, update_op_cost
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Block, Layer, Workload
@@ -63,7 +63,7 @@ class _LayerGroupCosts:
     backward: tuple[OpCost, ...]
 
 
-class _SharedTimingModelState:
+class _SharedLayerCostCache:
     """Layer costs and recorded backward passes, shared by the meta-tensor stand-in models of all simulated ranks."""
 
     def __init__(self, workload: Workload) -> None:
@@ -78,7 +78,7 @@ class _SharedTimingModelState:
         self._group_costs: dict[int, tuple[_LayerGroupCosts, ...]] = {}
         self._forwards: dict[int, OpCostSequence] = {}
         self._forward_by_group: dict[int, tuple[OpCostSequence, ...]] = {}
-        self._recordings: dict[tuple[int, tuple[GradState, ...]], RecordedBackward] = {}
+        self._recordings: dict[tuple[int, tuple[GradState, ...]], RecordedBackwardCosts] = {}
         self._checked = False
 
     def check_parameter_order(self, model: nn.Module) -> None:
@@ -95,7 +95,7 @@ class _SharedTimingModelState:
                 )
         self._checked = True
 
-    def group_costs(self, samples: int) -> tuple[_LayerGroupCosts, ...]:
+    def layer_group_costs(self, samples: int) -> tuple[_LayerGroupCosts, ...]:
         """Return the forward and backward operator costs of each group of consecutive layers at batch size
         `samples`.
         """
@@ -115,7 +115,7 @@ class _SharedTimingModelState:
         """Return the operator costs of the entire forward pass."""
         if samples not in self._forwards:
             self._forwards[samples] = OpCostSequence(
-                tuple(op_cost for costs in self.group_costs(samples) for op_cost in costs.forward)
+                tuple(op_cost for costs in self.layer_group_costs(samples) for op_cost in costs.forward)
             )
         return self._forwards[samples]
 
@@ -123,17 +123,19 @@ class _SharedTimingModelState:
         """Return the forward operator costs of each layer group."""
         if samples not in self._forward_by_group:
             self._forward_by_group[samples] = tuple(
-                OpCostSequence(costs.forward) for costs in self.group_costs(samples)
+                OpCostSequence(costs.forward) for costs in self.layer_group_costs(samples)
             )
         return self._forward_by_group[samples]
 
-    def recorded_backward(self, samples: int, states: tuple[GradState, ...]) -> RecordedBackward:
+    def recorded_backward(self, samples: int, states: tuple[GradState, ...]) -> RecordedBackwardCosts:
         """Return a replayable backward pass, recorded once per batch size and `(requires_grad, has grad)` flags."""
         recording = self._recordings.get((samples, states))
         if recording is None:
             scratch = TimingOnlyModel(self, recorded=False)
             inputs = torch.empty((samples, 1), device="meta")
-            recording = self._recordings[samples, states] = record_backward(scratch, states, lambda: scratch(inputs))
+            recording = self._recordings[samples, states] = record_backward_costs(
+                scratch, states, lambda: scratch(inputs)
+            )
         return recording
 
 
@@ -173,7 +175,7 @@ class _ReplayBackwardFunction(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *outputs: Any) -> tuple[None, None, None]:
-        ctx.model.replay(ctx.samples)
+        ctx.model.replay_backward(ctx.samples)
         return None, None, None
 
 
@@ -195,7 +197,7 @@ class TimingOnlyModel(nn.Module):
         recorded: Whether to replay a recording instead of running autograd layer by layer.
     """
 
-    def __init__(self, shape: _SharedTimingModelState, recorded: bool) -> None:
+    def __init__(self, shape: _SharedLayerCostCache, recorded: bool) -> None:
         super().__init__()
         self.shape, self._recorded = shape, recorded
         workload, self._proxy_parameters = shape.workload, list[nn.Parameter]()
@@ -214,12 +216,12 @@ class TimingOnlyModel(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         samples = len(inputs)
-        if self._recorded and all(_is_replayable(p, self.shape.dtype) for p in self._proxy_parameters):
-            self._replay_forward(samples)
+        if self._recorded and all(_can_replay_recorded_backward(p, self.shape.dtype) for p in self._proxy_parameters):
+            self._simulate_forward_time(samples)
             replayed: Tensor = _ReplayBackwardFunction.apply(self, samples, self._start)  # type: ignore[no-untyped-call]
             return replayed
         signal, parameters = self._start, dict(self.named_parameters())
-        rows = zip(self._group_modules, self.shape.groups, self.shape.group_costs(samples), strict=True)
+        rows = zip(self._group_modules, self.shape.groups, self.shape.layer_group_costs(samples), strict=True)
         for modules, group, costs in rows:
             for module in modules:
                 module()
@@ -227,7 +229,7 @@ class TimingOnlyModel(nn.Module):
             signal = _SimulatedLayerFunction.apply(costs, signal, *group_parameters)  # type: ignore[no-untyped-call]
         return signal
 
-    def _replay_forward(self, samples: int) -> None:
+    def _simulate_forward_time(self, samples: int) -> None:
         """Add the forward pass's time to the simulated clock, in a single call if no module has forward hooks."""
         if not any(
             module._forward_pre_hooks or module._forward_hooks for modules in self._group_modules for module in modules
@@ -239,7 +241,7 @@ class TimingOnlyModel(nn.Module):
                 module()
             add_simulated_op_times(costs)
 
-    def replay(self, samples: int) -> None:
+    def replay_backward(self, samples: int) -> None:
         """Replay the recorded backward pass: advance the simulated clock, create gradients and call their hooks."""
         parameters = self._proxy_parameters
         states = tuple([(p.requires_grad, p.grad is not None) for p in parameters])
@@ -256,7 +258,7 @@ class TimingOnlyModel(nn.Module):
             if parameter.grad is None:
                 with without_dispatch_modes():
                     parameter.grad = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
-            for hook in gradient_hooks(parameter):
+            for hook in post_accumulate_grad_hooks(parameter):
                 hook(parameter)
         if recording.costs_after_last_grad.items:
             add_simulated_op_times(recording.costs_after_last_grad)
@@ -271,7 +273,7 @@ def _get_or_create_module(modules: dict[str, nn.Module], path: str) -> nn.Module
     return modules[path]
 
 
-def _is_replayable(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
+def _can_replay_recorded_backward(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
     """Return whether a recorded backward pass is valid for a parameter: its dtype is unchanged and it has no tensor
     hooks.
     """
@@ -345,7 +347,7 @@ class TimingOnlyTask(Task):
     """
 
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
-        self.workload, self.recorded, self._shape = workload, recorded, _SharedTimingModelState(workload)
+        self.workload, self.recorded, self._shape = workload, recorded, _SharedLayerCostCache(workload)
         self.name, self.source = workload.name, workload.source
         compute_dtype = _DTYPES.get(workload.dtype)
         self.compute_dtype = None if compute_dtype == self._shape.dtype else compute_dtype

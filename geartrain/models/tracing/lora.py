@@ -29,14 +29,14 @@ class _Linear4BitFunction(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
         ctx.save_for_backward(weight)
-        return F.linear(x, _imitate_dequantization(weight))
+        return F.linear(x, _fake_dequantize_4bit(weight))
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, None]:
-        return grad_outputs[0] @ _imitate_dequantization(ctx.saved_tensors[0]), None
+        return grad_outputs[0] @ _fake_dequantize_4bit(ctx.saved_tensors[0]), None
 
 
-def _imitate_dequantization(weight: Tensor) -> Tensor:
+def _fake_dequantize_4bit(weight: Tensor) -> Tensor:
     """Return a new tensor shaped like `weight`, from a kernel that reads 4 bits per element."""
     ratio = 2 * weight.element_size()
     return weight[: -(-len(weight) // ratio)].repeat(ratio, 1)[: len(weight)]
@@ -62,7 +62,7 @@ class LoRALinear(nn.Linear):
         return output + F.linear(F.linear(x, self.adapter[0]), self.adapter[1])
 
 
-def inner_linear_layers(module: nn.Module) -> list[str]:
+def linear_layers_except_output(module: nn.Module) -> list[str]:
     """Return the names of the linear layers of `module`, except the last one, which is the output layer."""
     return [name for name, child in module.named_modules() if is_linear(child)][:-1]
 

@@ -24,7 +24,7 @@ def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Blo
     """
     names = task.split_points()
     if names is None:
-        return _infer_blocks(task, model, inputs)
+        return _infer_sequential_blocks(task, model, inputs)
     submodules = dict(model.named_modules())
     if unknown := [name for name in names if name not in submodules]:
         blocks = ", ".join(block_names(model)) or "none"
@@ -33,18 +33,18 @@ def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Blo
             f"  its blocks: {blocks}\n"
             "  give their names in order, or None to detect them automatically"
         )
-    return _describe_blocks(task, model, names, inputs)
+    return _trace_block_specs(task, model, names, inputs)
 
 
-def _infer_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
+def _infer_sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
     names = block_names(model)
     try:
-        return _describe_blocks(task, model, names, inputs) if names else ()
+        return _trace_block_specs(task, model, names, inputs) if names else ()
     except TaskError:
         return ()
 
 
-def _describe_blocks(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Block, ...]:
+def _trace_block_specs(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Block, ...]:
     blocks, depends_on_parameters = [], False
     for name, output in zip(names, _trace_sequential_outputs(task.name, model, names, inputs), strict=True):
         if output.dim() < 1 or len(output) != len(inputs):

@@ -29,30 +29,30 @@ _Rename = Callable[[str], str]
 
 
 def trace_with_repeated_blocks(module: nn.Module, trace: Callable[[], Workload]) -> Workload:
-    """Return the result of `trace()`, running only one of each kind of inner transformer block of `module`.
+    """Trace a model's costs with `trace()`, running identical transformer blocks only once and copying their costs.
 
     The whole model is traced if its blocks do not simply pass one hidden state along. Costs are exact. A layer's peak
     memory can be off by small tensors that outlive a block, such as shared RoPE tables and routing indices.
     """
-    stack = _find_block_stack(module)
-    if not stack.skipped:
+    stack = _find_repeated_blocks(module)
+    if not stack.skipped_block_names:
         return trace()
     try:
-        with _skip_blocks(module, stack):
+        with _replace_repeats_with_identity(module, stack):
             shallow = trace()
     except TaskError:
         return trace()
-    return _restore_skipped_blocks(shallow, module, stack)
+    return _add_skipped_block_costs(shallow, module, stack)
 
 
 @dataclass(frozen=True)
-class _BlockStack:
+class _RepeatedBlocks:
     """A model's consecutive transformer blocks. `traced_as` maps each name to that of the block traced for it."""
 
     traced_as: Mapping[str, str]
 
     @property
-    def skipped(self) -> list[str]:
+    def skipped_block_names(self) -> list[str]:
         return [name for name, traced in self.traced_as.items() if name != traced]
 
     def enclosing_block(self, name: str) -> str:
@@ -61,7 +61,9 @@ class _BlockStack:
             name = name.rpartition(".")[0]
         return name
 
-    def expand(self, items: Sequence[_Item], name_of: Callable[[_Item], str]) -> Iterator[tuple[_Item, _Rename]]:
+    def expand_to_all_blocks(
+        self, items: Sequence[_Item], name_of: Callable[[_Item], str]
+    ) -> Iterator[tuple[_Item, _Rename]]:
         """Yield `items` for all transformer blocks, copying those of skipped blocks, each with a renaming function."""
         by_block = dict[str, list[_Item]]()
         for item in items:
@@ -80,14 +82,14 @@ def _prefix_replacer(old: str, new: str) -> _Rename:
     return lambda name: new + name.removeprefix(old)
 
 
-def _find_block_stack(module: nn.Module) -> _BlockStack:
+def _find_repeated_blocks(module: nn.Module) -> _RepeatedBlocks:
     runs = groupby(block_names(module), lambda name: name.rstrip("0123456789"))
     names: list[str] = max((list(run) for _, run in runs), key=len, default=[])
     traced_as = {name: name for name in names}
     first_of_kind = dict[Hashable, str]()
     for name in names[1:-1]:  # The first and the last block have other neighbours, so they are always traced.
         traced_as[name] = first_of_kind.setdefault(_module_signature(module.get_submodule(name)), name)
-    return _BlockStack(traced_as)
+    return _RepeatedBlocks(traced_as)
 
 
 def _module_signature(block: nn.Module) -> Hashable:
@@ -118,32 +120,32 @@ def _check_block_keeps_shape(block: nn.Module, args: Any, output: Any) -> None:
 
 
 @contextmanager
-def _skip_blocks(module: nn.Module, stack: _BlockStack) -> Iterator[None]:
+def _replace_repeats_with_identity(module: nn.Module, stack: _RepeatedBlocks) -> Iterator[None]:
     originals = {name: module.get_submodule(name) for name in stack.traced_as}
     hooks = [block.register_forward_hook(_check_block_keeps_shape) for block in originals.values()]
-    for name in stack.skipped:
+    for name in stack.skipped_block_names:
         module.set_submodule(name, _SkippedBlock(originals[name]))
     try:
         yield
     finally:
-        for name in stack.skipped:
+        for name in stack.skipped_block_names:
             module.set_submodule(name, originals[name])
         for hook in hooks:
             hook.remove()
 
 
-def _restore_skipped_blocks(shallow: Workload, module: nn.Module, stack: _BlockStack) -> Workload:
-    blocks = stack.expand(shallow.blocks, lambda block: block.modules[0])
-    pairs = stack.expand(shallow.tp_pairs, lambda pair: pair.rows[0])
-    frozen = stack.expand(shallow.frozen_parameters, lambda parameter: parameter.name)
+def _add_skipped_block_costs(shallow: Workload, module: nn.Module, stack: _RepeatedBlocks) -> Workload:
+    blocks = stack.expand_to_all_blocks(shallow.blocks, lambda block: block.modules[0])
+    pairs = stack.expand_to_all_blocks(shallow.tp_pairs, lambda pair: pair.rows[0])
+    frozen = stack.expand_to_all_blocks(shallow.frozen_parameters, lambda parameter: parameter.name)
     full = replace(
         shallow,
-        layers=tuple(_expand_layers(shallow.layers, module, stack)),
+        layers=tuple(_expand_layer_costs(shallow.layers, module, stack)),
         blocks=tuple(
             replace(block, modules=(rename(block.modules[0]), *block.modules[1:])) for block, rename in blocks
         ),
-        tp_pairs=tuple(_rename_tp_pair(pair, rename) for pair, rename in pairs),
-        sequence_blocks=tuple(_expand_sequence_blocks(shallow.sequence_blocks, stack)),
+        tp_pairs=tuple(_rename_tensor_parallel_pair(pair, rename) for pair, rename in pairs),
+        sequence_blocks=tuple(_expand_sequence_parallel_blocks(shallow.sequence_blocks, stack)),
         frozen_parameters=tuple(replace(parameter, name=rename(parameter.name)) for parameter, rename in frozen),
         update_operations=(),
     )
@@ -153,32 +155,34 @@ def _restore_skipped_blocks(shallow: Workload, module: nn.Module, stack: _BlockS
     return replace(full, memory=_step_memory_from_layers(full, buffers, update))
 
 
-def _rename_tp_pair(pair: TensorParallelLinearPair, rename: _Rename) -> TensorParallelLinearPair:
+def _rename_tensor_parallel_pair(pair: TensorParallelLinearPair, rename: _Rename) -> TensorParallelLinearPair:
     return replace(pair, columns=tuple(map(rename, pair.columns)), rows=tuple(map(rename, pair.rows)))
 
 
-def _expand_sequence_blocks(
-    blocks: Sequence[SequenceParallelBlock], stack: _BlockStack
+def _expand_sequence_parallel_blocks(
+    blocks: Sequence[SequenceParallelBlock], stack: _RepeatedBlocks
 ) -> Iterator[SequenceParallelBlock]:
     previous = ""
-    for block, rename in stack.expand(blocks, lambda block: block.module):
+    for block, rename in stack.expand_to_all_blocks(blocks, lambda block: block.module):
         producer = previous if block.producer else ""
         previous = rename(block.module)
         yield replace(block, module=previous, producer=producer, parameters=tuple(map(rename, block.parameters)))
 
 
-def _expand_layers(layers: Sequence[Layer], module: nn.Module, stack: _BlockStack) -> Iterator[Layer]:
+def _expand_layer_costs(layers: Sequence[Layer], module: nn.Module, stack: _RepeatedBlocks) -> Iterator[Layer]:
     """Yield the layer costs of all blocks, adding the activations of earlier untraced blocks to each peak memory."""
     trainable = (name for name, parameter in module.named_parameters() if parameter.requires_grad)
     index_of = {name: index for index, name in enumerate(trainable)}
-    expanded = list(stack.expand(layers, lambda layer: layer.name))
-    traced_saved = dict(zip((layer.name for layer in layers), _saved_bytes_before(layers), strict=True))
-    for (layer, rename), saved in zip(expanded, _saved_bytes_before([layer for layer, _ in expanded]), strict=True):
+    expanded = list(stack.expand_to_all_blocks(layers, lambda layer: layer.name))
+    traced_saved = dict(zip((layer.name for layer in layers), _cumulative_activation_bytes(layers), strict=True))
+    for (layer, rename), saved in zip(
+        expanded, _cumulative_activation_bytes([layer for layer, _ in expanded]), strict=True
+    ):
         fixed = saved[0] - traced_saved[layer.name][0]
         per_sample = saved[1] - traced_saved[layer.name][1]
         owned = [(parameter, rename) for parameter in layer.parameters]
         if layer.name == UNUSED_PARAMS_LAYER:
-            owned = list(stack.expand(layer.parameters, lambda parameter: parameter.name))
+            owned = list(stack.expand_to_all_blocks(layer.parameters, lambda parameter: parameter.name))
         parameters = (ParameterSpec(new_name(p.name), p.shape, index_of[new_name(p.name)]) for p, new_name in owned)
         yield replace(
             layer,
@@ -189,7 +193,7 @@ def _expand_layers(layers: Sequence[Layer], module: nn.Module, stack: _BlockStac
         )
 
 
-def _saved_bytes_before(layers: Sequence[Layer]) -> Iterator[LinearInBatchSize]:
+def _cumulative_activation_bytes(layers: Sequence[Layer]) -> Iterator[LinearInBatchSize]:
     """Yield, for each layer, the bytes that earlier layers have saved for backward."""
     fixed = per_sample = 0.0
     for layer in layers:

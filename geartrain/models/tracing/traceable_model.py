@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.lora import add_lora_adapters, inner_linear_layers, with_4bit_weights
+from geartrain.models.tracing.lora import add_lora_adapters, linear_layers_except_output, with_4bit_weights
 from geartrain.models.tracing.trace_blocks_once import trace_with_repeated_blocks
 from geartrain.models.tracing.tracer import OptimizerFactory, module_blocks, module_tp_analysis, trace_workload
 from geartrain.models.workload_options import WorkloadOptions
@@ -83,7 +83,7 @@ def trace_model(
         model = _cast_model(model, _HALF_DTYPES[options.dtype])
     if options.optimizer:
         model = replace(model, optimizer=_OPTIMIZERS[options.optimizer])
-    linear_layers = set(inner_linear_layers(model.module))
+    linear_layers = set(linear_layers_except_output(model.module))
     lora_rank = 0 if options.tuning == "full" else options.lora_rank
     if lora_rank:
         add_lora_adapters(model.module, linear_layers, lora_rank, quantized=options.tuning == "qlora")
@@ -92,7 +92,7 @@ def trace_model(
     if options.tuning == "qlora":
         workload = with_4bit_weights(workload, linear_layers)
     if options.dtype:
-        workload = _apply_precision(workload, options.dtype, linear_layers)
+        workload = _adjust_costs_for_precision(workload, options.dtype, linear_layers)
     if options.optimizer == "adamw8bit":
         workload = with_8bit_adam_state(workload)
     workload = replace(workload, recipe=replace(workload.recipe, tuning=options.tuning, lora_rank=lora_rank))
@@ -121,7 +121,7 @@ def _trace_costs_and_structure(model: Model, name: str, source: str) -> Workload
     )
 
 
-def _apply_precision(workload: Workload, precision: str, linear_layers: Collection[str]) -> Workload:
+def _adjust_costs_for_precision(workload: Workload, precision: str, linear_layers: Collection[str]) -> Workload:
     """Adjust traced costs for master weights and tf32, fp8 or fp4 matmuls, which single-dtype tracing misses."""
     if precision == "tf32":
         return with_dtype(workload, "tf32")

@@ -11,7 +11,7 @@ from typing import Literal
 
 import torch
 
-from geartrain.common.torch_compat.autograd_dispatch import backward_pass_id
+from geartrain.common.torch_compat.autograd_dispatch import current_graph_task_id
 from geartrain.common.usercode.stack_frames import is_geartrain_file, is_user_file
 from geartrain.perf.trace.script_timing_events import CommCallSite, SourceLine
 
@@ -85,7 +85,7 @@ def current_comm_call_site() -> CommCallSite:
     origin = None
     while frame is not None and origin is None:
         origin, frame = _origin_of_module(str(frame.f_globals.get("__name__"))), frame.f_back
-    return CommCallSite(current_script_line(), origin or "script", backward_pass_id())
+    return CommCallSite(current_script_line(), origin or "script", current_graph_task_id())
 
 
 @cache

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from geartrain.common.torch_compat import DispatchMode, in_backward, record_allocations
+from geartrain.common.torch_compat import DispatchMode, in_backward, record_cpu_allocations
 from geartrain.perf.workload.spec import LinearInBatchSize, PeakMemory, StepMemory
 
 
@@ -56,7 +56,7 @@ def measure_peak_bytes(run: Callable[[], object]) -> int:
 
     Only new allocations on the calling thread count, including kernel workspace from the tensor allocator.
     """
-    return max(accumulate(record_allocations(run)), default=0)
+    return max(accumulate(record_cpu_allocations(run)), default=0)
 
 
 class AllocationTracker(DispatchMode):

@@ -27,7 +27,7 @@ from typing import Any
 from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
-from geartrain.common.output_files import make_folder, report_write_errors, write_files_atomically
+from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.summary import summarise
@@ -54,7 +54,7 @@ class RunFolder:
 
     def mark_incomplete(self) -> None:
         """Remove the run.json of a previous run, so that the folder no longer looks complete."""
-        with report_write_errors(self.path / RUN_FILE):
+        with wrap_write_errors(self.path / RUN_FILE):
             (self.path / RUN_FILE).unlink(missing_ok=True)
 
     def write(

@@ -46,7 +46,7 @@ from geartrain.strategies.model_parallel.layout_option_parsing import (
     parse_rank_order,
 )
 from geartrain.training.core.context import Context
-from geartrain.training.core.sharded_replicas import check_runs_on_shards, is_elementwise
+from geartrain.training.core.sharded_replicas import check_supports_sharded_replicas, is_sharding_invariant
 from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_format import unnest_options
@@ -191,7 +191,7 @@ class Parallel(Strategy):
         if (inner := self.replicate) is not None:
             if not isinstance(inner, Strategy):
                 raise StrategyError(f"replicate={inner!r} is not a strategy; give one like geartrain.DiLoCo(period=50)")
-            check_runs_on_shards(inner)
+            check_supports_sharded_replicas(inner)
             needs = replace(inner.requirements, attachable=False)
             options.update(effect=inner.effect, on_resize="refused", requirements=needs)
 
@@ -299,7 +299,7 @@ class Parallel(Strategy):
             reject_sparse_gradients(build_meta_model(task), self.name)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        if self.replicate is None or is_elementwise(self.replicate):
+        if self.replicate is None or is_sharding_invariant(self.replicate):
             return ()
         return (f"{self.replicate.name} treats each shard as a tensor of its own, so results can depend on the layout",)
 

@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks.graph.batches import NodeBatch
 from geartrain.models.tasks.graph.data import NodeGraph
-from geartrain.models.tasks.graph.model_dry_run import build_test_graph, build_test_model, explain_model_errors
+from geartrain.models.tasks.graph.model_dry_run import build_dry_run_graph, build_dry_run_model, wrap_dry_run_errors
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -36,8 +36,8 @@ def find_subgraph_output_mismatch(
         TaskError: If the unchanged model, its loss or its metrics fail on the test graph.
     """
     with fork_rng(0), torch.no_grad():
-        graph = build_test_graph(task.unwrap(GraphTask).graph_source.load())
-        reference, model = build_test_model(task, training), build_test_model(task, training)
+        graph = build_dry_run_graph(task.unwrap(GraphTask).graph_source.load())
+        reference, model = build_dry_run_model(task, training), build_dry_run_model(task, training)
         with _DropoutDisabled():
             expected = _compute_reference_outputs(task, reference, graph)
             is_random = training and not torch.equal(
@@ -54,7 +54,7 @@ def find_subgraph_output_mismatch(
 
 
 def _compute_reference_outputs(task: Task, model: nn.Module, graph: NodeGraph) -> Tensor:
-    with explain_model_errors(graph):
+    with wrap_dry_run_errors(graph):
         outputs: Tensor = model(graph.features, graph.edge_index, **graph.edge_inputs)
         task.unwrap(GraphTask).sum_metrics(model, NodeBatch.from_mask(graph, graph.train_mask))
     return outputs

@@ -12,7 +12,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CHECKPOINT_LOG_NAME, WORKER_LOST
 
 
-class SaveBarrier:
+class CheckpointBarrier:
     """Tracks which ranks have reached a phase of the checkpoint after a given number of steps.
 
     Attributes:
@@ -25,7 +25,7 @@ class SaveBarrier:
         self._posted: dict[tuple[str, int], dict[int, Any]] = defaultdict(dict)
         self.live_ranks = set(range(ctx.world_size))
 
-    def arrive(self, phase: str, steps: int, value: Any = None, *, services: bool = False) -> dict[int, Any]:
+    def arrive_and_wait(self, phase: str, steps: int, value: Any = None, *, services: bool = False) -> dict[int, Any]:
         """Wait until all live workers reach this `phase` of saving a checkpoint, and return each rank's JSON `value`.
 
         `steps` identifies the checkpoint. With `services`, also wait for non-training ranks such as parameter servers.

@@ -74,14 +74,14 @@ class _PickleParser:
         elif opcode in ("BINGET", "LONG_BINGET"):
             stack.append(self._memo[argument])
         elif opcode.startswith(("TUPLE", "APPEND", "SETITEM")):
-            self._fill_container(opcode)
+            self._apply_container_opcode(opcode)
         elif opcode in ("STACK_GLOBAL", "REDUCE", "NEWOBJ", "BUILD"):
             second = stack.pop()
             stack.append(_pickled_object_as_plain_data(opcode, stack.pop(), second))
         else:
             raise ValueError(f"{DCP_METADATA_FILE} uses the pickle opcode {opcode}, which is not allowed")
 
-    def _fill_container(self, opcode: str) -> None:
+    def _apply_container_opcode(self, opcode: str) -> None:
         start = (
             -_NUM_OPERANDS_BY_PICKLE_OPCODE[opcode] if opcode in _NUM_OPERANDS_BY_PICKLE_OPCODE else self._marks.pop()
         )
@@ -118,7 +118,7 @@ class _TensorChunkSchema:
 
 
 @dataclass
-class _EntrySchema:
+class _StorageMetadataSchema:
     """Schema of a distributed-checkpoint metadata entry. All fields are None for a non-tensor value."""
 
     properties: dict[str, str] | None = None
@@ -141,7 +141,7 @@ class _ShardFileLocationSchema:
 
 @dataclass
 class _MetadataSchema:
-    state_dict_metadata: list[tuple[str, _EntrySchema]]
+    state_dict_metadata: list[tuple[str, _StorageMetadataSchema]]
     planner_data: list[tuple[str, tuple[str | int, ...]]]
     storage_data: list[tuple[_MetadataIndexSchema, _ShardFileLocationSchema]]
 
@@ -163,14 +163,14 @@ def read_dcp_metadata(folder: Path) -> Metadata:
         )
 
 
-def _storage_metadata(entry: _EntrySchema) -> TensorStorageMetadata | BytesStorageMetadata:
+def _storage_metadata(entry: _StorageMetadataSchema) -> TensorStorageMetadata | BytesStorageMetadata:
     if entry.properties is None or entry.size is None or entry.chunks is None:
         return BytesStorageMetadata()
     chunks = [ChunkStorageMetadata(torch.Size(chunk.offsets), torch.Size(chunk.sizes)) for chunk in entry.chunks]
     return TensorStorageMetadata(TensorProperties(_DTYPES[entry.properties["dtype"]]), torch.Size(entry.size), chunks)
 
 
-def check_complete(metadata: Metadata, folder: Path) -> None:
+def check_checkpoint_complete(metadata: Metadata, folder: Path) -> None:
     """Raise `ValueError` unless the shards add up to their tensors and the files are large enough to hold them."""
     files = [folder / name for name in {location.relative_path for location in metadata.storage_data.values()}]
     if missing := [file.name for file in files if file.is_symlink() or not file.is_file()]:

@@ -34,8 +34,8 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import ConfigurationError, OutputError
-from geartrain.common.output_files import report_write_errors
-from geartrain.training.checkpoint.dcp_metadata import check_complete, read_dcp_metadata
+from geartrain.common.output_files import wrap_write_errors
+from geartrain.training.checkpoint.dcp_metadata import check_checkpoint_complete, read_dcp_metadata
 from geartrain.training.checkpoint.files import STAGING_DIR, rank_folder
 from geartrain.training.checkpoint.serialization import SharedTensor, read_state, report_invalid_state, write_state
 
@@ -85,7 +85,7 @@ def _num_shards(tensor: Tensor) -> int:
     return math.prod(tensor.device_mesh.size(dim) for dim, place in enumerate(tensor.placements) if place.is_shard())
 
 
-def _digest(tensor: Tensor) -> str:
+def _tensor_sha256(tensor: Tensor) -> str:
     """Return the SHA-256 of a tensor. It is hashed from a copy, because `numpy()` makes a storage non-resizable."""
     digest = hashlib.sha256(f"{tensor.dtype}{tensor.shape}".encode())
     buffer = torch.empty(min(tensor.numel(), _HASH_CHUNK_NUMEL), dtype=tensor.dtype, device="cpu")
@@ -123,7 +123,8 @@ class DistributedCheckpointWriter:
         local = _local_shard(tensor)
         if local.numel() or not tensor.numel():  # uneven sharding leaves some ranks without elements
             (item,) = create_default_local_save_plan({key: tensor}, is_coordinator=True).items
-            digest = _digest(local) if _num_shards(tensor) < self._num_workers else ""  # only replicas are compared
+            # Only replicas are compared.
+            digest = _tensor_sha256(local) if _num_shards(tensor) < self._num_workers else ""
             self._shards[key] = (tuple(item.index.offset or ()), digest)
         return SharedTensor()
 
@@ -162,10 +163,10 @@ class DistributedCheckpointWriter:
         parts.append(self._folder / STAGING_DIR / "values")
         _write_rank_shards(parts[-1], max(workers) + 1, _map_tensors(structure, lambda *_: None), lambda _: True)
         metadata = _merge_metadata([_read_from_staging_folder(read_dcp_metadata, part) for part in parts])
-        with report_write_errors(self._folder):
+        with wrap_write_errors(self._folder):
             for file in [file for part in parts for file in part.glob("*.distcp")]:
                 file.rename(self._folder / file.name)
-            check_complete(metadata, self._folder)
+            check_checkpoint_complete(metadata, self._folder)
             results = [WriteResult(index, info.length, info) for index, info in metadata.storage_data.items()]
             FileSystemWriter(self._folder).finish(metadata, [results])
             shutil.rmtree(self._folder / STAGING_DIR)
@@ -187,7 +188,7 @@ def _write_rank_shards(folder: Path, file_index: int, entries: dict[str, Any], i
     items = [item for item in planner.create_local_plan().items if include(item.index.fqn)]
     (plan,), metadata = create_default_global_save_plan([SavePlan(items)])
     paths = {key: planner.mappings[key] for key in metadata.state_dict_metadata}
-    with report_write_errors(folder):
+    with wrap_write_errors(folder):
         # The writer names a file after the position of its plan.
         plan = writer.prepare_global_plan([writer.prepare_local_plan(plan)] * (file_index + 1))[-1]
         try:
@@ -251,7 +252,7 @@ def read_state_dict_structure(folder: Path) -> dict[str, Any]:
     return read_state(folder / _STATE_DICT_STRUCTURE_DIR)
 
 
-def select_parameters(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+def select_checkpoint_entries(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
     """Replace the model and optimizer entries of a saved `state` by the checkpoint's for the names in `template`.
 
     This lets a worker resume under a different parallel layout, in which it holds other parameters.
@@ -270,7 +271,7 @@ def select_parameters(folder: Path, state: Mapping[str, Any], template: Mapping[
     }
 
 
-def load_shared_tensors(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+def load_placeholder_tensors(folder: Path, state: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
     """Return a worker's saved state with its placeholders replaced by tensors from the checkpoint in `folder`.
 
     Args:
@@ -299,7 +300,7 @@ def load_shared_tensors(folder: Path, state: Mapping[str, Any], template: Mappin
         return tensor
 
     with report_invalid_state(folder), torch.no_grad():
-        check_complete(metadata, folder)
+        check_checkpoint_complete(metadata, folder)
         loaded = _map_tensors(state, allocate)
         planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
         planner.set_up_planner(targets, metadata)
@@ -312,4 +313,6 @@ def load_shared_tensors(folder: Path, state: Mapping[str, Any], template: Mappin
 def read_model_state(folder: Path) -> dict[str, Any]:
     """Return the unsharded `state_dict` of the model in a checkpoint, on the CPU."""
     with report_invalid_state(folder):
-        return dict(load_shared_tensors(folder, {"model": read_state_dict_structure(folder)["model"]}, {})["model"])
+        return dict(
+            load_placeholder_tensors(folder, {"model": read_state_dict_structure(folder)["model"]}, {})["model"]
+        )

@@ -19,11 +19,11 @@ from geartrain.common.output_files import (
     check_no_symlinks,
     make_folder,
     remove_outputs,
-    report_write_errors,
     set_default_permissions,
+    wrap_write_errors,
 )
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.training.checkpoint.barrier import SaveBarrier
+from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
@@ -39,7 +39,7 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
     from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
 
     with uncharged():
-        barrier = SaveBarrier(ctx)
+        barrier = CheckpointBarrier(ctx)
         state = worker.model_state_dict()
         for name, _ in worker.model.named_parameters():  # no loss has been computed since the last update
             if name in state and local_tensor(state[name]).isnan().any():
@@ -49,9 +49,9 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
                 )
         writer = DistributedCheckpointWriter(folder, ctx.rank, ctx.num_workers, {"model": state})
         writer.publish_shard_metadata()
-        workers = list(barrier.arrive("model announced", 0))
+        workers = list(barrier.arrive_and_wait("model announced", 0))
         writer.write(workers)
-        if list(barrier.arrive("model saved", 0)) != workers:
+        if list(barrier.arrive_and_wait("model saved", 0)) != workers:
             raise RunError("a worker was lost while the final model was saved; resume the run", rank=ctx.rank)
         if ctx.rank == workers[0]:
             writer.merge(workers)
@@ -74,7 +74,7 @@ def build_trained_model(task: Task, seed: int, weights: Mapping[str, Any]) -> nn
 def save_model(task: Task, model: nn.Module, folder: Path) -> None:
     """Save `model` with its `save_pretrained` method if it has one, and otherwise as `model.safetensors`."""
     make_folder(folder)
-    with report_write_errors(folder):
+    with wrap_write_errors(folder):
         try:
             if callable(save_pretrained := getattr(model, "save_pretrained", None)):
                 save_pretrained(str(folder))
@@ -121,6 +121,6 @@ def atomic_output_folder(target: Path) -> Iterator[Path]:
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
-    with report_write_errors(target):
+    with wrap_write_errors(target):
         remove_outputs(target.parent, [target.name])
         folder.rename(target)

@@ -23,13 +23,13 @@ from geartrain.common.output_files import (
     check_no_symlinks,
     lock_folder,
     make_folder,
-    report_write_errors,
+    wrap_write_errors,
     write_files_atomically,
 )
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.trace.incremental_rank_logs import LogSegmenter, dump_log_segment
 from geartrain.perf.trace.run_files import checksummed_json
-from geartrain.training.checkpoint.barrier import SaveBarrier
+from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.files import (
     FORMAT_VERSION,
     LOG_DIR,
@@ -109,7 +109,7 @@ class CheckpointManager:
         if self._resumed_from:
             self._resumed_from.check_resumable(run, strategy, ctx.num_workers, ctx.world_size - ctx.num_workers)
             self._resumed_from.verify_checksums(ctx.rank if ctx.rank and self.has_same_layout else None)
-        self._barrier = SaveBarrier(ctx)
+        self._barrier = CheckpointBarrier(ctx)
         self._log_checksums = dict(self._resumed_from.log) if self._resumed_from and self.has_same_layout else {}
         self._resume_count = self._resumed_from.process + 1 if self._resumed_from else 0
         self.checkpoint_time = self._resumed_from.moment if self._resumed_from else 0.0
@@ -121,7 +121,7 @@ class CheckpointManager:
             check_no_symlinks(config.folder)
             make_folder(config.folder)
             self._folder_lock.enter_context(lock_folder(config.folder))
-            with report_write_errors(config.folder):
+            with wrap_write_errors(config.folder):
                 remove_checkpoints_after(config.folder, self._resumed_from.step if self._resumed_from else 0)
 
     def close(self) -> None:
@@ -165,8 +165,8 @@ class CheckpointManager:
 
     def _read_worker_state(self, saved: CheckpointMetadata, template: Mapping[str, Any]) -> dict[str, Any]:
         from geartrain.training.checkpoint.distributed_checkpoint import (  # slow to import
-            load_shared_tensors,
-            select_parameters,
+            load_placeholder_tensors,
+            select_checkpoint_entries,
         )
 
         rank = self._ctx.rank
@@ -175,8 +175,8 @@ class CheckpointManager:
         state: dict[str, Any] = {**read_state(saved.state_folder(0)), "random": None}
         if self._strategy.has_layout_independent_state:
             # The saved RNG states are not used, because different ranks have to agree on theirs in the new layout.
-            selected = select_parameters(saved.path, state["worker"], template)
-            return {**state, "worker": load_shared_tensors(saved.path, selected, template)}
+            selected = select_checkpoint_entries(saved.path, state["worker"], template)
+            return {**state, "worker": load_placeholder_tensors(saved.path, selected, template)}
         if rank < saved.num_workers:
             state["random"] = read_state(saved.state_folder(rank))["random"]
         workers = LazyWorkerStates(
@@ -197,13 +197,13 @@ class CheckpointManager:
 
         checkpoint = temp_checkpoint_path(self._config.folder, steps)
         with uncharged(), _remove_partial_checkpoint_on_failure(checkpoint, self._ctx.rank):
-            self._barrier.arrive("ready", steps)
+            self._barrier.arrive_and_wait("ready", steps)
             rank_state = state()
             writer = DistributedCheckpointWriter(
                 checkpoint, self._ctx.rank, self._ctx.num_workers, rank_state["worker"]
             )
             writer.publish_shard_metadata()
-            workers = list(self._barrier.arrive("announced", steps))
+            workers = list(self._barrier.arrive_and_wait("announced", steps))
             rank_state["worker"] = writer.write(workers)
             checksums = self._write_rank_files(steps, rank_state, writer.data_files())
             if self._ctx.rank != min(self._barrier.live_ranks):
@@ -244,14 +244,14 @@ class CheckpointManager:
         checkpoint = temp_checkpoint_path(folder, steps)
         write_state(rank_folder(checkpoint, ctx.rank), {**state, "random": _get_rng_state(ctx)})
         segment_path = log_segment_path(folder / LOG_DIR, steps, ctx.rank)
-        with report_write_errors(segment_path):
+        with wrap_write_errors(segment_path):
             segment_path.parent.mkdir(parents=True, exist_ok=True)
         segment = self._log_segmenter.next_segment(ctx.control_plane.current_rank_log(), ctx.control_plane.link_bytes())
         write_files_atomically({segment_path: dump_log_segment(segment)})
         checksums = folder_checksums(rank_folder(checkpoint, ctx.rank), checkpoint)
         checksums.update({file.name: file_checksum(file) for file in data_files})
         log_checksum = {segment_path.name: file_checksum(segment_path)}
-        posted = self._barrier.arrive("saved", steps, [checksums, log_checksum], services=True)
+        posted = self._barrier.arrive_and_wait("saved", steps, [checksums, log_checksum], services=True)
         for _, log in posted.values():
             self._log_checksums.update(log)
         return {rank: files for rank, (files, _) in posted.items()}
@@ -274,20 +274,20 @@ class CheckpointManager:
             "log": self._log_checksums,
         }
         write_files_atomically({checkpoint / METADATA_FILE: checksummed_json(info)})
-        with report_write_errors(checkpoint_path(folder, steps)):
+        with wrap_write_errors(checkpoint_path(folder, steps)):
             checkpoint.rename(checkpoint_path(folder, steps))
             for old in list_checkpoints(folder)[:-NUM_CHECKPOINTS_KEPT]:
                 remove_checkpoint(old)
 
 
 def read_rank_state(metadata: CheckpointMetadata, position: int, template: Mapping[str, Any]) -> dict[str, Any]:
-    """Read the state that `metadata.ranks[position]` saved. See `load_shared_tensors` for `template`."""
+    """Read the state that `metadata.ranks[position]` saved. See `load_placeholder_tensors` for `template`."""
     # Imported lazily: it takes as long to import as PyTorch itself, and most runs save nothing.
-    from geartrain.training.checkpoint.distributed_checkpoint import load_shared_tensors
+    from geartrain.training.checkpoint.distributed_checkpoint import load_placeholder_tensors
 
     state = read_state(metadata.state_folder(position))
     if "worker" in state:
-        state["worker"] = load_shared_tensors(metadata.path, state["worker"], template)
+        state["worker"] = load_placeholder_tensors(metadata.path, state["worker"], template)
     return state
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.input_files import read_bytes
-from geartrain.common.output_files import report_write_errors, set_default_permissions, write_files_atomically
+from geartrain.common.output_files import set_default_permissions, wrap_write_errors, write_files_atomically
 from geartrain.common.type_preserving_json import dump_tagged_json, load_tagged_json
 
 STATE_FILE, TENSOR_FILE = "state.json", "state.safetensors"
@@ -47,10 +47,10 @@ def write_state(folder: Path, state: Mapping[str, Any]) -> None:
     tensors: dict[str, Tensor] = {}
     storages: set[int] = set()
     text = dump_tagged_json(state, lambda value: _encode_object(value, tensors, storages))
-    with report_write_errors(folder):
+    with wrap_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
     write_files_atomically({folder / STATE_FILE: text})
-    with report_write_errors(folder / TENSOR_FILE):
+    with wrap_write_errors(folder / TENSOR_FILE):
         try:
             save_file(tensors, folder / TENSOR_FILE)
         except SafetensorError as error:

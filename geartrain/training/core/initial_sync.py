@@ -16,10 +16,10 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.batch_weight_validation import ValidatedBatchWeight
 from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop
-from geartrain.training.core.local_batch_fractions import BatchWeights
 from geartrain.training.core.local_shards import local_tensor
 
 _BROADCAST_BUCKET_BYTES = 25 * 2**20  # chosen, not measured
@@ -32,7 +32,7 @@ def check_same_configuration(strategy: str, loop: TrainingLoop, ctx: Context) ->
     descriptions = {
         "strategy": [strategy],
         "accumulate, skip_unused or whether there is a batch_weight": [
-            f"{loop.num_microbatches} {loop.skip_unused} {isinstance(loop.batch_weight, BatchWeights)}"
+            f"{loop.num_microbatches} {loop.skip_unused} {isinstance(loop.batch_weight, ValidatedBatchWeight)}"
         ],
         "parameter names, shapes, dtypes or requires_grad": [
             *(f"{name} {tuple(p.shape)} {p.dtype} {p.requires_grad}" for name, p in loop.model.named_parameters()),

@@ -45,7 +45,7 @@ def reject_lbfgs(optimizer: Optimizer) -> None:
         raise StrategyError("LBFGS evaluates the loss several times in a step; use a first-order optimizer")
 
 
-def check_optimizer_supports_split(optimizer: Optimizer, scope: OptimizerScope, what: str) -> None:
+def check_optimizer_shardable(optimizer: Optimizer, scope: OptimizerScope, what: str) -> None:
     """Raise `StrategyError` if sharding `optimizer` at granularity `scope`, such as by tensor, changes its update.
 
     `what` names the strategy in the error message.
@@ -56,19 +56,19 @@ def check_optimizer_supports_split(optimizer: Optimizer, scope: OptimizerScope, 
             f"{what} cannot run the optimizer's step hooks, which expect the model's own parameters.\n"
             "  clip with Task(max_grad_norm=...) and schedule with Task(lr_scheduler=...), or use ddp"
         )
-    if not optimizer_supports_split(optimizer, scope):
-        alternative = ", or parameter_server:partition=tensors" if optimizer_supports_split(optimizer, "tensor") else ""
+    if not is_optimizer_shardable(optimizer, scope):
+        alternative = ", or parameter_server:partition=tensors" if is_optimizer_shardable(optimizer, "tensor") else ""
         raise StrategyError(
             f"{what} {_UNSHARDABLE_OPTIMIZER_MESSAGES[scope].format(type(optimizer).__name__)}.\n  use ddp{alternative}"
         )
 
 
-def updates_whole_tensors(name: str) -> bool:
+def optimizer_needs_unsharded_tensors(name: str) -> bool:
     """Return whether the optimizer with this lower-case class name is known not to work on slices of tensors."""
     return name.endswith("8bit") or name in map(str.lower, _PER_TENSOR_OPTIMIZERS)
 
 
-def optimizer_supports_split(optimizer: Optimizer, scope: OptimizerScope) -> bool:
+def is_optimizer_shardable(optimizer: Optimizer, scope: OptimizerScope) -> bool:
     """Return whether `optimizer` gives the same update when sharded at granularity `scope`, such as by element.
 
     PyTorch's optimizers are known. Any other is run for a few steps on small tensors, both split and unsplit.
@@ -82,13 +82,13 @@ def optimizer_supports_split(optimizer: Optimizer, scope: OptimizerScope) -> boo
         return True  # a timing-only run has no values to get wrong
     with uncharged(), fork_rng(0):
         return all(
-            _split_update_matches_unsplit(optimizer, group, scope)
+            _sharded_update_matches_unsharded(optimizer, group, scope)
             for group in optimizer.param_groups
             if group["params"]
         )
 
 
-def _split_update_matches_unsplit(optimizer: Optimizer, group: dict[str, Any], scope: OptimizerScope) -> bool:
+def _sharded_update_matches_unsharded(optimizer: Optimizer, group: dict[str, Any], scope: OptimizerScope) -> bool:
     # Some optimizers treat matrices differently only from a size of 128.
     shapes = [((), (130,), (130, 128))[ndim] for ndim in sorted({min(p.dim(), 2) for p in group["params"]})] * 2
     device = group["params"][0].device

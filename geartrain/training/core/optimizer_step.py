@@ -14,7 +14,7 @@ from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_
 from geartrain.training.core.backward import step_optimizer
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.named_optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from geartrain.training.core.optimizer_shardability import optimizer_supports_split, reject_lbfgs
+from geartrain.training.core.optimizer_shardability import is_optimizer_shardable, reject_lbfgs
 from geartrain.training.task.definition import Task
 
 _CLIP_EPSILON = 1e-6  # as in torch.nn.utils.clip_grad_norm_
@@ -183,11 +183,11 @@ def reason_update_needs_all_gradients(task: Task, optimizer: Optimizer | None = 
         return "the float16 overflow check"
     optimizer = optimizer or task.build_optimizer(task.build_model(0))
     return (
-        None if optimizer_supports_split(optimizer, "partial_steps") else f"the step of this {type(optimizer).__name__}"
+        None if is_optimizer_shardable(optimizer, "partial_steps") else f"the step of this {type(optimizer).__name__}"
     )
 
 
-def lost_overlap_warnings(task: Task, lost: str) -> tuple[str, ...]:
+def blocked_overlap_warnings(task: Task, lost: str) -> tuple[str, ...]:
     """Return a note for the user if the optimizer step must wait for all gradients, as with clipping, or else `()`.
 
     `lost` describes the overlap of communication and compute that this prevents.

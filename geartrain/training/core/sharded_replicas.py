@@ -20,7 +20,7 @@ from geartrain.training.core.local_shards import LocalShards
 from geartrain.training.core.strategy import Strategy
 
 
-def check_runs_on_shards(strategy: Strategy) -> None:
+def check_supports_sharded_replicas(strategy: Strategy) -> None:
     """Raise `StrategyError` unless `strategy` can synchronize the replicas of a sharded model."""
     needs = strategy.requirements
     if not needs.attachable or needs.closure or needs.whole_model or getattr(strategy, "num_microbatches", 1) != 1:
@@ -30,7 +30,7 @@ def check_runs_on_shards(strategy: Strategy) -> None:
         )
 
 
-def is_elementwise(strategy: Strategy) -> bool:
+def is_sharding_invariant(strategy: Strategy) -> bool:
     """Return whether the result of `strategy` is independent of how the model is sharded."""
     return strategy.effect in ("exact", "late", "local") and not strategy.requirements.timing_dependent
 
@@ -69,7 +69,7 @@ class _ReplicaContext:
         return getattr(self._parent, name)
 
 
-class ShardHooks(StepHooks):
+class LocalShardStepHooks(StepHooks):
     """Forwards to the hooks of a strategy that was attached to local shards, passing gradients back and forth.
 
     The strategy sees gradients only after backward, once they have been reduced within the replica.

@@ -13,7 +13,7 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import seed_rng
 
 
-class StepScope:
+class StepRngAndSyncBatchNorm:
     """Seeds each step, and synchronizes batch norm if the task asks for it. Create it on all workers together.
 
     The random numbers of a step depend only on the run's seed, `Strategy.rng_stream_index` and the step number. So they

@@ -14,7 +14,7 @@ from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_shardable
 from geartrain.training.core.strategy_format import format_strategy
 from geartrain.training.core.strategy_options import validate_options
 from geartrain.training.core.task_worker import TaskWorker
@@ -194,7 +194,7 @@ class Strategy(ABC):
     def check_task(self, task: Task, num_workers: int) -> None:
         """Raise `StrategyError` if this strategy cannot train `task` correctly. Called before any rank starts."""
         if self.optimizer_split_granularity:
-            check_optimizer_supports_split(
+            check_optimizer_shardable(
                 task.build_optimizer(task.build_model(0)), self.optimizer_split_granularity, self.name
             )
 

@@ -100,7 +100,7 @@ class OptionType:
         if not self.choices and self.type not in (int, float, bool, str):
             return ""
         try:
-            _validator(self).validate_python(value, strict=True)
+            _build_pydantic_validator(self).validate_python(value, strict=True)
         except pydantic.ValidationError as error:
             return self._format_validation_error(error.errors()[0]["type"], value)
         return ""
@@ -123,7 +123,7 @@ class OptionType:
 
 
 @functools.cache
-def _validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
+def _build_pydantic_validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
     if option.type not in (int, float):
         return pydantic.TypeAdapter(option.type)
     bounds, limit = option.range, option.type(option.max_magnitude)

@@ -90,11 +90,11 @@ class SyncBatchNormMode(TorchFunctionMode):
         # In float64, because E[x^2] - E[x]^2 cancels.
         variance, mean = (moment.double() for moment in torch.var_mean(rows, dim=0, correction=0))
         local_sums = len(rows) * torch.stack([mean, variance + mean.square(), torch.ones_like(mean)])
-        total, squares, count = _SumOverRanks.apply(local_sums, self._group)  # type: ignore[no-untyped-call]
+        total, squares, count = _DifferentiableAllReduce.apply(local_sums, self._group)  # type: ignore[no-untyped-call]
         return total / count, squares / count - (total / count).square(), count
 
 
-class _SumOverRanks(torch.autograd.Function):
+class _DifferentiableAllReduce(torch.autograd.Function):
     """An all-reduce whose result affects every rank's loss, so that its gradient is all-reduced too."""
 
     @staticmethod
@@ -105,4 +105,4 @@ class _SumOverRanks(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
-        return _SumOverRanks.forward(ctx, grads[0], ctx.group), None
+        return _DifferentiableAllReduce.forward(ctx, grads[0], ctx.group), None

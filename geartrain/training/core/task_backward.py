@@ -49,7 +49,7 @@ class TaskBackward(Stateful):
         self.on_rescale: Callable[[float], None] = lambda factor: None
         self._items, self._samples, self._items_per_sample = 0.0, 0, 1.0
         self._finite_flags: list[Tensor] = []
-        self._hooks = [parameter.register_hook(self._unscale) for parameter in self._parameters if self.scaler]
+        self._hooks = [parameter.register_hook(self._unscale_gradient) for parameter in self._parameters if self.scaler]
 
     def count_loss_items(self, loss: BatchLoss, batch: Batch, *, last: bool = True) -> None:
         """Count a micro-batch's loss items, such as tokens, before backward. The `last` one all-reduces the count."""
@@ -80,7 +80,7 @@ class TaskBackward(Stateful):
         weighted_backward(loss.mean, weight * self.scaler.scale if self.scaler else weight)
         return weight
 
-    def _unscale(self, gradient: Tensor) -> Tensor:
+    def _unscale_gradient(self, gradient: Tensor) -> Tensor:
         """Divide a gradient by the float16 loss scale, or zero it on overflow to keep infinities out of a strategy's
         state.
         """

@@ -45,7 +45,7 @@ class BatchLoss:
         mean = mean.reshape(()) if mean.dim() else mean
         if count is None:
             return cls(mean, batch.weight)
-        items = float(batch.num_samples) if mean.is_meta else _item_count(count)
+        items = float(batch.num_samples) if mean.is_meta else _validate_loss_item_count(count)
         return cls(mean if items else _zero_loss_for_empty_batch(mean), batch.weight * items / batch.num_samples, items)
 
     def detach(self) -> BatchLoss:
@@ -69,7 +69,7 @@ def _describe_value(value: Any) -> str:
     return f"{reprlib.repr(value)}, of type {type(value).__name__}"
 
 
-def _item_count(count: Any) -> float:
+def _validate_loss_item_count(count: Any) -> float:
     number = count.item() if isinstance(count, Tensor) and count.numel() == 1 else count
     if not isinstance(number, Real) or not 0 <= float(number) < math.inf:
         raise TaskError(
@@ -92,10 +92,10 @@ def _zero_loss_for_empty_batch(mean: Tensor) -> Tensor:
         node = pending.pop()
         if node is not None and node not in visited and node.next_functions:  # leaf nodes outlive this step
             visited.add(node)
-            node.register_hook(_clear_nans)
+            node.register_hook(_replace_nan_gradients)
             pending.extend(child for child, _ in node.next_functions)
     return mean.nan_to_num() * 0
 
 
-def _clear_nans(grads: Sequence[Tensor | None], _: Any) -> tuple[Tensor | None, ...]:
+def _replace_nan_gradients(grads: Sequence[Tensor | None], _: Any) -> tuple[Tensor | None, ...]:
     return tuple(grad if grad is None or grad.is_sparse else grad.nan_to_num() for grad in grads)

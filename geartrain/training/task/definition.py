@@ -25,7 +25,7 @@ from geartrain.training.task.argument_validation import check_task_arguments
 from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.batch_loss import BatchLoss as BatchLoss
 from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.pickling import Cloudpickled
+from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.task_kind import TaskKind
@@ -48,7 +48,7 @@ _BUILT_MODULES: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueD
 
 
 @dataclass(frozen=True)
-class _TaskParts:
+class _TaskConstructorArgs:
     """The functions and datasets passed to `Task`. They may be None in a subclass that overrides the methods
     instead.
     """
@@ -64,7 +64,7 @@ class _TaskParts:
     split_points: Sequence[str] | None = None
 
 
-class Task(Cloudpickled):
+class Task(CloudpickleMixin):
     """A training problem: model, data, loss and optimizer.
 
         task = gt.Task(
@@ -141,7 +141,7 @@ class Task(Cloudpickled):
     autocast: torch.dtype | None = None
     sync_batch_norm: bool = False
     lr_scale: float = 1.0
-    _parts = _TaskParts()
+    _parts = _TaskConstructorArgs()
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class Task(Cloudpickled):
         held_out = None if eval_data is None else DataSource(eval_data, collate_fn, task_argument_name="eval_data")
         # Subclasses may be frozen dataclasses of options, and may set defaults as class attributes.
         vars(self).update(
-            _parts=_TaskParts(
+            _parts=_TaskConstructorArgs(
                 model, loss, optimizer, lr_scheduler, metrics, train, held_out, eval_batch_size, split_points
             ),
             name=name or self.name,
@@ -220,7 +220,7 @@ class Task(Cloudpickled):
         """Return a new model in training mode, initialized from `seed`. The global RNG state is unchanged."""
         with fork_rng(seed):
             model = _check_return_type("model", self._require_argument("model", self._parts.model)(), nn.Module)
-        _check_model_not_reused(model)
+        _check_model_is_fresh_instance(model)
         if any(isinstance(parameter, nn.UninitializedParameter) for parameter in model.parameters()):
             raise TaskError("model returned lazy modules; run one batch through the model before returning it")
         if not model.training:  # as from_pretrained returns it; otherwise the submodules keep their modes
@@ -338,7 +338,7 @@ def _check_return_type(argument: str, value: Any, expected: type[_T]) -> _T:
     return value
 
 
-def _check_model_not_reused(model: nn.Module) -> None:
+def _check_model_is_fresh_instance(model: nn.Module) -> None:
     """Raise `TaskError` if `model` reuses a trainable module, which simulated ranks and later runs would share."""
     for name, module in model.named_modules():
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
@@ -350,7 +350,7 @@ def _check_model_not_reused(model: nn.Module) -> None:
             _BUILT_MODULES[id(module)] = module
 
 
-def loss_function_variables(task: Task) -> dict[str, Any]:
+def loss_closure_and_globals(task: Task) -> dict[str, Any]:
     """Return the global and closure variables that the task's `loss` argument reads, if it is a plain function."""
     if not inspect.isfunction(task._parts.loss):
         return {}

@@ -14,7 +14,7 @@ from geartrain.common.errors import TaskError
 from geartrain.common.usercode.loader import add_import_folder, import_folders, import_user_file, user_module_path
 
 
-class Cloudpickled:
+class CloudpickleMixin:
     """Mixin that serializes an object with cloudpickle, whichever pickler it is passed to."""
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -46,7 +46,7 @@ class _UserCodePickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.user_files: set[Path] = set()
 
     def reducer_override(self, obj: Any) -> Any:
-        if isinstance(obj, Cloudpickled):
+        if isinstance(obj, CloudpickleMixin):
             return object.__new__, (type(obj),), vars(obj)
         if isinstance(obj, type | FunctionType) and (path := user_module_path(obj.__module__)):
             self.user_files.add(path)

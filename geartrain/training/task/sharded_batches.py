@@ -18,7 +18,7 @@ from geartrain.common.torch_compat import hide_loader_worker_info
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.data_source import DataSource
-from geartrain.training.task.pickling import Cloudpickled
+from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
 
 
@@ -136,7 +136,7 @@ def _identity_collate(data: Any) -> Any:
     return data
 
 
-class _BatchReader(Cloudpickled, Dataset[Any]):
+class _BatchReader(CloudpickleMixin, Dataset[Any]):
     """Maps `(index of a global batch, shard)` to collated samples.
 
     The result depends only on the key and the seed, so resuming and prefetching do not change it.
@@ -211,13 +211,13 @@ class _IterableDatasetReader(_BatchReader):
         self._index, self._samples = -1, list[Any]()
 
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
-        return self._source.collate(self._seek(index)[shard.start : shard.stop])
+        return self._source.collate(self._seek_global_batch(index)[shard.start : shard.stop])
 
     def read_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
         locations = (divmod(position * num_workers + rank, self._batch) for position in positions)
-        return self._source.collate([self._seek(index)[offset] for index, offset in locations])
+        return self._source.collate([self._seek_global_batch(index)[offset] for index, offset in locations])
 
-    def _seek(self, index: int) -> list[Any]:
+    def _seek_global_batch(self, index: int) -> list[Any]:
         if self._stream is None or index < self._index:
             self._stream, self._index = self._global_batches(), -1
         while self._index < index:

@@ -13,12 +13,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
+from geartrain.training.core.batch_weight_validation import ValidatedBatchWeight
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
-from geartrain.training.core.local_batch_fractions import BatchWeights
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.user_loop.compatibility import check_attachable
+from geartrain.training.user_loop.attach_compatibility import check_attachable
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
 from geartrain.training.user_loop.loop_registry import ATTACHED_LOOPS
@@ -100,7 +100,7 @@ def attach(
     def block(ctx: Context) -> Iterator[Optimizer]:
         replicas = sharded_replica_context(strategy, model, ctx)
         ctx = replicas or ctx
-        get_batch_weight = BatchWeights(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
+        get_batch_weight = ValidatedBatchWeight(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
         user_optimizer = unwrap_optimizer(optimizer)  # an earlier attach block may have wrapped it
         loop = TrainingLoop(
             model,
@@ -129,7 +129,7 @@ def attach(
         finally:
             dispatcher.close()
             step_hooks.close()
-            _make_closed_hooks_raise(step_hooks)
+            _disable_hooks_after_detach(step_hooks)
 
     return _AttachContextManager(block(ctx))
 
@@ -164,7 +164,7 @@ class _AttachContextManager(AbstractContextManager[Optimizer]):
             )
 
 
-def _make_closed_hooks_raise(step_hooks: StepHooks) -> None:
+def _disable_hooks_after_detach(step_hooks: StepHooks) -> None:
     """Make the user-facing methods of `step_hooks` raise after `with attach(...)` ends, rather than hang or do
     nothing.
     """

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat import num_collectives
+from geartrain.common.torch_compat import num_collectives_started
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
@@ -41,7 +41,10 @@ class ManualGradSyncDetector:
     def on_backward_end(self) -> None:
         """Record a checksum of the gradients, to detect later whether the user's loop all-reduces them itself."""
         if not self._is_done:
-            self._fingerprint_after_backward, self._collectives_after_backward = self._fingerprint(), num_collectives()
+            self._fingerprint_after_backward, self._collectives_after_backward = (
+                self._gradient_checksum(),
+                num_collectives_started(),
+            )
 
     def detect_manual_sync(self) -> bool:
         """Return whether the loop has synchronized the gradients since backward ended.
@@ -50,14 +53,14 @@ class ManualGradSyncDetector:
         """
         if self._is_done or self._fingerprint_after_backward is None:
             return False
-        self._is_done, sent = True, torch.tensor([float(num_collectives() > self._collectives_after_backward)])
-        local = torch.cat([self._fingerprint_after_backward, self._fingerprint(), sent]).to(self._ctx.device)
+        self._is_done, sent = True, torch.tensor([float(num_collectives_started() > self._collectives_after_backward)])
+        local = torch.cat([self._fingerprint_after_backward, self._gradient_checksum(), sent]).to(self._ctx.device)
         gathered = [torch.empty_like(local) for _ in range(self._ctx.num_workers)]
         dist.all_gather(gathered, local, group=self._ctx.workers)
         before, after, sends = torch.stack(gathered).cpu().split([2, 2, 1], dim=1)
         return bool(sends.all() and before.ne(before[0]).any() and after.eq(after[0]).all())
 
-    def _fingerprint(self) -> Tensor:
+    def _gradient_checksum(self) -> Tensor:
         """Return the sum of all gradients and the sum of their norms, as a tensor of shape `(2,)`."""
         total = torch.zeros(2, dtype=torch.float64)
         with uncharged(), torch.no_grad():

@@ -15,7 +15,12 @@ from geartrain.common.errors import StrategyError
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.local_shards import LocalShards, is_dtensor
-from geartrain.training.core.sharded_replicas import ShardHooks, check_runs_on_shards, is_elementwise, replica_context
+from geartrain.training.core.sharded_replicas import (
+    LocalShardStepHooks,
+    check_supports_sharded_replicas,
+    is_sharding_invariant,
+    replica_context,
+)
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 
@@ -30,8 +35,10 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
     ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len, default=None)
     if ranks is None or len(ranks) >= ctx.num_workers:
         return None
-    check_runs_on_shards(strategy)
-    if not is_elementwise(strategy) and not all(_is_fully_sharded(parameter, len(ranks)) for parameter in parameters):
+    check_supports_sharded_replicas(strategy)
+    if not is_sharding_invariant(strategy) and not all(
+        _is_fully_sharded(parameter, len(ranks)) for parameter in parameters
+    ):
         raise StrategyError(
             f"some parameters are replicated within a sharded replica, and {strategy.name} would make their copies "
             "differ.\n  shard all parameters over the whole mesh, or use diloco or local_sgd"
@@ -52,7 +59,7 @@ def attach_to_shards(strategy: Strategy, ctx: Context, loop: TrainingLoop) -> St
     shards = LocalShards(dict(loop.model.named_parameters()))
     model = shards.as_module(dict(loop.model.named_buffers()), ctx.device)
     local_loop = replace(loop, model=model, optimizer=_ShardOptimizerView(loop.optimizer, shards))
-    return ShardHooks(strategy.attach(ctx, local_loop), local_loop, shards)
+    return LocalShardStepHooks(strategy.attach(ctx, local_loop), local_loop, shards)
 
 
 class _ShardOptimizerView(OptimizerWrapper):

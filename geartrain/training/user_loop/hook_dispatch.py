@@ -17,11 +17,16 @@ import torch
 from torch.optim import Optimizer
 
 from geartrain.common.errors import RunError
-from geartrain.common.torch_compat import at_end_of_backward, current_graph_task_id, in_nested_backward, num_collectives
+from geartrain.common.torch_compat import (
+    at_end_of_backward,
+    current_graph_task_id,
+    in_nested_backward,
+    num_collectives_started,
+)
+from geartrain.training.core.batch_weight_validation import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.local_batch_fractions import BatchWeights
 from geartrain.training.user_loop.detect_grad_sync import ManualGradSyncDetector
 from geartrain.training.user_loop.loop_registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
@@ -145,8 +150,8 @@ class HookDispatcher:
     def _sync_gradients(self) -> None:
         self._in_backward, self._backward_count, self._grads_synced = False, 0, True
         self.step_hooks.after_backward()
-        if isinstance(self._loop.batch_weight, BatchWeights):
-            self._loop.batch_weight.check(self._step)
+        if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
+            self._loop.batch_weight.check_sums_to_one(self._step)
         if not (self.step_hooks.owns_step and self.step_hooks.sums_gradients):
             self._manual_sync_detector.on_backward_end()
 
@@ -157,13 +162,13 @@ class HookDispatcher:
             return  # a subclass called super().step(), which fires the hooks again
         # With a closure, backward runs inside step().
         has_closure = len(args) > 1 or kwargs.get("closure") is not None
-        self._enter_step(has_closure=has_closure)
+        self._begin_optimizer_step(has_closure=has_closure)
         self._step_frame = _caller_frame()
         self._optimizer_checked = self._optimizer_checked or has_closure
         if not self._optimizer_checked:
-            self._num_collectives = num_collectives()
+            self._num_collectives = num_collectives_started()
 
-    def _enter_step(self, *, has_closure: bool) -> None:
+    def _begin_optimizer_step(self, *, has_closure: bool) -> None:
         self._check_trainable_parameters_unchanged()
         # Some loops step once before the first backward for the sake of an LR scheduler. That is not a training step
         # unless gradients exist: `torch.autograd.grad` produces them without firing a hook.
@@ -202,15 +207,15 @@ class HookDispatcher:
         if _caller_frame() is not self._step_frame:
             return
         self._step_frame = None
-        if not self._optimizer_checked and num_collectives() != self._num_collectives:
+        if not self._optimizer_checked and num_collectives_started() != self._num_collectives:
             raise self._make_run_error(
                 f"{type(optimizer).__name__} communicates with other ranks in step(), and so does the strategy.\n"
                 "  pass a plain optimizer to attach"
             )
         self._optimizer_checked = self._has_run_backward
-        self._leave_step()
+        self._end_optimizer_step()
 
-    def _leave_step(self) -> None:
+    def _end_optimizer_step(self) -> None:
         self._grads_synced = False
         if self._has_run_backward:
             self.step_hooks.after_step()
@@ -231,11 +236,11 @@ class HookDispatcher:
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._enter_step(has_closure=False)
+        self._begin_optimizer_step(has_closure=False)
         self._closure = closure
         self.step_hooks.step(self._step_underlying_optimizer)
         self._closure = None
-        self._leave_step()
+        self._end_optimizer_step()
         return loss
 
     def _recompute_gradients(self) -> None:

@@ -21,7 +21,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 
-def group_consecutive(
+def group_consecutive_by_size(
     sizes: Sequence[int], keys: Sequence[Hashable], *, threshold: int | None = None, count: int | None = None
 ) -> list[list[int]]:
     """Greedily group consecutive items and return the indices in each group.
@@ -36,7 +36,7 @@ def group_consecutive(
         count: Maximum items per group, or None for no limit.
 
     Example:
-        >>> group_consecutive([4, 4, 4, 20, 4], "aaaaa", threshold=10)
+        >>> group_consecutive_by_size([4, 4, 4, 20, 4], "aaaaa", threshold=10)
         [[0, 1], [2], [3], [4]]
     """
     groups: list[list[int]] = []
@@ -70,7 +70,7 @@ def parameters_per_module(model: nn.Module) -> list[tuple[nn.Parameter, ...]]:
     return owned
 
 
-class ForwardUseTracker:
+class ForwardParameterUseTracker:
     """Invokes a callback during forward just before each parameter group is needed.
 
     Args:
@@ -109,7 +109,7 @@ class ForwardUseTracker:
             if not self._trigger_modules[parameter]:
                 self.last_untriggered_group = max(group, self.last_untriggered_group)
 
-    def group_was_used(self, parameter: nn.Parameter) -> bool:
+    def parameter_group_was_used(self, parameter: nn.Parameter) -> bool:
         """Return whether a forward pre-hook has announced the use of `parameter` in this step.
 
         Always True in the first step, and for parameters that no hook covers.
@@ -118,7 +118,7 @@ class ForwardUseTracker:
         return not (self._first_step_done and triggers) or not self._called_modules.isdisjoint(triggers)
 
     def end_step(self, used: Iterable[nn.Parameter]) -> None:
-        """Clear the record of which modules ran in this step.
+        """Clear the record of which modules' forward passes ran in this training step.
 
         After the first step, each `used` parameter whose own module never runs, like a `ParameterList`, is tracked by
         the forward hook of the nearest ancestor that does.

@@ -14,7 +14,7 @@ from geartrain.analysis.validation.published_results import (
     load_published_results,
 )
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.usercode.trust_policy import trust_data_files
+from geartrain.common.usercode.trust_policy import allow_code_from_data_files
 
 FOLDER = Path(__file__).parents[3] / "geartrain" / "analysis" / "studies"
 EVIDENCE, BY, BAR, PREDICTED, ERROR, VERDICT = 2, 3, 4, 6, 7, 8
@@ -24,7 +24,7 @@ HEAD = 'paper = "one"\ntitle = "A paper, an author, 2020, somewhere"\n'
 
 @pytest.fixture(autouse=True)
 def _functions_of_this_module_may_run():
-    with trust_data_files():
+    with allow_code_from_data_files():
         yield
 
 

@@ -31,7 +31,7 @@ def run_steps(model, optimizer, ctx, numbers):
 
 def begin_loop(strategy, model, optimizer, **options):
     loop = TrainingLoopAdapter(strategy)
-    loop.begin(
+    loop.attach_strategy(
         model,
         [optimizer],
         **{"num_microbatches": 1, "last_backward": lambda: True, "uses_grad_scaler": False, **options},
@@ -56,8 +56,8 @@ def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
         model, optimizer = make_model_and_optimizer(ctx)
         loop = begin_loop(strategy, model, optimizer)
         run_steps(model, loop.optimizer, ctx, range(2))
-        with loop.common_model():
-            loop.save(tmp_path / "state")
+        with loop.use_synchronized_model():
+            loop.save_strategy_state(tmp_path / "state")
             of_library = deepcopy([model.state_dict(), optimizer.state_dict()])
         torch.distributed.broadcast_object_list(of_library, group=ctx.workers, group_src=0)
         loop.abort()
@@ -66,9 +66,9 @@ def test_library_loop_matches_attach_across_resume(strategy, tmp_path):
         model.load_state_dict(of_library[0])
         optimizer.load_state_dict(of_library[1])
         loop = begin_loop(strategy, model, optimizer)
-        loop.load(tmp_path / "state")
+        loop.load_strategy_state(tmp_path / "state")
         run_steps(model, loop.optimizer, ctx, range(2, 5))
-        loop.end()
+        loop.detach_strategy()
         return expected, weights(model)
 
     for expected, found in run(main):
@@ -83,12 +83,12 @@ def train_and_save(folder, strategy="diloco:period=3", saved=None, workers=2):
         model.load_state_dict(saved or model.state_dict())
         loop = begin_loop(strategy, model, optimizer)
         if saved:
-            loop.load(folder)
+            loop.load_strategy_state(folder)
         run_steps(model, loop.optimizer, ctx, range(2))
-        with loop.common_model():
-            loop.save(folder)
+        with loop.use_synchronized_model():
+            loop.save_strategy_state(folder)
             state = deepcopy(model.state_dict())
-        loop.end()
+        loop.detach_strategy()
         return state, weights(model)
 
     return run(main, workers)
@@ -133,7 +133,7 @@ def test_unsupported_configuration_raises(strategy, options, match):
 
 def test_multiple_optimizers_raise():
     with pytest.raises(StrategyError, match="the model has 2"):
-        TrainingLoopAdapter("synchronous").begin(
+        TrainingLoopAdapter("synchronous").attach_strategy(
             nn.Linear(1, 1), [None, None], num_microbatches=1, last_backward=lambda: True, uses_grad_scaler=False
         )
 
@@ -142,8 +142,8 @@ def test_missing_strategy_state_warns(tmp_path):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
         loop = begin_loop("diloco", model, optimizer)
-        loop.load(tmp_path / "none")
-        loop.end()
+        loop.load_strategy_state(tmp_path / "none")
+        loop.detach_strategy()
 
     with pytest.warns(UserWarning, match="no state of diloco"):
         run(main)

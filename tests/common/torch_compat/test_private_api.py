@@ -103,7 +103,7 @@ def test_gloo_group_timeout_outlasts_a_run():
 
 def test_allocations_are_recorded_in_order():
     """Relies on the profiler's private memory events."""
-    assert torch_compat.record_allocations(lambda: torch.empty(10)) == [40, -40]
+    assert torch_compat.record_cpu_allocations(lambda: torch.empty(10)) == [40, -40]
 
 
 class RecordingGroup(PythonProcessGroup):

@@ -4,10 +4,10 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import (
-    allow_command_line_files,
+    allow_code_from_data_files,
     check_code_trusted,
     treat_code_as_untrusted,
-    trust_data_files,
+    trust_command_line_scripts,
 )
 from geartrain.models.tasks import get_task
 from geartrain.strategies import parse
@@ -43,14 +43,14 @@ def ran(path):
 )
 def test_file_on_command_line_may_run(mine, words):
     words = [word.format(name=mine.parent.name) for word in words]
-    with allow_command_line_files(words, print):
+    with trust_command_line_scripts(words, print):
         assert parse("mine.py:Mine").name == "mine"
     assert ran(mine)
 
 
 @pytest.mark.parametrize("words", [[], ["compare", "--task", "notmine.py:Task"], ["report", "mine.py"]])
 def test_file_not_on_command_line_is_blocked(mine, words):
-    with allow_command_line_files(words, print):
+    with trust_command_line_scripts(words, print):
         for read in (parse, get_task):
             with pytest.raises(ConfigurationError, match=r"asks to run .*mine.py; review it, and pass --trust"):
                 read("mine.py:Mine")
@@ -63,10 +63,10 @@ def test_trusted_file_is_announced_before_running(mine):
     def tell(line):
         told.append((line, ran(mine)))
 
-    with allow_command_line_files([], tell), trust_data_files():
+    with trust_command_line_scripts([], tell), allow_code_from_data_files():
         parse("mine.py:Mine")
     assert told == [("running mine.py, as an input file requests", False)]
-    with trust_data_files(False), allow_command_line_files([], tell), pytest.raises(ConfigurationError):
+    with allow_code_from_data_files(False), trust_command_line_scripts([], tell), pytest.raises(ConfigurationError):
         check_code_trusted("mine.py", mine)
 
 
@@ -75,6 +75,6 @@ def test_python_api_runs_any_file_unless_named_by_data(mine):
         with pytest.raises(ConfigurationError):
             parse("mine.py:Mine")
         assert not ran(mine)
-    with allow_command_line_files(["mine.py:Mine"], print), treat_code_as_untrusted():
+    with trust_command_line_scripts(["mine.py:Mine"], print), treat_code_as_untrusted():
         parse("mine.py:Mine")
     assert parse("mine.py:Mine").name == "mine"

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.common.errors import StrategyError, TaskError
-from geartrain.common.torch_compat import gradient_hooks
+from geartrain.common.torch_compat import post_accumulate_grad_hooks
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
 from geartrain.models.tasks import timing_only_task
@@ -132,8 +132,8 @@ def test_replay_matches_direct_run_for_resnet50():
 
 def test_each_distinct_batch_size_is_recorded_once(monkeypatch):
     taken = []
-    record = timing_only_task.record_backward
-    monkeypatch.setattr(timing_only_task, "record_backward", lambda *args: taken.append(args[1]) or record(*args))
+    record = timing_only_task.record_backward_costs
+    monkeypatch.setattr(timing_only_task, "record_backward_costs", lambda *args: taken.append(args[1]) or record(*args))
     train("synchronous", STAR, 7, recorded=True, batch=16)  # two ranks have a third sample
     assert len(taken) == 2
 
@@ -258,9 +258,9 @@ def test_charged_copy_takes_same_time_as_real_copy(shape):
 
 def test_gradient_hooks_lists_registered_hooks():
     parameter = nn.Parameter(torch.zeros(2))
-    assert list(gradient_hooks(parameter)) == []
+    assert list(post_accumulate_grad_hooks(parameter)) == []
     hooks = [lambda p: None, lambda p: None]
     handles = [parameter.register_post_accumulate_grad_hook(hook) for hook in hooks]
-    assert list(gradient_hooks(parameter)) == hooks
+    assert list(post_accumulate_grad_hooks(parameter)) == hooks
     handles[0].remove()
-    assert list(gradient_hooks(parameter)) == hooks[1:]
+    assert list(post_accumulate_grad_hooks(parameter)) == hooks[1:]

@@ -7,7 +7,7 @@ import torch
 
 from geartrain.models.tasks import character_lm
 from geartrain.models.tasks.character_lm import (
-    Characters,
+    CharacterLMTask,
     _is_held_out,
     _load_corpus,
     _split_into_sequences,
@@ -15,7 +15,7 @@ from geartrain.models.tasks.character_lm import (
 )
 from geartrain.models.tracing.tracer import task_workload
 
-TASK = Characters()
+TASK = CharacterLMTask()
 
 
 def test_corpus_has_only_stdlib_files_in_sorted_order(tmp_path):

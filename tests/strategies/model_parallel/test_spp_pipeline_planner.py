@@ -25,7 +25,7 @@ from geartrain.distributed.parallel.uneven_pipeline.partitioner import UniformSt
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import parse_plan
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
-from geartrain.models.tasks.character_lm import Characters
+from geartrain.models.tasks.character_lm import CharacterLMTask
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Placement
@@ -454,9 +454,11 @@ def test_memory_holds_only_the_stage():
 
 
 def test_transformer_plan_round_trips_and_is_stable():
-    strategy = SPP(pp=3, num_microbatches=8).resolve_options(task_workload(Characters()), Placement(CLUSTER, 3), 16)
+    strategy = SPP(pp=3, num_microbatches=8).resolve_options(
+        task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16
+    )
     assert len(strategy.plan.split("/")) == 3 and parse(str(strategy)) == strategy
-    assert strategy.resolve_options(task_workload(Characters()), Placement(CLUSTER, 3), 16) == strategy
+    assert strategy.resolve_options(task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16) == strategy
 
 
 def test_planned_pipeline_crosses_slow_links_once():

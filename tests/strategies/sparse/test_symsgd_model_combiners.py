@@ -7,7 +7,7 @@ from sklearn.linear_model import SGDClassifier, SGDRegressor
 
 import geartrain as gt
 from geartrain.common.errors import RunError, StrategyError
-from geartrain.models.tasks.sparse_linear.builtin import load_package_word_counts
+from geartrain.models.tasks.sparse_linear.libsvm_task import load_package_word_counts
 from geartrain.strategies.sparse.linear_models.worker import import_sgd_kernels
 from geartrain.strategies.sparse.symsgd_model_combiners import estimate_jacobian_product, sample_sparse_projection
 from tests.graphs import SIMULATED

@@ -15,8 +15,8 @@ from geartrain.common.errors import StrategyError, TaskError
 from geartrain.models.tasks import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
+from geartrain.training.task.dry_run import UNCOUNTED_LABELS_NOTE, validate_task
 from geartrain.training.task.evaluation import evaluate_metrics
-from geartrain.training.task.preflight import UNCOUNTED_LABELS_NOTE, validate_task
 from tests.plain_loop import lm_loss, padded_samples, train_plain
 from tests.training.task.parts import INPUTS, LABELS, compare, cross_entropy, make_task, network, sgd
 from tests.training.task.test_loading import Augmented

@@ -3,17 +3,22 @@
 import torch
 from torch import nn
 
-from geartrain.training.user_loop.parameter_use_order import ForwardUseTracker, group_consecutive, parameters_per_module
+from geartrain.training.user_loop.parameter_use_order import (
+    ForwardParameterUseTracker,
+    group_consecutive_by_size,
+    parameters_per_module,
+)
 
 
 def test_group_consecutive_respects_limits_and_keys():
     sizes = [4, 4, 4, 20, 4, 4]
-    assert group_consecutive(sizes, "aaaaaa", threshold=10) == [[0, 1], [2], [3], [4, 5]]
-    assert group_consecutive(sizes, "aaaaaa", threshold=8) == [[0], [1], [2], [3], [4], [5]]  # the limit is exclusive
-    assert group_consecutive(sizes, "aaaaaa") == [[0, 1, 2, 3, 4, 5]]
-    assert group_consecutive(sizes, "aaaaaa", count=4) == [[0, 1, 2, 3], [4, 5]]
-    assert group_consecutive(sizes, "aabbaa") == [[0, 1], [2, 3], [4, 5]]
-    assert group_consecutive([], "") == []
+    assert group_consecutive_by_size(sizes, "aaaaaa", threshold=10) == [[0, 1], [2], [3], [4, 5]]
+    # The limit is exclusive.
+    assert group_consecutive_by_size(sizes, "aaaaaa", threshold=8) == [[0], [1], [2], [3], [4], [5]]
+    assert group_consecutive_by_size(sizes, "aaaaaa") == [[0, 1, 2, 3, 4, 5]]
+    assert group_consecutive_by_size(sizes, "aaaaaa", count=4) == [[0, 1, 2, 3], [4, 5]]
+    assert group_consecutive_by_size(sizes, "aabbaa") == [[0, 1], [2, 3], [4, 5]]
+    assert group_consecutive_by_size([], "") == []
 
 
 class MixedParameterModel(nn.Module):
@@ -44,7 +49,7 @@ def test_parameters_per_module_dedupes_and_splits_by_dtype():
 
 def test_groups_are_requested_before_use():
     model, asked = MixedParameterModel(), []
-    first_use = ForwardUseTracker(model, asked.append)
+    first_use = ForwardParameterUseTracker(model, asked.append)
     owned = parameters_per_module(model)
     first_use.assign_groups({parameter: group for group, parameters in enumerate(owned) for parameter in parameters})
     model(torch.ones(1, 2))
@@ -53,7 +58,9 @@ def test_groups_are_requested_before_use():
     model(torch.ones(1, 2))
     # The root requests its own groups (0, 1) and, because `inner` is never called, the list inside it (3).
     assert asked == [3, 2, 4]
-    assert first_use.group_was_used(model.inner[0][0]) and first_use.group_was_used(model.layer.weight)
+    assert first_use.parameter_group_was_used(model.inner[0][0]) and first_use.parameter_group_was_used(
+        model.layer.weight
+    )
     asked.clear()
     model.eval()
     with torch.no_grad():
@@ -65,10 +72,10 @@ def test_groups_are_requested_before_use():
 
 def test_group_without_trigger_module_is_needed_immediately():
     model = MixedParameterModel()
-    first_use = ForwardUseTracker(model, lambda group: None)
+    first_use = ForwardParameterUseTracker(model, lambda group: None)
     first_use.assign_groups({model.own: 0, model.layer.weight: 1})
     model.layer(torch.ones(1, 2))
     first_use.end_step([model.own, model.layer.weight])
     assert first_use.last_untriggered_group == 0
-    assert first_use.group_was_used(model.own) and not first_use.group_was_used(model.layer.weight)
+    assert first_use.parameter_group_was_used(model.own) and not first_use.parameter_group_was_used(model.layer.weight)
     first_use.close()

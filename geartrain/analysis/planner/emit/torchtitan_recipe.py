@@ -17,7 +17,7 @@ from geartrain.analysis.planner.emit.target_framework import (
 from geartrain.analysis.planner.export import ModelAndClusterNames
 from geartrain.analysis.planner.gpu_rental_cost import JobEstimate
 from geartrain.common.errors import ConfigurationError
-from geartrain.models.hf_configs import NAMED_CONFIGS
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout_search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 

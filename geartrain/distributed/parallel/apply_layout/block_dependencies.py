@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.common.torch_compat.sharding import intercept_module_calls, mutated_arguments
+from geartrain.common.torch_compat.fsdp_and_module_internals import intercept_module_calls, mutated_arguments
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import tensor_storages_in
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat.sharding import has_gradient_hooks, mutated_arguments
+from geartrain.common.torch_compat.fsdp_and_module_internals import has_gradient_hooks, mutated_arguments
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import (
     MIN_PAGED_BYTES,
     LazyStorageManager,

@@ -15,7 +15,11 @@ from torch.distributed import fsdp
 from torch.distributed.tensor import DTensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat.sharding import is_view, reduce_missing_grads_as_zeros, run_fsdp_post_backward
+from geartrain.common.torch_compat.fsdp_and_module_internals import (
+    is_view,
+    reduce_missing_grads_as_zeros,
+    run_fsdp_post_backward,
+)
 from geartrain.distributed.parallel.apply_layout.block_dependencies import BlockCall, ForwardTrace
 from geartrain.distributed.parallel.apply_layout.fsdp_collectives import (
     FSDPUnitAllGather,

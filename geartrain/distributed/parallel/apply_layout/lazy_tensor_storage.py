@@ -17,7 +17,7 @@ from torch import Tensor, UntypedStorage, nn
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
-from geartrain.common.torch_compat.sharding import mutated_arguments
+from geartrain.common.torch_compat.fsdp_and_module_internals import mutated_arguments
 from geartrain.perf.capture.memory_tracker import tensors_in
 
 WeightLoader = Callable[[], Tensor]

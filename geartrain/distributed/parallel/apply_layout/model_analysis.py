@@ -23,7 +23,7 @@ from geartrain.distributed.parallel.layer_sharding.planner import plan_splits
 from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.graph.pipeline_partition import balance_chunks
 from geartrain.perf.layout import ParallelLayout
-from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import check_optimizer_shardable
 from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.batch_loss import BatchLoss
@@ -46,9 +46,9 @@ def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredMod
 def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
     """Raise `StrategyError` if `optimizer` needs whole tensors or the whole model, but `layout` splits them."""
     if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
-        check_optimizer_supports_split(optimizer, "element", "a sharded layout")
+        check_optimizer_shardable(optimizer, "element", "a sharded layout")
     else:
-        check_optimizer_supports_split(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
+        check_optimizer_shardable(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
 
 
 def preflight(task: Task, layout: ParallelLayout, num_chunks: int, *, splits_optimizer: bool = True) -> None:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.output_files import reserve_file_space
-from geartrain.common.torch_compat.sharding import hook_fsdp_unshard
+from geartrain.common.torch_compat.fsdp_and_module_internals import hook_fsdp_unshard
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
 from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
@@ -24,7 +24,7 @@ from geartrain.perf.compute.offload import disk_transfer_cost, host_copy_cost, h
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.optimizer_shardability import optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import is_optimizer_shardable
 
 _UPDATED_WEIGHTS_KEY = "updated_weights"
 
@@ -73,7 +73,7 @@ class HostOptimizerStep(ShardOptimizerStep):
         super().__init__(*args)
         self._folder = Path(nvme_path).expanduser() if nvme_path else None
         if self._folder:
-            if not optimizer_supports_split(self.optimizer, "partial_steps"):
+            if not is_optimizer_shardable(self.optimizer, "partial_steps"):
                 raise StrategyError(
                     f"nvme_path updates one parameter at a time, which changes the result of this "
                     f"{type(self.optimizer).__name__}.\n  leave out nvme_path, or use an optimizer such as AdamW"

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat.sharding import split_input_and_weight_backward
+from geartrain.common.torch_compat.fsdp_and_module_internals import split_input_and_weight_backward
 from geartrain.distributed.parallel.apply_layout.block_dependencies import (
     INTERNAL_TENSOR_INDEX,
     ActivationRef,

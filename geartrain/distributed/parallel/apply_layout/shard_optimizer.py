@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat.sharding import has_gradient_hooks
+from geartrain.common.torch_compat.fsdp_and_module_internals import has_gradient_hooks
 from geartrain.distributed.parallel.apply_layout.deferred_init import reject_gradient_hooks
 from geartrain.training.core.local_shards import LocalShards, as_dtensor_like, is_dtensor, local_tensor
 from geartrain.training.core.optimizer_step import OptimizerStep

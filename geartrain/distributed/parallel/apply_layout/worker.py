@@ -39,7 +39,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import NoOpHooks, StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.sharded_replicas import ShardHooks, is_elementwise, replica_context
+from geartrain.training.core.sharded_replicas import LocalShardStepHooks, is_sharding_invariant, replica_context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
@@ -97,7 +97,7 @@ class ParallelWorker(Worker):
         self._batch_weight = 1.0
         self._count_group: dist.ProcessGroup | None = None
         self._hooks = self._attach_replica_strategy(replicate) if replicate else NoOpHooks()
-        self._copies = self._duplicate_shard_groups() if replicate and not is_elementwise(replicate) else []
+        self._copies = self._duplicate_shard_groups() if replicate and not is_sharding_invariant(replicate) else []
         self._is_local = replicate is not None and not self._hooks.sums_gradients
         self._totals_group = self._mesh.group(exclude_axes(layout.axes, _REPLICA_AXES if self._is_local else ()))
         self._full_model = FullModel(ctx, task, partial(gather_mesh_tensors, analysis, self._mesh))
@@ -165,7 +165,7 @@ class ParallelWorker(Worker):
                 f"replicate={strategy.name} exchanges gradients, but each replica has its own float16 loss scale.\n"
                 "  use autocast=torch.bfloat16"
             )
-        return ShardHooks(hooks, loop, shards)
+        return LocalShardStepHooks(hooks, loop, shards)
 
     def _duplicate_shard_groups(self) -> _ParameterGroups:
         """Return `(process group, parameters)` for shards that several ranks within one model replica hold

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.common.torch_compat import without_subclass_overrides
+from geartrain.common.torch_compat import disable_subclass_torch_function
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.distributed.parallel.layer_sharding.base import (
     Forward,
@@ -76,7 +76,7 @@ class ShardedLogits(Tensor):
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = func.__self__.__name__ if func.__name__ == "__get__" else func.__name__
-        with without_subclass_overrides():
+        with disable_subclass_torch_function():
             if name in _TENSOR_ATTRS_NEEDING_NO_GATHER:
                 return func(*args, **kwargs)
             result = _run_op_on_logits_shard(name, func, args, kwargs) if args and isinstance(args[0], cls) else None

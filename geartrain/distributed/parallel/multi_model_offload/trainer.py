@@ -24,7 +24,7 @@ from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.shared_devices import SingleRankContext, single_rank_context
+from geartrain.training.multi_model_trainer import SingleRankContext, single_rank_context
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
@@ -35,7 +35,7 @@ from geartrain.training.trainer import Trainer
 class SharpTrainer:
     """The callable that an engine runs on every rank to train several spilled models.
 
-    It returns a record of each turn that the rank ran, as `JobQueueTrainer` does for each model.
+    It returns a record of each turn that the rank ran, as `MultiModelTrainer` does for each model.
 
     Args:
         trainers: For each model, a trainer with the strategy `single`.

@@ -18,7 +18,7 @@ from typing import Any
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from geartrain.common.errors import RunError
-from geartrain.common.lazy_pickled_data import read_deferred_data_files
+from geartrain.common.lazy_pickled_data import read_lazy_pickle_files
 from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.host_discovery import LaunchTopology
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
@@ -215,7 +215,7 @@ class MultiNodeRankLaunchBackend:
         connection.processes[process.process_id] = process
         prefix = f"[{rank}] " if prefix_output else ""
         job = replace(job, time_origin=origin + clock_offset, clock_offset=clock_offset, environ={}, signing_key=b"")
-        data_files = read_deferred_data_files(job.folder)
+        data_files = read_lazy_pickle_files(job.folder)
         connection.send_message(StartRankRequest(process.process_id, rank, job, rank_env, prefix, data_files))
         return process
 

@@ -17,7 +17,7 @@ from typing import Annotated, TypeVar
 from pydantic import Field
 
 from geartrain.common.errors import RunError
-from geartrain.common.platforms import require_posix
+from geartrain.common.os_features import require_posix
 from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.authentication import (
     SignedConnection,

@@ -10,7 +10,7 @@ import os
 import socket
 import struct
 
-from geartrain.common.platforms import IS_LINUX
+from geartrain.common.os_features import IS_LINUX
 from geartrain.engines.launch.linux_syscalls import libc
 
 _BYTE_COUNTS_STRUCT = struct.Struct("QQ")  # tcpi_bytes_acked, tcpi_bytes_received

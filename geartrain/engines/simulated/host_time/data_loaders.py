@@ -20,8 +20,12 @@ from typing import Any, NamedTuple
 from torch.utils.data import get_worker_info
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.common.torch_compat.autograd_dispatch import without_modes_of_type
-from geartrain.common.torch_compat.dataloader_hooks import observe_worker_loaders, wrap_batch_fetch, wrap_loader_next
+from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes_of_type
+from geartrain.common.torch_compat.dataloader_hooks import (
+    observe_multiprocess_loaders,
+    wrap_batch_fetch,
+    wrap_loader_next,
+)
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.perf.capture.call_sites import current_script_line
@@ -101,7 +105,7 @@ def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
     """Return the result and the CPU seconds of `load`, whose operators bypass the simulator's timing."""
     modeled = _OpTimeCorrectionMode()
     # Shapes-only mode has to stay active. It slows small operators down and skips large ones, so they are not measured.
-    with without_modes_of_type(OpTimingMode) as other_modes, modeled if other_modes else nullcontext():
+    with without_dispatch_modes_of_type(OpTimingMode) as other_modes, modeled if other_modes else nullcontext():
         start = thread_time()
         return load(), thread_time() - start + modeled.correction
 
@@ -122,7 +126,7 @@ class DataLoaderTiming:
     def install(self) -> None:
         """Patch all data loaders of this process."""
         _time_fetches_in_workers()
-        observe_worker_loaders(_TimedCollate, self._start_epoch)
+        observe_multiprocess_loaders(_TimedCollate, self._start_epoch)
         wrap_loader_next(self._next_batch)
         # PyTorch compares the number of workers with the cores of this machine, not those of the cluster.
         warnings.filterwarnings("ignore", "This DataLoader will create", UserWarning)

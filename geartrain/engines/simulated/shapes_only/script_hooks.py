@@ -105,10 +105,10 @@ def _apply_mode_to_new_threads() -> None:
 
     def bootstrap_in_mode(self: threading.Thread) -> None:
         mode = ShapesOnlyCpuMode()
-        mode.show()  # unlike entering it, this leaves PyTorch's global flags alone
+        mode.reactivate()  # unlike entering it, this leaves PyTorch's global flags alone
         try:
             bootstrap(self)
         finally:
-            mode.hide()
+            mode.suspend()
 
     thread._bootstrap_inner = bootstrap_in_mode

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.platforms import MAP_NORESERVE
+from geartrain.common.os_features import MAP_NORESERVE
 from geartrain.engines.simulated.fake_cuda.backend import torch_c
 
 MAX_FLOAT_BYTES = 1 << 16

@@ -15,10 +15,10 @@ import torch
 from torch.utils.data import DistributedSampler, IterableDataset, get_worker_info
 
 from geartrain.common.torch_compat.dataloader_hooks import (
-    observe_loader_passes,
+    observe_loader_epochs,
     wrap_batch_fetch,
     wrap_loader_next,
-    wrapped_method_caller,
+    wrapped_method_caller_frame,
 )
 from geartrain.engines.simulated.training_recorder.forward_observer import find_tensors
 from geartrain.engines.simulated.training_recorder.records import (
@@ -51,7 +51,7 @@ class LoaderObserver:
 
     def install(self) -> None:
         """Patch PyTorch's data loaders in this process and in the workers that it forks."""
-        observe_loader_passes(self._start_epoch, self._record_indices)
+        observe_loader_epochs(self._start_epoch, self._record_indices)
         wrap_loader_next(self._next_batch)
         wrap_batch_fetch(self._fetch_batch)
 
@@ -91,7 +91,7 @@ class LoaderObserver:
         if (
             is_long
             and epoch_record.num_batches == SHORT_EPOCH_BATCHES
-            and _is_called_from_for_loop(wrapped_method_caller())
+            and _is_called_from_for_loop(wrapped_method_caller_frame())
         ):
             epoch_record.shortened = True
             self._writer.write(epoch_record)  # now, in case the early end makes the run fail

@@ -12,7 +12,7 @@ from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload, 
 from geartrain.common.torch_compat.introspection import (
     OperatorSignature,
     has_plain_storage,
-    in_derivative_formula,
+    in_gradient_computation,
     operator_signature,
     raw_storage,
 )
@@ -158,7 +158,7 @@ class TensorDependencyMode(DispatchMode):
         if bits & GRADIENT:
             narrows = op.name == "_to_copy" and (output.element_size() == 1 or not output.is_floating_point())
             is_lossy = (op.name.removesuffix("_") in _LOSSY_OPS or narrows) and output.dim() > 0
-            if is_lossy and not self._forward.depth and not in_derivative_formula():
+            if is_lossy and not self._forward.depth and not in_gradient_computation():
                 added |= LOSSY
         elif bits & DATA and _computes_batch_statistic(op, arguments, output, self._tracker):
             added |= BATCH_STATISTICS

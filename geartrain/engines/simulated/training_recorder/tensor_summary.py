@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from geartrain.common.torch_compat import without_dispatch_modes, without_subclass_overrides
+from geartrain.common.torch_compat import disable_subclass_torch_function, without_dispatch_modes
 from geartrain.common.torch_compat.introspection import has_plain_storage, raw_storage, unwrap_local_tensor
 from geartrain.engines.simulated.fake_cuda import as_cpu_view
 
@@ -74,7 +74,7 @@ class TensorSketcher:
 
 def local_shard_to_numpy(tensor: Tensor) -> NDArray[Any] | None:
     """Return this rank's values of `tensor` without side effects, or None if it is empty or its memory is freed."""
-    with without_dispatch_modes(), without_subclass_overrides(), torch.no_grad():
+    with without_dispatch_modes(), disable_subclass_torch_function(), torch.no_grad():
         tensor = unwrap_local_tensor(tensor)
         if tensor.is_sparse:
             tensor = as_cpu_view(tensor).to_dense()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from geartrain.common.platforms import IS_LINUX
+from geartrain.common.os_features import IS_LINUX
 
 
 def sleeping_thread_stats(native_id: int, pid: int | None = None) -> str:

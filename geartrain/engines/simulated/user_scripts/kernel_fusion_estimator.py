@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 from geartrain.common.torch_compat.autograd_dispatch import (
-    next_autograd_node_number,
-    running_autograd_node_number,
+    current_autograd_sequence_nr,
+    next_autograd_sequence_nr,
     tensor_storages,
     tree_leaves,
 )
@@ -57,7 +57,7 @@ class KernelFusionEstimator:
         if self._in_region or not torch.cuda.is_initialized():
             return function()
         del self._region_bounds[:-_MAX_REGION_BOUNDS]
-        self._region_bounds.append(next_autograd_node_number())
+        self._region_bounds.append(next_autograd_sequence_nr())
         self._in_region = True
         try:
             result = function()
@@ -65,7 +65,7 @@ class KernelFusionEstimator:
             return result
         finally:
             self._in_region = False
-            self._region_bounds.append(next_autograd_node_number())
+            self._region_bounds.append(next_autograd_sequence_nr())
 
     def wrap_kernel(self, op: Any, kernel: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap the fake CUDA kernel of `op`, which counts its own time and memory unless it is fused."""
@@ -99,7 +99,7 @@ class KernelFusionEstimator:
             self._loaded_offsets.clear()
 
     def _in_compiled_region(self) -> bool:
-        return self._in_region or bisect_right(self._region_bounds, running_autograd_node_number()) % 2 == 1
+        return self._in_region or bisect_right(self._region_bounds, current_autograd_sequence_nr()) % 2 == 1
 
     def _mark_outputs_fused(self, op: Any, inputs: list[Tensor], result: Any) -> None:
         if op.overloadpacket.__name__.endswith("_like") or op.overloadpacket.__name__.startswith("new_"):

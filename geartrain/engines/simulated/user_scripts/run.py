@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
-from geartrain.common.platforms import require_posix
+from geartrain.common.os_features import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env

@@ -21,7 +21,7 @@ from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geartrain.common.errors import GeartrainError
-from geartrain.common.platforms import IS_POSIX
+from geartrain.common.os_features import IS_POSIX
 from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_file, user_stack
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.failure_reports import RankProcessError

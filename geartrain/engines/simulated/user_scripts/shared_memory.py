@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import RunError
-from geartrain.common.platforms import MAP_NORESERVE
+from geartrain.common.os_features import MAP_NORESERVE
 
 _MAX_MAPPING_BYTES = 1 << 45
 """Most bytes of address space to request, out of the 2^47 that a process has."""

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import record_input_file
-from geartrain.common.lazy_pickled_data import DeferredData
+from geartrain.common.lazy_pickled_data import LazyPickledData
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.training.task.rng import fork_rng
 
@@ -43,8 +43,8 @@ class NodeGraph:
     def num_nodes(self) -> int:
         return len(self.features)
 
-    def select_edge_inputs(self, edges: Tensor) -> dict[str, Tensor]:
-        """Return the `edge_inputs` of some edges, given as indices or as a mask."""
+    def select_edge_attributes(self, edges: Tensor) -> dict[str, Tensor]:
+        """Return the edge weights and features (`edge_inputs`) of the edges selected by indices or a mask."""
         return {name: values[edges] for name, values in self.edge_inputs.items()}
 
 
@@ -57,7 +57,7 @@ class GraphSource:
         if self._graph is None:
             self._read_graph: Callable[[], NodeGraph] = lambda: build_node_graph(data(), eval_mask)
         else:
-            self._read_graph = DeferredData(self._graph)
+            self._read_graph = LazyPickledData(self._graph)
 
     def load(self, *, cache: bool = True) -> NodeGraph:
         """Return the validated graph. With `cache`, this process keeps it in memory for later calls."""
@@ -131,14 +131,14 @@ def build_node_graph(data: Any, eval_mask: str | None = None) -> NodeGraph:
     edges = _read_edges(entries, num_nodes)
     dtype = features.dtype if features.is_floating_point() else torch.float32
     edge_inputs = {
-        key: _read_edge_input(entries, key, edges.shape[1], dtype)
+        key: _read_edge_attribute(entries, key, edges.shape[1], dtype)
         for key in ("edge_weight", "edge_attr")
         if entries.get(key) is not None
     }
     return NodeGraph(features, edges, labels, train_mask, held_out, edge_inputs)
 
 
-def _read_tensor(entries: Mapping[str, Any], key: str) -> Tensor:
+def _read_graph_tensor(entries: Mapping[str, Any], key: str) -> Tensor:
     value = entries.get(key)
     if value is None:
         raise TaskError(f"the graph has no {key}; it has {', '.join(entries) or 'nothing'}")
@@ -154,7 +154,7 @@ def _read_tensor(entries: Mapping[str, Any], key: str) -> Tensor:
 
 
 def _read_features(entries: Mapping[str, Any]) -> Tensor:
-    features = _read_tensor(entries, "x")
+    features = _read_graph_tensor(entries, "x")
     if features.dim() != 2 or not features.numel():
         raise TaskError(f"the graph's x has shape {tuple(features.shape)}; expected (nodes, features)")
     if not isinstance(entries["x"], Tensor):  # NumPy and SciPy default to float64
@@ -167,7 +167,7 @@ def _read_features(entries: Mapping[str, Any]) -> Tensor:
 
 
 def _read_mask(entries: Mapping[str, Any], key: str, num_nodes: int) -> Tensor:
-    mask = _read_tensor(entries, key)
+    mask = _read_graph_tensor(entries, key)
     if mask.shape == (num_nodes,) and ((mask == 0) | (mask == 1)).all():
         mask = mask.bool()
     elif _is_distinct_node_list(mask, num_nodes):
@@ -189,7 +189,7 @@ def _is_distinct_node_list(values: Tensor, num_nodes: int) -> bool:
 
 
 def _read_labels(entries: Mapping[str, Any], is_used: Tensor) -> Tensor:
-    labels = _read_tensor(entries, "y")
+    labels = _read_graph_tensor(entries, "y")
     if labels.shape[:1] != is_used.shape:
         raise TaskError(f"the graph's y has shape {tuple(labels.shape)}; expected {len(is_used)} labels, one per node")
     if labels.is_floating_point() or labels.numel() != len(labels):
@@ -201,7 +201,7 @@ def _read_labels(entries: Mapping[str, Any], is_used: Tensor) -> Tensor:
 
 
 def _read_edges(entries: Mapping[str, Any], num_nodes: int) -> Tensor:
-    edges = _read_tensor(entries, "edge_index")
+    edges = _read_graph_tensor(entries, "edge_index")
     if edges.dim() != 2 or len(edges) != 2 or (edges.is_floating_point() and edges.numel()):
         raise TaskError(
             f"the graph's edge_index is {edges.dtype} of shape {tuple(edges.shape)}; expected integers of shape "
@@ -219,8 +219,8 @@ def _read_edges(entries: Mapping[str, Any], num_nodes: int) -> Tensor:
     return edges
 
 
-def _read_edge_input(entries: Mapping[str, Any], key: str, num_edges: int, dtype: torch.dtype) -> Tensor:
-    values = _read_tensor(entries, key)
+def _read_edge_attribute(entries: Mapping[str, Any], key: str, num_edges: int, dtype: torch.dtype) -> Tensor:
+    values = _read_graph_tensor(entries, key)
     is_weight = key == "edge_weight"
     if values.shape[:1] != (num_edges,) or (is_weight and values.numel() != num_edges):
         raise TaskError(

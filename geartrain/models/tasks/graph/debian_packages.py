@@ -30,7 +30,7 @@ def load_packages_graph() -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class PackagesGraph(GraphTask):
+class DebianPackageGraphTask(GraphTask):
     """Find the section of a package by its description and its dependencies.
 
     The data and the test set are those of `packages-text`. The optimizer is Adam with learning rate 0.01.

@@ -16,8 +16,8 @@ from geartrain.training.task.rng import fork_rng
 _NUM_TEST_NODES, _NUM_TEST_EDGES = 96, 256
 
 
-def build_test_graph(graph: NodeGraph) -> NodeGraph:
-    """Return random edges between some training nodes, with self-loops only if `graph` has any."""
+def build_dry_run_graph(graph: NodeGraph) -> NodeGraph:
+    """Return a small random graph on some training nodes for a dry run, with self-loops only if `graph` has any."""
     train_nodes = graph.train_mask.nonzero().flatten()
     nodes = train_nodes[torch.randint(len(train_nodes), (_NUM_TEST_NODES,))]
     edges = torch.randint(_NUM_TEST_NODES, (2, _NUM_TEST_EDGES))
@@ -25,18 +25,18 @@ def build_test_graph(graph: NodeGraph) -> NodeGraph:
     if (graph.edge_index[0] == graph.edge_index[1]).any():
         edges = torch.cat([edges, torch.arange(0, _NUM_TEST_NODES, 2).expand(2, -1)], 1)
     mask = graph.train_mask[nodes]
-    edge_inputs = {name: _sample_edge_input(values, edges.shape[1]) for name, values in graph.edge_inputs.items()}
+    edge_inputs = {name: _random_edge_attribute(values, edges.shape[1]) for name, values in graph.edge_inputs.items()}
     return NodeGraph(select_rows(graph.features, nodes), edges, graph.labels[nodes], mask, mask, edge_inputs)
 
 
-def _sample_edge_input(values: Tensor, count: int) -> Tensor:
-    """Return `count` rows like those of `values`. Floats are varied, since equal weights could hide an error."""
+def _random_edge_attribute(values: Tensor, count: int) -> Tensor:
+    """Return edge weights or features like `values` for `count` edges. Floats vary, as equal ones can hide errors."""
     rows = values[torch.randint(len(values), (count,))] if len(values) else values.new_ones(count, *values.shape[1:])
     return rows * (0.5 + torch.rand_like(rows)) if rows.is_floating_point() else rows
 
 
-def build_test_model(task: Task, training: bool) -> nn.Module:
-    """Return the task's model in the given mode, with random values in place of all-zero parameters."""
+def build_dry_run_model(task: Task, training: bool) -> nn.Module:
+    """Build the task's model for a dry run in train or eval mode, with all-zero parameters randomized."""
     model = task.build_model(0).train(training)
     with fork_rng(0):
         for parameter in model.parameters():
@@ -46,7 +46,7 @@ def build_test_model(task: Task, training: bool) -> nn.Module:
 
 
 @contextmanager
-def explain_model_errors(graph: NodeGraph) -> Iterator[None]:
+def wrap_dry_run_errors(graph: NodeGraph) -> Iterator[None]:
     """Turn an error of the user's model or loss on the test `graph` into a `TaskError`."""
     try:
         yield
@@ -58,17 +58,17 @@ def explain_model_errors(graph: NodeGraph) -> Iterator[None]:
         ) from None
 
 
-def check_edge_inputs_are_used(task: Task, graph: NodeGraph) -> None:
+def check_model_uses_edge_attributes(task: Task, graph: NodeGraph) -> None:
     """Raise `TaskError` if the model's output does not depend on the graph's edge weights or edge features.
 
     PyTorch Geometric's models accept both, and drop those that their layers do not support.
     """
     with fork_rng(0), torch.no_grad():
-        test_graph = build_test_graph(graph)
+        test_graph = build_dry_run_graph(graph)
 
         def run_model(edge_inputs: dict[str, Tensor]) -> Tensor:
-            model = build_test_model(task, training=False)  # a new one, since layers may cache their edges
-            with fork_rng(0), explain_model_errors(test_graph):
+            model = build_dry_run_model(task, training=False)  # a new one, since layers may cache their edges
+            with fork_rng(0), wrap_dry_run_errors(test_graph):
                 return torch.as_tensor(model(test_graph.features, test_graph.edge_index, **edge_inputs))
 
         outputs = run_model(test_graph.edge_inputs)

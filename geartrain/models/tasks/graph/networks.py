@@ -24,7 +24,7 @@ def import_graph_library(name: str = "torch_geometric") -> Any:
         return import_from_extra(name, "graphs")
 
 
-class ProjectedGNN(nn.Module):
+class GNNWithInputProjection(nn.Module):
     """Applies a linear layer to sparse node features, for a GNN whose first layer needs dense ones."""
 
     def __init__(self, projection: nn.Linear, gnn: nn.Module) -> None:
@@ -45,7 +45,9 @@ def build_gnn(name: str, example_features: Tensor, hidden_size: int, num_outputs
     num_features = example_features.shape[1]
     model: nn.Module
     if name == "sage" and example_features.is_sparse:
-        model = ProjectedGNN(nn.Linear(num_features, hidden_size, bias=False), gnn_class(hidden_size, **sizes))
+        model = GNNWithInputProjection(
+            nn.Linear(num_features, hidden_size, bias=False), gnn_class(hidden_size, **sizes)
+        )
     else:
         model = gnn_class(num_features, **sizes)
     return model.to(example_features.dtype)

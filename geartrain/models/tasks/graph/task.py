@@ -15,7 +15,7 @@ from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.models.tasks.graph.batches import GraphBatches, NodeBatch
 from geartrain.models.tasks.graph.data import GraphSource, add_reverse_edges, is_class_labels, read_edge_list
-from geartrain.models.tasks.graph.model_dry_run import check_edge_inputs_are_used
+from geartrain.models.tasks.graph.model_dry_run import check_model_uses_edge_attributes
 from geartrain.models.tasks.graph.networks import GNN_CLASS_NAMES, build_gnn
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
@@ -90,7 +90,7 @@ class GraphTask(Task):
         source = GraphSource(data, eval_mask)
         vars(self).update(graph_source=source, _node_loss=loss, _node_metrics=metrics)  # subclasses may be frozen
         super().__init__(
-            model=_resolve_model_function(model, source, hidden_size),
+            model=_resolve_model_factory(model, source, hidden_size),
             train_data=source.load,
             loss=self._mean_loss,
             optimizer=optimizer,
@@ -134,7 +134,7 @@ class GraphTask(Task):
     def check_model(self) -> None:
         graph = self.graph_source.load()
         if graph.edge_inputs:
-            check_edge_inputs_are_used(self, graph)
+            check_model_uses_edge_attributes(self, graph)
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         return GraphBatches(self.graph_source, rank, num_workers, batch, seed)
@@ -152,17 +152,20 @@ class GraphTask(Task):
         """Return each metric and the loss, summed over the labeled nodes of `batch`."""
         outputs = model(batch.features, batch.edge_index, **batch.edge_inputs).index_select(0, batch.nodes)
         metrics = {**self._node_metrics(outputs, batch.labels), "loss": self._node_loss(outputs, batch.labels)}
-        return {name: _check_per_node(name, values, batch).double().sum().item() for name, values in metrics.items()}
+        return {
+            name: _check_one_value_per_node(name, values, batch).double().sum().item()
+            for name, values in metrics.items()
+        }
 
     def _mean_loss(self, model: nn.Module, batch: NodeBatch) -> Tensor:
         outputs = model(batch.features, batch.edge_index, **batch.edge_inputs).index_select(0, batch.nodes)
-        losses = _check_per_node("loss", self._node_loss(outputs, batch.labels), batch)
+        losses = _check_one_value_per_node("loss", self._node_loss(outputs, batch.labels), batch)
         if batch.loss_weights is None:
             return losses.sum() / max(len(losses), 1)
         return (losses * batch.loss_weights.to(losses.dtype)).sum()
 
 
-def _resolve_model_function(
+def _resolve_model_factory(
     model: str | Callable[[], nn.Module], source: GraphSource, hidden_size: int | None
 ) -> Callable[[], nn.Module]:
     if not isinstance(model, str):
@@ -176,7 +179,7 @@ def _resolve_model_function(
     return lambda: build_gnn(model, source.example_features, width, source.num_outputs)
 
 
-def _check_per_node(name: str, values: Tensor, batch: NodeBatch) -> Tensor:
+def _check_one_value_per_node(name: str, values: Tensor, batch: NodeBatch) -> Tensor:
     shape = tuple(getattr(values, "shape", ()))
     if shape != (len(batch.nodes),):
         raise TaskError(

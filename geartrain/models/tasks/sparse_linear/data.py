@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.errors import TaskError
-from geartrain.common.lazy_pickled_data import DeferredData
+from geartrain.common.lazy_pickled_data import LazyPickledData
 from geartrain.common.optional_imports import import_from_extra
 from geartrain.training.task.rng import fork_rng
 
@@ -33,7 +33,7 @@ class LabeledMatrixSource:
     """
 
     def __init__(self, data: Any, argument: str, num_features: int | None = None) -> None:
-        self._data = DeferredData(data) if isinstance(data, tuple | list) else data
+        self._data = LazyPickledData(data) if isinstance(data, tuple | list) else data
         self._argument, self._num_features = argument, num_features
         self._cached: LabeledMatrix | None = None
 

@@ -47,7 +47,7 @@ class SparseLinearProblem:
         self.source = LabeledMatrixSource(train_data, "train_data")
         self.loss, self.fit_intercept, self.shuffle = loss, fit_intercept, shuffle
         data = self.source.load()
-        self.classes = _find_classes(data.labels, loss)
+        self.classes = _unique_class_labels(data.labels, loss)
         self.num_outputs = 1 if self.classes is None or len(self.classes) == 2 else len(self.classes)
         self.num_samples: int = data.features.shape[0]
         self.num_features: int = data.features.shape[1]
@@ -71,7 +71,7 @@ def _sample_row_dot_products(features: Any, count: int = 8192) -> NDArray[np.flo
     return np.asarray(features[rows].multiply(features[np.roll(rows, 1)]).sum(axis=1))
 
 
-def _find_classes(labels: NDArray[Any], loss: str) -> NDArray[Any] | None:
+def _unique_class_labels(labels: NDArray[Any], loss: str) -> NDArray[Any] | None:
     if loss == "squared":
         if labels.dtype.kind not in "biuf":
             raise TaskError(f"squared loss needs numbers, but y is {labels.dtype}; use loss=logistic for classes")
@@ -93,13 +93,13 @@ def _default_learning_rate(squared_row_norms: NDArray[np.float64], loss: str) ->
 
 
 def _default_batch_per_worker(decay_per_update: float) -> int:
-    """Return enough samples to outweigh an all-reduce, but few enough that weight decay does not erase the first."""
+    """Return a local batch size that amortizes an all-reduce, capped so that weight decay within a batch is small."""
     if decay_per_update * _MAX_DEFAULT_BATCH <= 1:
         return _MAX_DEFAULT_BATCH
     return max(_MIN_DEFAULT_BATCH, round(1 / decay_per_update))
 
 
-class CyclicRowBatches(Batches):
+class FixedOrderRowBatches(Batches):
     """One worker's batches of matrix rows. All epochs use the same order, so a worker needs only its own rows.
 
     The last batch of an epoch may be smaller than `batch`.
@@ -120,7 +120,7 @@ class CyclicRowBatches(Batches):
         """Return the row numbers of an epoch's `index`-th global batch."""
         return self._row_order[index * self._batch : (index + 1) * self._batch]
 
-    def take_batch_index(self) -> int:
+    def advance_batch_index(self) -> int:
         """Advance by one batch without loading it, and return its index within the epoch."""
         self.num_taken += 1
         return (self.num_taken - 1) % self.batches_per_epoch
@@ -128,7 +128,7 @@ class CyclicRowBatches(Batches):
     def take(self, num_samples: int | None = None) -> Batch:
         if num_samples is not None:
             raise TaskError("a sparse linear task has fixed batches; call take() without a size")
-        data, global_rows = self._problem.source.load(), self.global_batch_rows(self.take_batch_index())
+        data, global_rows = self._problem.source.load(), self.global_batch_rows(self.advance_batch_index())
         rows = global_rows[shard_range(len(global_rows), self._num_workers, self._rank)]
         targets = torch.from_numpy(self._problem.encode_labels(data.labels[rows]).T)
         return Batch.pair(scipy_to_sparse_tensor(data.features[rows]), targets, len(rows) / len(global_rows))
@@ -205,7 +205,7 @@ class SparseLinearTask(Task):
         )
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
-        return CyclicRowBatches(self.problem, rank, num_workers, batch, seed)
+        return FixedOrderRowBatches(self.problem, rank, num_workers, batch, seed)
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         """Return the accuracy, if there are classes, and the mean loss on the held-out data."""

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from geartrain.common.errors import TaskError
 from geartrain.common.resource_limits import check_int_range
-from geartrain.models.tasks.classification import classification_loss, classification_metrics
+from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
 from geartrain.models.tasks.spiking.network import LIFNeuron, SpikingNetwork
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.data_source import DataSource

@@ -10,7 +10,7 @@ from geartrain.strategies.data_parallel.bytescheduler.cost import priority_sched
 from geartrain.strategies.data_parallel.bytescheduler.reducer import PriorityReducer
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.core.optimizer_step import lost_overlap_warnings
+from geartrain.training.core.optimizer_step import blocked_overlap_warnings
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     Context,
@@ -74,7 +74,7 @@ class ByteScheduler(Strategy):
         return DeferredUpdateHooks(ctx, loop, PriorityReducer(ctx, loop, self.partition_size, self.credit))
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        return lost_overlap_warnings(task, "the all-reduces do not overlap with forward")
+        return blocked_overlap_warnings(task, "the all-reduces do not overlap with forward")
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (Equivalence(ByteScheduler(), "close", Synchronous()),)

@@ -60,7 +60,7 @@ from geartrain.strategies.data_parallel.dear_decoupled_all_reduce.reducer import
 from geartrain.strategies.data_parallel.dear_decoupled_all_reduce.tuner import BayesianTuner
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.training.core.optimizer_step import lost_overlap_warnings
+from geartrain.training.core.optimizer_step import blocked_overlap_warnings
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     Context,
@@ -151,7 +151,7 @@ class DeAR(Strategy):
         return NoOpHooks() if ctx.num_workers == 1 else _DeARHooks(self, ctx, loop)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        return lost_overlap_warnings(task, "the all-gathers do not overlap with forward")
+        return blocked_overlap_warnings(task, "the all-gathers do not overlap with forward")
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

@@ -16,7 +16,7 @@ from geartrain.strategies.model_parallel.inter_op.operator_graph import (
 )
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.strategy_api import Batch, Task
-from geartrain.training.task.definition import loss_function_variables
+from geartrain.training.task.definition import loss_closure_and_globals
 from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 _NUM_TRIAL_SAMPLES = 4
@@ -60,7 +60,7 @@ def _snapshot_non_tensor_state(task: Task, model: nn.Module) -> dict[str, object
         state |= {
             f"{prefix}.{name}": repr(value) for name, value in vars(module).items() if type(value) in (int, float)
         }
-    for name, value in loss_function_variables(task).items():  # such as a step counter for a warm-up
+    for name, value in loss_closure_and_globals(task).items():  # such as a step counter for a warm-up
         items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
         state[f"the variable {name}"] = [repr(item) for item in items if type(item) in (int, float)]
     return state

@@ -21,7 +21,7 @@ from geartrain.strategies.model_parallel.one_weird_trick.backbone_head_forward i
     find_final_linear_layers,
     verify_head_can_be_sharded,
 )
-from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import check_optimizer_shardable
 from geartrain.training.strategy_api import (
     Batches,
     Context,
@@ -112,9 +112,9 @@ class OneWeirdTrick(Strategy):
         if self.update_every_round and task.autocast == torch.float16:
             raise StrategyError("update_every_round cannot undo updates after a float16 overflow; use bfloat16")
         model = task.build_model(0)
-        check_optimizer_supports_split(task.build_optimizer(model), "element", self.name)
+        check_optimizer_shardable(task.build_optimizer(model), "element", self.name)
         if self.update_every_round:
-            check_optimizer_supports_split(task.build_optimizer(model), "partial_steps", self.name)
+            check_optimizer_shardable(task.build_optimizer(model), "partial_steps", self.name)
         layout = self._build_layout(find_final_linear_layers(task, model), num_workers)
         assert layout.head is not None
         verify_head_can_be_sharded(task, model, layout.head)

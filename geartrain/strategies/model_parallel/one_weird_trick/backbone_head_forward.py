@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.torch_compat.sharding import intercept_module_calls
+from geartrain.common.torch_compat.fsdp_and_module_internals import intercept_module_calls
 from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.layout import ShardedHead
 from geartrain.training.task.batch import Batch

@@ -114,7 +114,7 @@ def partition_graph(graph: NodeGraph, num_parts: int, partitioner: Partitioner =
             labels=graph.labels[node_ids],
             train_mask=graph.train_mask[node_ids],
             eval_mask=graph.eval_mask[node_ids],
-            edge_inputs=graph.select_edge_inputs(edge_parts == part),
+            edge_inputs=graph.select_edge_attributes(edge_parts == part),
             node_ids=node_ids,
             full_degrees=full_degrees[node_ids],
             num_replicas=num_replicas[node_ids],

@@ -15,7 +15,7 @@ from torch import Tensor
 from geartrain.common.optional_imports import import_from_extra
 from geartrain.models.tasks.sparse_linear.data import LabeledMatrix
 from geartrain.models.tasks.sparse_linear.model import LINEAR_LOSSES
-from geartrain.models.tasks.sparse_linear.task import CyclicRowBatches, SparseLinearTask
+from geartrain.models.tasks.sparse_linear.task import FixedOrderRowBatches, SparseLinearTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.compute.offload import host_loop_cost
 from geartrain.training.core.optimizer_step import OptimizerStep
@@ -101,7 +101,7 @@ class SparseLinearWorker(Worker):
         return np.ascontiguousarray(weights[:, self._columns])
 
     def prepare_data(self, batches: Batches) -> None:
-        assert isinstance(batches, CyclicRowBatches)
+        assert isinstance(batches, FixedOrderRowBatches)
         data = self._problem.source.load(cache=False)
         for index in range(batches.batches_per_epoch):
             self.shards.append(list(self._extract_local_batch_shards(data, batches.global_batch_rows(index))))
@@ -129,13 +129,13 @@ class SparseLinearWorker(Worker):
         """Return the positions of this worker's samples in a global batch, one range per synchronization."""
 
     def step(self, batches: Batches) -> StepResult:
-        assert isinstance(batches, CyclicRowBatches)
+        assert isinstance(batches, FixedOrderRowBatches)
         if not self.shards:
             self.prepare_data(batches)
         options = self._optimizer.optimizer.param_groups[0]
         lr = float(options["lr"])
         rule = SgdHyperparameters(list(LINEAR_LOSSES).index(self._problem.loss), lr, 1 - lr * options["weight_decay"])
-        shards = self.shards[batches.take_batch_index()]
+        shards = self.shards[batches.advance_batch_index()]
         total_loss = self._train_on_batch(shards, rule)
         self._optimizer.advance_lr_schedule()
         samples = sum(len(shard.positions) for shard in shards)

@@ -96,7 +96,7 @@ class NeighborSampling(Strategy):
         seeds, outputs = torch.arange(4), []
         for seed in seeds.split(1):
             nodes, edges, edge_ids = sampler.sample(seed, np.random.default_rng(0))
-            edge_inputs = graph.select_edge_inputs(edge_ids)
+            edge_inputs = graph.select_edge_attributes(edge_ids)
             with patch_layers_for_subgraph(model, LocalGraph(edges, edge_inputs, degrees[nodes])):
                 outputs.append(model(select_rows(graph.features, nodes), edges, **edge_inputs)[0])
         return seeds, torch.stack(outputs)

@@ -81,7 +81,7 @@ class SampledGraphWorker(TaskWorker):
         with self._timed_phase("gather"):
             with uncharged():
                 missed = select_rows(self._graph.features, self._cache.find_uncached_nodes(nodes))
-                edge_inputs = self._graph.select_edge_inputs(edge_ids)
+                edge_inputs = self._graph.select_edge_attributes(edge_ids)
                 on_host = (missed, edges, self._degrees[nodes], self._graph.labels[seeds])
             add_simulated_op_time(host_gather_cost(stored_bytes([missed, *edge_inputs.values()])))
         with self._timed_phase("copy"):

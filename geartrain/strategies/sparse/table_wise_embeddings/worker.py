@@ -16,7 +16,7 @@ from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.sparse.table_wise_embeddings.lookup import RemoteEmbeddingBag, ShardedTableLookups
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
-from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import check_optimizer_shardable
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
 from geartrain.training.core.worker import StepResult
@@ -45,7 +45,7 @@ def check_task_supports_table_sharding(task: Task, model: nn.Module, sparse_grad
     for table in tables.values():
         table.weight = nn.Parameter(table.weight[:1])
     optimizer = task.build_optimizer(model.to_empty(device="cpu"))
-    check_optimizer_supports_split(optimizer, "tensor", "table_wise")
+    check_optimizer_shardable(optimizer, "tensor", "table_wise")
     sparse = [table.weight for table in tables.values() if table.sparse or sparse_gradients]
     if not sparse:
         return

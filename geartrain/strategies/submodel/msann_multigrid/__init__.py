@@ -9,12 +9,12 @@ from typing import Annotated
 
 from torch.nn.utils import parametrize
 
-from geartrain.common.torch_compat.sharding import has_gradient_hooks
+from geartrain.common.torch_compat.fsdp_and_module_internals import has_gradient_hooks
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.submodel.msann_multigrid.multiresolution_weight import ProlongationKind
 from geartrain.strategies.submodel.msann_multigrid.worker import MultigridWorker
-from geartrain.training.core.optimizer_shardability import check_optimizer_supports_split
+from geartrain.training.core.optimizer_shardability import check_optimizer_shardable
 from geartrain.training.strategy_api import (
     Context,
     Count,
@@ -104,7 +104,7 @@ class MsANN(Strategy):
                 "msann reparametrizes a model's layers, which a workload lacks.\n  use compare --task NAME"
             )
         model = task.build_model(0)
-        check_optimizer_supports_split(task.build_optimizer(model), "model", self.name)
+        check_optimizer_shardable(task.build_optimizer(model), "model", self.name)
         if self.depth and any(map(has_gradient_hooks, model.parameters())):
             raise StrategyError("msann cannot apply the parameters' gradient hooks to coarse levels.\n  use ddp")
         for name, module in model.named_modules():

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
-from geartrain.common.torch_compat.sharding import has_gradient_hooks
+from geartrain.common.torch_compat.fsdp_and_module_internals import has_gradient_hooks
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous

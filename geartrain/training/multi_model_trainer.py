@@ -19,8 +19,8 @@ from geartrain.training.trainer import Trainer
 
 
 @dataclass(frozen=True)
-class JobQueueTrainer:
-    """The callable that an engine runs on every rank to work through single-worker `trainers` in order.
+class MultiModelTrainer:
+    """Trains several independent models: each rank runs the next single-worker trainer in `trainers` when free.
 
     It returns a dict for each model that the rank trained, with "model" (its index), "phase", "group", "worker",
     "start_time", "end_time" and the result of `SingleRankContext.train_model`.
@@ -48,7 +48,7 @@ def single_rank_context(ctx: Context) -> Context:
 
 
 class SingleRankContext:
-    """The `Context` of one of several models, with its own coordination logs and record of steps.
+    """A single-worker `Context` for one model of a multi-model run, with its own coordination and step logs.
 
     Args:
         parent: See `single_rank_context`.

@@ -16,7 +16,7 @@ WEIGHT_SUM_TOLERANCE = 1e-6
 """Tolerance for float32 rounding when checking that the workers' fractions of the global batch sum to 1."""
 
 
-class BatchWeights:
+class ValidatedBatchWeight:
     """Caches this worker's fraction of the global batch and checks that all fractions sum to 1.
 
     The check costs an 8-byte all-gather per step.
@@ -36,12 +36,12 @@ class BatchWeights:
             self._cached_weight = _float_or_nan(self._get_weight())
         return self._cached_weight
 
-    def check(self, step: int) -> None:
+    def check_sums_to_one(self, step: int) -> None:
         """Raise `RunError` on all workers unless their fractions of the global batch sum to 1. Call once per step."""
         local_weight, self._cached_weight = self(), None
         if self._ctx.uses_meta_tensors:
             return
-        weights = [local_weight] if self._ctx.num_workers == 1 else self._gather(local_weight)
+        weights = [local_weight] if self._ctx.num_workers == 1 else self._all_gather_weights(local_weight)
         total = math.fsum(weights) if all(map(math.isfinite, weights)) else math.nan
         if min(weights) >= 0 and abs(total - 1) <= WEIGHT_SUM_TOLERANCE:
             return
@@ -53,7 +53,7 @@ class BatchWeights:
             step=step,
         )
 
-    def _gather(self, local_weight: float) -> list[float]:
+    def _all_gather_weights(self, local_weight: float) -> list[float]:
         # Use a separate group so that this does not queue behind the strategy's in-flight collectives.
         self._group = self._group or self._ctx.group(range(self._ctx.num_workers))
         sent = torch.tensor([local_weight], dtype=torch.float64, device=self._ctx.device)

@@ -38,25 +38,25 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         TaskError: If a function fails or returns the wrong kind of value. The message names the argument.
     """
     with fork_rng(seed):
-        with _report_errors_for_task_argument("train_data"):
+        with _wrap_task_argument_errors("train_data"):
             batches = task.batches(0, 1, batch, seed)
         if type(task) is not Task and type(task).__module__.startswith("geartrain."):
             return ()
-        with _report_errors_for_task_argument("train_data or collate_fn"):
+        with _wrap_task_argument_errors("train_data or collate_fn"):
             first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_BATCH_SIZE))
-        with _report_errors_for_task_argument("model"):
-            model = _build_trial_model(task, seed)
+        with _wrap_task_argument_errors("model"):
+            model = _build_dry_run_model(task, seed)
         if model is None:
             return ()
         _check_optimizer(task, model)
-        if torch.cuda.is_available() or _is_too_large_for_trial(model):
+        if torch.cuda.is_available() or _is_too_large_for_dry_run(model):
             return ()
         counts_items = _dry_run_train_and_eval(task, model, example)
     return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_varying_ignored_label_counts(first_batch) else ()
 
 
 @contextmanager
-def _report_errors_for_task_argument(argument: str) -> Iterator[None]:
+def _wrap_task_argument_errors(argument: str) -> Iterator[None]:
     try:
         yield
     except GeartrainError:
@@ -66,15 +66,15 @@ def _report_errors_for_task_argument(argument: str) -> Iterator[None]:
         raise TaskError(f"the task's {argument} failed: {reason}") from error
 
 
-def _is_too_large_for_trial(model: nn.Module) -> bool:
+def _is_too_large_for_dry_run(model: nn.Module) -> bool:
     return sum(parameter.numel() for parameter in model.parameters()) > _MAX_PARAMETERS_FOR_TRIAL_RUN
 
 
-def _build_trial_model(task: Task, seed: int) -> nn.Module | None:
+def _build_dry_run_model(task: Task, seed: int) -> nn.Module | None:
     """Build the task's model for a trial run on the CPU, or return None if a meta build shows that it is too large."""
     try:
         with torch.device("meta"):
-            if _is_too_large_for_trial(task.build_model(seed)):
+            if _is_too_large_for_dry_run(task.build_model(seed)):
                 return None
     except Exception:  # an error unrelated to meta tensors is raised again below
         pass
@@ -85,11 +85,11 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
     parameters = set(model.parameters())
     if not any(parameter.requires_grad for parameter in parameters):
         raise TaskError("model returned a module without trainable parameters; set requires_grad on at least one")
-    with _report_errors_for_task_argument("optimizer"):
+    with _wrap_task_argument_errors("optimizer"):
         optimizer = task.build_optimizer(model)
     if not all(parameters.issuperset(group["params"]) for group in optimizer.param_groups):
         raise TaskError("optimizer holds tensors that are not parameters of the model it was given; use its argument")
-    with _report_errors_for_task_argument("lr_scheduler"):
+    with _wrap_task_argument_errors("lr_scheduler"):
         scheduler = task.build_scheduler(optimizer)
     if scheduler is not None and scheduler.optimizer is not optimizer:
         raise TaskError("lr_scheduler does not schedule the optimizer it was given; use its argument")
@@ -99,13 +99,13 @@ def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch) -> boo
     """Try the task's loss, backward and metrics once, and return whether the loss also reports an item (token)
     count.
     """
-    with _report_errors_for_task_argument("loss"), torch.enable_grad():
+    with _wrap_task_argument_errors("loss"), torch.enable_grad():
         loss = task.compute_loss(model, example)
         if loss.mean.requires_grad:
             loss.mean.backward()
     if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
         raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
-    with _report_errors_for_task_argument("eval_data or metrics"), torch.no_grad():
+    with _wrap_task_argument_errors("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):
             task.evaluate_batch(model.eval(), batch)
     return loss.items is not None

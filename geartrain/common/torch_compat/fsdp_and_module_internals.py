@@ -74,7 +74,7 @@ def reduce_missing_grads_as_zeros(module: Any, before_reduction: Callable[[list[
 
 
 def hook_fsdp_unshard(module: Any, start: Callable[[list[Tensor]], Callable[[], Sequence[Tensor] | None]]) -> None:
-    """Call `start` with an FSDP unit's flat shards when it is prefetched, and call the result when it is needed.
+    """Hook an FSDP unit's all-gather: `start(flat shards)` runs on prefetch and returns a function that waits.
 
     If the unit has a single shard, that second call may return copies for FSDP to read in place of the shards.
     """

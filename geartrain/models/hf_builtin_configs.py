@@ -117,13 +117,13 @@ _OPTIONAL_ORG_PREFIXES = ("openai-community", "google-bert", "google-t5")
 """Hugging Face organizations that may be omitted from model names, as in "gpt2" for "openai-community/gpt2"."""
 
 
-def known_config(hub_name: str) -> HFConfig | None:
-    """Return the built-in configuration of that name, or None. Instruction-tuned variants share their base's."""
+def find_builtin_hf_config(hub_name: str) -> HFConfig | None:
+    """Return the built-in Hugging Face configuration for a Hub name, or None. Instruct variants use the base's."""
     owner, _, short = hub_name.rpartition("/")
-    base_name = strip_tuning_suffix(short if owner in _OPTIONAL_ORG_PREFIXES else hub_name)
-    return next((known for name, known in KNOWN_CONFIGS.items() if strip_tuning_suffix(name) == base_name), None)
+    base_name = strip_finetune_suffix(short if owner in _OPTIONAL_ORG_PREFIXES else hub_name)
+    return next((known for name, known in KNOWN_CONFIGS.items() if strip_finetune_suffix(name) == base_name), None)
 
 
-def strip_tuning_suffix(model_name: str) -> str:
+def strip_finetune_suffix(model_name: str) -> str:
     """Remove a suffix such as "-Instruct" after a model's size, which does not change its architecture."""
     return re.sub(r"(?<=\db)-(instruct|chat|it|pt|base)\b", "", model_name, flags=re.IGNORECASE)
