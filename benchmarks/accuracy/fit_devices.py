@@ -37,7 +37,7 @@ from geartrain.perf.compute.kernel_efficiency import (
     MEASURED_HEAD_DIM,
     AttentionEfficiency,
     MatmulEfficiency,
-    PeakRates,
+    PeakDeviceThroughput,
 )
 from geartrain.perf.compute.matmul_dims import MatmulDims
 
@@ -110,9 +110,9 @@ def duration_weights(rows: Columns) -> Any:
     return np.minimum(rows["seconds"] / 3e-3, 1.0) ** 0.3
 
 
-def peak_rates(device: Device, dtype: str) -> PeakRates:
+def peak_rates(device: Device, dtype: str) -> PeakDeviceThroughput:
     assert device.multiprocessors is not None
-    return PeakRates(device.flops_of(dtype), device.memory_bandwidth, device.multiprocessors)
+    return PeakDeviceThroughput(device.peak_flops_for_dtype(dtype), device.memory_bandwidth, device.multiprocessors)
 
 
 def matmul_bytes(rows: Columns, operand_size: int) -> Any:

@@ -20,7 +20,7 @@ from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
-from geartrain.perf.trace.findings import Finding
+from geartrain.perf.trace.script_findings import Finding
 
 _MAX_OUTPUT_LINES = 10
 _DEFAULT_CLUSTER = "dgx-h100"

@@ -20,8 +20,8 @@ from geartrain.common.units import format_time
 from geartrain.engines.base import Engine
 from geartrain.perf.cluster import Cluster, ServicePlacement
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.timing_table import TimingTable
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.compute.op_timing_table import TimingTable
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.training.core.context import Context

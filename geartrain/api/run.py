@@ -26,7 +26,7 @@ from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.compute.op_timing_table import TimingTable
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.definition import Task

@@ -13,9 +13,9 @@ from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
+from geartrain.perf.compute.compute_model_parser import parse_compute
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.parsing import parse_compute
-from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.compute.op_timing_table import TimingTable
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch

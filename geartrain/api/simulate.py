@@ -12,7 +12,7 @@ from geartrain.api.user_script_result import ScriptRun, validate_script_launch_a
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.engines.simulated.user_scripts.run import simulate_script
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 
 
 def simulate(

@@ -20,7 +20,7 @@ from geartrain.common.units import format_time
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import pretty_json, write_trace
 from geartrain.perf.trace.summary import summarise, summary_table
-from geartrain.perf.trace.time_breakdown import RunBreakdown, break_down_run
+from geartrain.perf.trace.time_breakdown import RunBreakdown, compute_run_time_breakdown
 
 
 @dataclass(frozen=True, repr=False)
@@ -38,7 +38,7 @@ class ScriptRun(Result):
     @cached_property
     def time_breakdown(self) -> RunBreakdown:
         """The time of each rank, divided into computing, exposed communication and waiting."""
-        return break_down_run(self.record)
+        return compute_run_time_breakdown(self.record)
 
     @cached_property
     def diagnosis(self) -> StepDiagnosis:

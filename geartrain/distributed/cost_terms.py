@@ -22,8 +22,8 @@ from geartrain.perf.comm.transfer_times import transfer_time as transfer_time
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
 from geartrain.perf.compute.compute_models import ComputeModel as ComputeModel
 from geartrain.perf.compute.compute_models import OpCost as OpCost
-from geartrain.perf.compute.compute_models import StepTimes, step_times, update_op_cost
-from geartrain.perf.graph.framework_compute import communication_timing
+from geartrain.perf.compute.compute_models import StepTimes, optimizer_step_op_cost, step_times
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.memory import server_memory as server_memory
 from geartrain.perf.memory import worker_memory as worker_memory
 from geartrain.perf.step_cost import Cost as Cost
@@ -150,7 +150,7 @@ def slowest_worker_compute(
         max_local_batch_size=max(batch_sizes),
         queued_update=times.queued_update / speed,
         host=times.host / speed,
-        host_per_kernel=communication_timing(compute_model).host_time / speed,
+        host_per_kernel=framework_comm_overheads(compute_model).host_time / speed,
     )
 
 
@@ -307,7 +307,7 @@ def update_time(
     placement: Placement, rank: int, numel: int, num_tensors: int, workload: Workload, compute_model: ComputeModel
 ) -> float:
     """Return the seconds of an optimizer step on a shard of `numel` elements in `num_tensors` tensors."""
-    op_cost = update_op_cost(workload, numel, num_tensors)
+    op_cost = optimizer_step_op_cost(workload, numel, num_tensors)
     return op_time(op_cost, placement, rank, compute_model) if numel else 0.0
 
 

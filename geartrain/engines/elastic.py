@@ -23,7 +23,7 @@ from geartrain.common.units import format_time
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange, list_fault_events
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.merge_elastic_restarts import Generation, merge_elastic_run_records
+from geartrain.perf.trace.merge_elastic_restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.perf.trace.rank_log import Restart, RunRecord
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
@@ -86,7 +86,7 @@ class ElasticRun:
         self._full_placement = self._placement_without_nodes(frozenset())
         self._nodes = set(self._full_placement.nodes)
         self._fault_schedule = FaultSchedule(cluster, self._full_placement.num_nodes, seed)
-        self._generations: list[Generation] = []
+        self._generations: list[RestartGeneration] = []
         self._restarts: list[Restart] = []
 
     def run(self) -> RunRecord:
@@ -232,7 +232,7 @@ class ElasticRun:
         """Add the training done between two restarts to the run's history, up to the last checkpoint that it saved."""
         until = max(start_time, checkpoint.moment if checkpoint else 0.0)
         steps = (previous.step if previous else 0, checkpoint.step if checkpoint else 0)
-        generation = Generation(
+        generation = RestartGeneration(
             record=outcome.record,
             workers=placement.original_ranks,
             start_time=start_time,
@@ -246,7 +246,7 @@ class ElasticRun:
         self, record: RunRecord, placement: Placement, start_time: float, checkpoint: CheckpointMetadata | None
     ) -> RunRecord:
         if self._generations:
-            last = Generation(
+            last = RestartGeneration(
                 record=record,
                 workers=placement.original_ranks,
                 start_time=start_time,

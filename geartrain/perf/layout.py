@@ -220,7 +220,7 @@ class ParallelLayout:
         matches = (plan for pattern, plan in self.overrides if matches_module(pattern, name))
         return next(matches, self.default)
 
-    def submodule_with_own_plan(self, name: str, block: str) -> str | None:
+    def submodule_with_sharding_override(self, name: str, block: str) -> str | None:
         """Return the outermost submodule of `block` that contains parameter `name` and is sharded differently."""
         if not (self.overrides and block) or self.plan_for(name) is self.plan_for(block):
             return None
@@ -238,7 +238,7 @@ class ParallelLayout:
         applied = [self.plan_for(name) for name in blocks]
         for name in parameters:
             block = next((block for block in blocks if name.startswith(f"{block}.")), "")
-            if module := self.submodule_with_own_plan(name, block):
+            if module := self.submodule_with_sharding_override(name, block):
                 applied.append(self.plan_for(module))
                 if applied[-1] != self.plan_for(block).unsharded():
                     raise StrategyError(
@@ -365,7 +365,7 @@ def _check_block_plan(plan: BlockPlan, label: str) -> None:
             raise StrategyError(f"{label} uses the axis {shared[0]} for both {first} and {second}; give each its own")
 
 
-def check_degrees(
+def check_parallel_degrees(
     degrees: Mapping[str, int], world_size: int, divides: Mapping[str, tuple[int, str]] | None = None
 ) -> None:
     """Check that parallel degrees multiply to `world_size` and divide the model's dimensions.

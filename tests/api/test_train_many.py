@@ -8,7 +8,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, StrategyError
-from geartrain.distributed.parallel.multi_model_offload.scheduler import LongestRemainingFirst
+from geartrain.distributed.parallel.multi_model_offload.scheduler import LongestRemainingTimeScheduler
 from tests.distributed.parallel.apply_layout import test_offloading as offloading
 
 SIMULATED = {"engine": "simulated", "cluster": "dgx-a100"}
@@ -74,15 +74,15 @@ def test_copies_are_charged_and_prefetched():
 
 
 def test_model_with_the_longest_remaining_time_goes_first():
-    scheduler, order = LongestRemainingFirst([9, 9, 18], num_groups=2, num_devices=1), []
+    scheduler, order = LongestRemainingTimeScheduler([9, 9, 18], num_groups=2, num_devices=1), []
     for _ in range(30):
         turn = scheduler.assign_free_devices()[0]
         order.append(turn.model)
-        scheduler.complete_turn(turn.model, (1.0, 9.0, 2.0)[turn.model], is_last=False)
+        scheduler.complete_work_item(turn.model, (1.0, 9.0, 2.0)[turn.model], is_last=False)
         if turn.phase == "backward":
             scheduler.record_gradient_copy(turn.model)
-        for update in scheduler.start_ready_updates():
-            scheduler.complete_turn(update.model, 0.0, is_last=False)
+        for update in scheduler.start_ready_optimizer_steps():
+            scheduler.complete_work_item(update.model, 0.0, is_last=False)
     assert order[:3] == [0, 1, 2] and order[18:].count(1) >= 9
 
 

@@ -8,9 +8,9 @@ from geartrain.analysis.predict.prediction_list import predict_one
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.cli import main
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.parsing import parse_compute
+from geartrain.perf.compute.compute_model_parser import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
-from geartrain.perf.workload.transforms import with_embedding_skew
+from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
 from geartrain.strategies import parse
 from tests.printed_text import unwrapped
 
@@ -86,7 +86,7 @@ def test_unmodeled_lookup_skew_is_noted_once():
     assert notes("roofline") == [
         "the skew of look-ups has no effect: roofline knows no cache, as --compute profile:v100 does"
     ]
-    assert notes("profile:v100") == notes("roofline", with_embedding_skew(workload, 0.0)) == []
+    assert notes("profile:v100") == notes("roofline", with_zipf_embedding_lookups(workload, 0.0)) == []
 
 
 def test_predict_labels_simulated_and_analytical_results(run):

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from geartrain.cli import main
+from geartrain.perf.compute.compute_model_parser import parse_compute
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.parsing import parse_compute
 from tests.analysis.calibration.test_trace_import import DEVICE, GPU_EVENTS
 
 

@@ -13,7 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute_models import Roofline
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
@@ -85,7 +85,7 @@ def tensors(state):
 def history(record):
     """Return the results, timings, ops (without ids) and link traffic of a run, for exact comparison."""
     kept = [{key: value for key, value in result.items() if key != "resumed"} for result in record.results]
-    ranks = [(rank.total, rank.steps) for rank in break_down_run(record).ranks]
+    ranks = [(rank.total, rank.steps) for rank in compute_run_time_breakdown(record).ranks]
     ops = [sorted(map(op_without_id, log.ops)) for log in record.logs]
     return kept, ranks, ops, record.link_bytes
 

@@ -9,7 +9,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import InjectedFault, RecoveryTimes, load_cluster
 from geartrain.perf.compute.compute_models import Roofline
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.trainer import Trainer
@@ -43,7 +43,7 @@ def test_restart_resumes_from_checkpoint_with_identical_losses():
     assert restart.lost_work > 0
     ends = [max(log.end for log in one.logs) for one in (calm, record)]
     assert ends[1] - ends[0] == pytest.approx(restart.lost_work + DETECT + RESTART, rel=1e-3)
-    assert len(break_down_run(record).finished_steps()) == STEPS
+    assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS
 
 
 def test_failure_before_first_checkpoint_restarts_from_step_zero():
@@ -51,7 +51,7 @@ def test_failure_before_first_checkpoint_restarts_from_step_zero():
     record = run("synchronous", InjectedFault(at=when, node=1, action="dies"))
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.lost_work) == (0, 2, pytest.approx(when))
-    assert len(break_down_run(record).finished_steps()) == STEPS
+    assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS
 
 
 def test_non_resizable_strategy_waits_for_node():
@@ -68,7 +68,7 @@ def test_graceful_leave_or_join_loses_no_work(does):
     record = run("synchronous", InjectedFault(at=time_into_run("synchronous", 0.3), node=2, action=does))
     (restart,) = record.restarts
     assert restart.lost_work == 0 and restart.workers == (2 if does == "leaves" else 3)
-    assert len(break_down_run(record).finished_steps()) == STEPS
+    assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS
 
 
 @pytest.mark.matrix
@@ -97,7 +97,7 @@ def test_returning_worker_receives_peer_state(text):
     (restart,) = record.restarts
     assert (restart.workers, restart.lost_work, restart.why) == (3, 0, "node-1 joined")
     assert 0 < restart.resumed - restart.time < RESTART  # a message with the state, no restart
-    assert len(break_down_run(record).finished_steps()) == 4 * STEPS
+    assert len(compute_run_time_breakdown(record).finished_steps()) == 4 * STEPS
     assert record.results[1] is not None
 
 

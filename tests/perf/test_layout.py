@@ -3,7 +3,7 @@
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.layout import BlockPlan, ParallelLayout, check_degrees
+from geartrain.perf.layout import BlockPlan, ParallelLayout, check_parallel_degrees
 
 MESH = (("pp", 2), ("dp", 2), ("cp", 1), ("tp", 2))
 
@@ -39,6 +39,6 @@ def test_invalid_layout_names_the_constraint(options, message):
 
 def test_invalid_degrees_suggest_the_nearest_valid_ones():
     with pytest.raises(StrategyError, match=r"needs 12 worker.*\n.*layouts: dp_shard=4,tp=4 "):
-        check_degrees({"pp": 1, "dp_shard": 3, "tp": 4}, 16)
+        check_parallel_degrees({"pp": 1, "dp_shard": 3, "tp": 4}, 16)
     with pytest.raises(StrategyError, match=r"tp=8 does not divide the 4 heads.\n.*layouts: dp_shard=4,tp=4 "):
-        check_degrees({"pp": 1, "dp_shard": 2, "tp": 8}, 16, {"tp": (4, "heads")})
+        check_parallel_degrees({"pp": 1, "dp_shard": 2, "tp": 8}, 16, {"tp": (4, "heads")})

@@ -6,7 +6,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 
@@ -52,4 +52,4 @@ def wait_times(text, place_cluster, workers):
     """Return the seconds that each worker waited for others during the last round."""
     record = simulate(text, place_cluster, workers)
     last = parse(text).steps_per_period
-    return [sum(step.times.wait for step in rank.steps[-last:]) for rank in break_down_run(record).ranks]
+    return [sum(step.times.wait for step in rank.steps[-last:]) for rank in compute_run_time_breakdown(record).ranks]

@@ -15,8 +15,8 @@ from geartrain.analysis.calibration.topology_fit import LinkFitTolerance, Topolo
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.load import local_cluster
 from geartrain.perf.cluster.measurements import (
-    CollectiveCurve,
     CollectiveTime,
+    CollectiveTimeCurve,
     HostContention,
     Measurements,
     RankPairMeasurement,
@@ -64,7 +64,7 @@ class CalibrationData:
     topology_fit: TopologyFit | None = None
     link_tolerance: LinkFitTolerance | None = None
     collectives: tuple[CollectiveTime, ...] = ()
-    collective_time_curves: tuple[CollectiveCurve, ...] = ()
+    collective_time_curves: tuple[CollectiveTimeCurve, ...] = ()
     contention: tuple[HostContention, ...] = ()
 
     @property
@@ -392,7 +392,7 @@ def _rounded_measurements_for_file(data: CalibrationData) -> Measurements:
     )
 
 
-def _round_collective_curve(curve: CollectiveCurve, rounded: Callable[[float], float]) -> CollectiveCurve:
+def _round_collective_curve(curve: CollectiveTimeCurve, rounded: Callable[[float], float]) -> CollectiveTimeCurve:
     height, middle, steepness, low = (rounded(value) for value in curve.sigmoid)
     update = {"overhead": rounded(curve.overhead), "bandwidth": rounded(curve.bandwidth)}
     return curve.model_copy(update={**update, "sigmoid": (height, middle, steepness, low)})

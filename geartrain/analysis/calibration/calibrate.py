@@ -41,8 +41,8 @@ from geartrain.analysis.calibration.topology_fit import (
     tolerance_from_noise,
 )
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.field_types import DataType
 from geartrain.perf.cluster.measurements import CollectiveTime
+from geartrain.perf.cluster.pydantic_field_types import DataType
 from geartrain.perf.cluster.spec import Cluster
 
 StageReporter = Callable[[str], AbstractContextManager[object]]

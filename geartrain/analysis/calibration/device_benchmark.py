@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.analysis.calibration.measurement_budget import MeasurementBudget, MiB, synchronize_rank_device
-from geartrain.perf.cluster.field_types import DataType
+from geartrain.perf.cluster.pydantic_field_types import DataType
 from geartrain.training.core.context import Context
 
 _DTYPES: dict[DataType, torch.dtype] = {

@@ -33,8 +33,8 @@ from geartrain.analysis.calibration.measurement_budget import KiB, MeasurementBu
 from geartrain.analysis.calibration.op_benchmark import last_level_cache_bytes
 from geartrain.analysis.calibration.wait_for_idle_cpu import IdleHostWaiter
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.measurements import CollectiveCurve, CollectiveTime, HostContention
-from geartrain.perf.comm.collective_time_fit import fit_curve
+from geartrain.perf.cluster.measurements import CollectiveTime, CollectiveTimeCurve, HostContention
+from geartrain.perf.comm.collective_time_fit import fit_collective_time_curve
 from geartrain.training.core.context import Context
 
 _NUM_TRIALS = 5  # chosen, as are the following
@@ -198,7 +198,7 @@ def _make_memory_bound_load() -> Callable[[], object]:
 
 def fit_contention(
     trials_by_rank: Sequence[Sequence[ContentionTimings]],
-) -> tuple[HostContention, tuple[CollectiveCurve, ...]]:
+) -> tuple[HostContention, tuple[CollectiveTimeCurve, ...]]:
     """Return how much the ranks of one host slow each other down, and their all-reduce time as a curve over size.
 
     The curve is omitted if too few sizes were measured.
@@ -233,7 +233,7 @@ def fit_contention(
     )
     times = [CollectiveTime(kind=kind, size=size, time=time, min_time=time) for (kind, size), time in added.items()]
     try:
-        return sharing, (fit_curve("all_reduce", len(trials_by_rank), times),)
+        return sharing, (fit_collective_time_curve("all_reduce", len(trials_by_rank), times),)
     except ConfigurationError:
         return sharing, ()
 

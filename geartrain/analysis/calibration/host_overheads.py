@@ -38,7 +38,7 @@ from geartrain.engines.real.engine import DeviceType, RealEngine
 from geartrain.models.tracing.meta_device import OptimizerFactory
 from geartrain.perf.cluster.load import local_cluster
 from geartrain.perf.compute.device_profile import HostOverheads
-from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.compute.op_timing_table import TimingTable
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch, Batches

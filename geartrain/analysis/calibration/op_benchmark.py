@@ -34,7 +34,7 @@ from geartrain.analysis.calibration.training_step_recorder import (
 from geartrain.analysis.calibration.wait_for_idle_cpu import IdleHostWaiter
 from geartrain.common.os_features import IS_POSIX
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
+from geartrain.perf.compute.op_timing_table import OpSignature, OpTimingEntry, TimingTable
 from geartrain.strategies import parse
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
@@ -117,7 +117,7 @@ def measure_operations(
         num_threads=num_threads,
         description=f"each operation in isolation, median of {repeats}{skipped_note}",
         entries={
-            key: TimingEntry(statistics.fmean(samples[key]), work.flop, work.nbytes) for key, work in op_costs.items()
+            key: OpTimingEntry(statistics.fmean(samples[key]), work.flop, work.nbytes) for key, work in op_costs.items()
         },
     )
 
@@ -139,7 +139,7 @@ def measure_task_ops(task: Task, batch: int, device: torch.device = CPU, num_tri
 
 def merge_min_timings(tables: Sequence[TimingTable]) -> TimingTable:
     """Merge operator timing tables, keeping each operator's minimum time, since host noise only adds time."""
-    entries: dict[OpSignature, TimingEntry] = {}
+    entries: dict[OpSignature, OpTimingEntry] = {}
     for table in tables:
         for key, entry in table.entries.items():
             if key not in entries or entry.seconds < entries[key].seconds:

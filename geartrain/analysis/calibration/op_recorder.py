@@ -13,7 +13,7 @@ import torch
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
+from geartrain.perf.compute.op_timing_table import OpSignature, OpTimingEntry, TimingTable
 
 
 class ExecutedOp(NamedTuple):
@@ -57,7 +57,7 @@ class OpRecorder(DispatchMode):
 
 
 def build_op_timing_table(
-    *, num_threads: int, description: str, entries: Mapping[OpSignature, TimingEntry]
+    *, num_threads: int, description: str, entries: Mapping[OpSignature, OpTimingEntry]
 ) -> TimingTable:
     """Return a table of measured operator times, labeled with this host and today's date."""
     host = f"{platform.node()} ({platform.machine()}), torch {torch.__version__}"

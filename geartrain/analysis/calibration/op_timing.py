@@ -15,7 +15,7 @@ from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.capture.op_cost import ZERO_COST
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.timing_table import OpSignature, TimingEntry, TimingTable
+from geartrain.perf.compute.op_timing_table import OpSignature, OpTimingEntry, TimingTable
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 
@@ -61,7 +61,7 @@ def measure_op_timing_table(
     if repeats < 1 or not batch_sizes:
         raise TaskError(f"expected at least one batch size and one repeat, got {list(batch_sizes)} and {repeats}")
     check_models_fit_in_ram(task, 1, "use a smaller model, or a compute model other than 'measured'")
-    entries: dict[OpSignature, TimingEntry] = {}
+    entries: dict[OpSignature, OpTimingEntry] = {}
     with use_num_threads(1):
         for batch in batch_sizes:
             progress(f"measuring {task.name} at {batch} samples, {repeats} steps")
@@ -75,7 +75,7 @@ def measure_op_timing_table(
     )
 
 
-def _time_ops_at_batch_size(task: Task, batch: int, repeats: int) -> dict[OpSignature, TimingEntry]:
+def _time_ops_at_batch_size(task: Task, batch: int, repeats: int) -> dict[OpSignature, OpTimingEntry]:
     model = task.build_model(seed=0)
     optimizer = task.build_optimizer(model)
     data = [task.example_batch(batch)]
@@ -114,7 +114,7 @@ def _time_step(step: Callable[[], None]) -> float:
 
 def _build_timing_entries(
     times: Sequence[tuple[OpCost, float]], step_time: float, repeats: int
-) -> dict[OpSignature, TimingEntry]:
+) -> dict[OpSignature, OpTimingEntry]:
     op_costs: dict[OpSignature, OpCost] = {}
     samples: dict[OpSignature, list[float]] = {}
     for cost, seconds in times:
@@ -124,6 +124,6 @@ def _build_timing_entries(
     per_step = sum(medians[key] * len(values) for key, values in samples.items()) / repeats
     correction = (step_time - per_step) * repeats / len(times)
     return {
-        key: TimingEntry(max(medians[key] + correction, 0.1 * medians[key]), cost.flop, cost.nbytes)
+        key: OpTimingEntry(max(medians[key] + correction, 0.1 * medians[key]), cost.flop, cost.nbytes)
         for key, cost in op_costs.items()
     }

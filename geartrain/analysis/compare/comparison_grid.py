@@ -17,7 +17,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Cluster, Placement, ServicePlacement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel, Roofline
 from geartrain.perf.compute.contention import with_contention
-from geartrain.perf.graph.framework_compute import with_framework_timing
+from geartrain.perf.graph.framework_overhead import with_framework_timing
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework
 from geartrain.perf.trace.mean_step_times import WARMUP_STEPS
 from geartrain.perf.workload.spec import Workload

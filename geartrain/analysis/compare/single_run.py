@@ -21,12 +21,12 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, OutputEr
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.compute.contention import with_contention
-from geartrain.perf.graph.framework_compute import communication_timing
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.trace.mean_step_times import MeanStepStatistics, busiest_rank_bytes, mean_step_statistics
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import RUN_FILE, RunFolder, read_checksummed_json, to_jsonable
-from geartrain.perf.trace.time_breakdown import RunBreakdown, break_down_run
+from geartrain.perf.trace.time_breakdown import RunBreakdown, compute_run_time_breakdown
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
@@ -196,7 +196,7 @@ def run_comparison_cell(grid: ComparisonGrid, cell: ComparisonCell) -> Compariso
             attempt = _attempt_run(grid, cell, folder)
     except GeartrainError as problem:
         attempt = _RawRunOutcome(None, str(problem))
-    breakdown = break_down_run(attempt.record) if attempt.record else RunBreakdown(())
+    breakdown = compute_run_time_breakdown(attempt.record) if attempt.record else RunBreakdown(())
     result = _build_result(grid, cell, replace(attempt, notes=rerun_notes + attempt.notes), breakdown, cost)
     if cell.cluster.events and attempt.record is not None and not result.interrupted:
         result = _add_fault_free_baseline(grid, cell, attempt.record, result)
@@ -270,7 +270,7 @@ def single_worker_compute_time(grid: ComparisonGrid, cell: ComparisonCell) -> fl
         return str(error) or type(error).__name__
     if record.interrupted:
         raise KeyboardInterrupt
-    mean = mean_step_statistics(break_down_run(record))
+    mean = mean_step_statistics(compute_run_time_breakdown(record))
     return mean.compute if mean else "no step was finished"
 
 
@@ -447,7 +447,7 @@ def _analytical_step_time(
     if cost is None:
         return None
     if grid.uses_default_compute(cell.cluster):
-        slowdown = communication_timing(grid.default_compute_model(cell)).overlap_slowdown
+        slowdown = framework_comm_overheads(grid.default_compute_model(cell)).overlap_slowdown
         return cost.step_time + slowdown * cost.hidden_communication
     return mean.compute + cost.step_time - cost.compute - cost.codec if mean else None
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from geartrain.analysis.diagnosis.recorded_run import RecordedRank, RecordedRun
 from geartrain.engines.simulated.discrete_event.cuda_streams import GpuTimeline
 from geartrain.perf.trace.rank_log import OpKey
-from geartrain.perf.trace.script_timing_events import ActivityEvent, PrefetchQueue
+from geartrain.perf.trace.script_timing_events import ActivityEvent, DataLoaderPrefetchModel
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class _RankReplay:
         self._marks: dict[int, float] = {}
         self._posted: dict[int, float] = {}
         self._done: dict[int | None, float] = {None: 0.0}
-        self._loaders: dict[int, PrefetchQueue] = {}
+        self._loaders: dict[int, DataLoaderPrefetchModel] = {}
 
     def run_events(self) -> Iterator[OpKey]:
         """Replay all events. Yields the key of an operation to pause until all its ranks have posted it."""
@@ -91,9 +91,9 @@ class _RankReplay:
             case "post":
                 self._post_transfer(event)
             case "start_epoch":
-                self._loaders[event.ref[0]] = PrefetchQueue(self.now, *event.ref[1:])
+                self._loaders[event.ref[0]] = DataLoaderPrefetchModel(self.now, *event.ref[1:])
             case "batch":
-                self.now = self._loaders[event.ref[0]].take_batch(self.now, event.ref[1], event.host)
+                self.now = self._loaders[event.ref[0]].next_batch_ready_time(self.now, event.ref[1], event.host)
             case "update":
                 self._last_update = self._stream_time(event)
             case "step":

@@ -9,7 +9,7 @@ from geartrain.analysis.planner.auto_parallel_summary import describe_gain_over_
 from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.planner.predictor import Predictor
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.graph.pipeline_network import is_irregular_cluster
+from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.strategies.model_parallel.dt_fm_device_placement import DTFM
 from geartrain.strategies.model_parallel.galvatron import Galvatron
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch, default_memory_limit
@@ -113,7 +113,7 @@ class AutoParallelSearchRunner:
                 for pp, schedule in schedules.items()
             ]
         assert isinstance(search, DTFM)
-        is_irregular = is_irregular_cluster(self._spec.cluster)
+        is_irregular = is_heterogeneous_cluster(self._spec.cluster)
         return [search if is_irregular else replace(search, pp=max(mesh.pp for mesh in self._meshes[:3]))]
 
 

@@ -9,7 +9,7 @@ from geartrain.analysis.planner.plan_types import PlanCandidate
 from geartrain.analysis.predict.number_format import format_duration
 from geartrain.common.units import format_bandwidth
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.graph.pipeline_network import is_irregular_cluster
+from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.strategies.model_parallel.parallel import Parallel
 
@@ -63,7 +63,7 @@ def describe_link_use(candidate: PlanCandidate) -> str | None:
     """Say which links carry activations and which carry gradients, for a layout on a network with unequal links."""
     strategy = candidate.layout.to_parallel_strategy() if candidate.layout else candidate.strategy
     spec = candidate.analytical.spec
-    if not isinstance(strategy, Parallel) or not is_irregular_cluster(spec.cluster):
+    if not isinstance(strategy, Parallel) or not is_heterogeneous_cluster(spec.cluster):
         return None
     layout = strategy.layout(spec.ranks)
     pairs_by_use = {

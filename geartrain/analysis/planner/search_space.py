@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.graph.sharded_classifier import classifier_linear_names, has_parameter_heavy_head
-from geartrain.perf.workload.pipeline_chunks import as_block_chain
+from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
@@ -78,7 +78,7 @@ def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strate
             continue
         if ranks > _MAX_RANKS_BY_STRATEGY.get(name, ranks):
             continue
-        if len(as_block_chain(workload).blocks) > 1 or not kind.requirements.sequential_model:
+        if len(with_sequential_blocks(workload).blocks) > 1 or not kind.requirements.sequential_model:
             starts = map(parse, _INITIAL_STRATEGY_CONFIGS.get(name, (name,)))
             yield from (start for start in starts if supports_world_size(start, ranks))
 

@@ -12,11 +12,11 @@ from geartrain.analysis.predict.simulated import run_on_meta_tensors
 from geartrain.analysis.report.template_views import FigureView
 from geartrain.analysis.report.timeline import RunTimeline, TimelineInterval, TimelineRow, build_timeline, timeline_view
 from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.partitioned_model import partition_workload
-from geartrain.perf.graph.scheduler import DeviceTimer, ScheduledSpan, trace_schedule
+from geartrain.perf.graph.step_simulator import OpTimeEstimator, StageTimelineSpan, simulate_step_timeline
 from geartrain.perf.trace.chrome_trace import chrome_trace
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _TITLE = "Timeline of a step"
@@ -29,7 +29,7 @@ def step_timeline_figure(candidate: PlanCandidate) -> FigureView:
     if candidate.simulated:
         spec = candidate.simulated.spec
         record = run_on_meta_tensors(spec, steps=2)
-        timeline = build_timeline(chrome_trace(record, break_down_run(record)), [], _MAX_INTERVALS)
+        timeline = build_timeline(chrome_trace(record, compute_run_time_breakdown(record)), [], _MAX_INTERVALS)
         caption = f"Simulated with {spec.ranks} worker(s)."
     elif isinstance(strategy, Parallel) and strategy.replicate is None:
         timeline = _analytical_timeline(candidate.analytical.spec, strategy, candidate.step_time)
@@ -51,14 +51,14 @@ def _analytical_timeline(spec: RunSpec, strategy: Parallel, step_time: float) ->
     local_batch = spec.batch // layout.size(layout.data_axes())
     graphs = [build_step_graph(model, stage, local_batch).nodes for stage in range(layout.pp)]
     ranks = layout.group_array(("pp",))[0].tolist()
-    timers = [DeviceTimer(placement, rank, compute_model) for rank in ranks]
-    stages = trace_schedule(graphs, timers, MeshNetwork(layout, placement))
+    timers = [OpTimeEstimator(placement, rank, compute_model) for rank in ranks]
+    stages = simulate_step_timeline(graphs, timers, MeshCommCostModel(layout, placement))
     scale = step_time / max(span.end for spans in stages for span in spans)
     rows = [_timeline_row(f"rank {rank}", spans, scale) for rank, spans in zip(ranks, stages, strict=True)]
     return RunTimeline(0, round(step_time * 1e9), rows, _TITLE, steps=1)
 
 
-def _timeline_row(name: str, spans: Iterable[ScheduledSpan], scale: float) -> TimelineRow:
+def _timeline_row(name: str, spans: Iterable[StageTimelineSpan], scale: float) -> TimelineRow:
     row = TimelineRow(name)
     for span in spans:
         seconds = (span.end - span.start) * scale

@@ -9,7 +9,7 @@ from typing import Any
 from geartrain.analysis.predict.derived_metrics import compute_estimate_caveats
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.report.result_base import Paragraph
-from geartrain.perf.graph.framework_compute import FrameworkCompute
+from geartrain.perf.graph.framework_overhead import FrameworkComputeModel
 from geartrain.perf.graph.framework_profiles import StepTimeAccuracy
 from geartrain.perf.workload.spec import Workload
 
@@ -46,7 +46,9 @@ def _effective_precision(workload: Workload) -> str:
 
 def step_time_accuracy(spec: RunSpec) -> StepTimeAccuracy | None:
     """Return the step time error seen on measured GPU runs, or None if they do not apply to this compute model."""
-    return spec.framework_profile.validation if isinstance(spec.framework_compute_model, FrameworkCompute) else None
+    return (
+        spec.framework_profile.validation if isinstance(spec.framework_compute_model, FrameworkComputeModel) else None
+    )
 
 
 def prediction_interval(spec: RunSpec, value: float | None) -> tuple[float, float] | None:

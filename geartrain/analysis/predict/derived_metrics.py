@@ -12,7 +12,7 @@ from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import UnknownNameError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
-from geartrain.perf.graph.framework_compute import communication_timing
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.workload.spec import Workload
 
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
@@ -32,7 +32,7 @@ def loop_and_overlap_overhead(spec: RunSpec, placement: Placement, hidden: float
     """
     slowdown = placement.overlap_slowdown
     if not slowdown and not simulated:
-        slowdown = communication_timing(spec.framework_compute_model).overlap_slowdown
+        slowdown = framework_comm_overheads(spec.framework_compute_model).overlap_slowdown
     return slowdown * hidden + spec.compute_model.training_loop_overhead * spec.framework_profile.time_scale
 
 
@@ -64,7 +64,7 @@ def mfu(spec: RunSpec, placement: Placement, step_time: float, *, count_masked: 
     if dtype == "fp32" and spec.workload.recipe.precision == "tf32":
         dtype = "tf32"
     try:
-        peak = sum(placement.device(rank).flops_of(dtype) for rank in range(placement.num_workers))
+        peak = sum(placement.device(rank).peak_flops_for_dtype(dtype) for rank in range(placement.num_workers))
     except UnknownNameError:
         return None
     flop = spec.batch * (spec.workload.model_flop - (0 if count_masked else _masked_attention_flop(spec.workload)))

@@ -8,7 +8,7 @@ from typing import Literal
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
-from geartrain.perf.compute.offload import host_resources_per_rank
+from geartrain.perf.compute.host_work_cost import host_resources_per_rank
 from geartrain.perf.memory import TIGHT_MEMORY_FRACTION, gpu_memory_overhead
 from geartrain.perf.step_cost import Cost
 

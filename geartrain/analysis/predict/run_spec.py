@@ -12,7 +12,7 @@ from geartrain.distributed.cost_terms import local_batch_sizes, set_node_speeds
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.framework_compute import with_framework_timing
+from geartrain.perf.graph.framework_overhead import with_framework_timing
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework, with_framework_options
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import with_param_dtype

@@ -14,7 +14,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.perf.trace.mean_step_times import WARMUP_STEPS, busiest_rank_bytes, mean_step_statistics
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import check_supports_meta
 from geartrain.training.trainer import Trainer
@@ -45,7 +45,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     record = run_on_meta_tensors(
         spec, warmup + _round_steps_up_to_period(steps - WARMUP_STEPS, spec.strategy.steps_per_period)
     )
-    breakdown = break_down_run(record)
+    breakdown = compute_run_time_breakdown(record)
     mean = mean_step_statistics(breakdown, warmup, spec.strategy.steps_per_period)
     assert mean is not None, "a run that came to its end has steps"
     cost = estimate_step_cost(spec, placement)

@@ -19,7 +19,7 @@ from geartrain.perf.memory import worker_memory
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
@@ -70,7 +70,7 @@ def _simulate(
     record = SimulatedEngine(compute_model).run(
         run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
     )
-    mean = mean_step_statistics(break_down_run(record), warmup, strategy.steps_per_period)
+    mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_period)
     assert mean is not None, "a run that came to its end has steps"
     peak_bytes, owned_grad_bytes = record.results[0]
     samples = max(local_batch_sizes(placement, batch))

@@ -20,7 +20,7 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.measurements import key_paths
+from geartrain.perf.cluster.measurements import nested_key_paths
 from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevelTopology
 
@@ -152,7 +152,7 @@ def get_cluster_value(cluster: Cluster, key: str) -> float | None:
 
 def _set_cluster_field(cluster: Cluster, key: str, value: float | str) -> Cluster:
     data = cluster.model_dump(exclude_none=True, exclude={"origins", "measured"})
-    known = [*CLUSTER_SETTERS, *key_paths(data)]
+    known = [*CLUSTER_SETTERS, *nested_key_paths(data)]
     segments = list(_split_key_path(key))
     parent: Any = data
     try:

@@ -17,7 +17,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.training_recorder.data_loader_observer import SHORT_EPOCH_BATCHES
 from geartrain.engines.simulated.training_recorder.recorder import RecordingOptions
 from geartrain.engines.simulated.training_recorder.records import LoaderEpochRecord
-from geartrain.perf.trace.findings import FINDING_RULES, Finding, FindingRule
+from geartrain.perf.trace.script_findings import FINDING_RULES, Finding, FindingRule
 
 DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
 _COMPARISON_STEPS = 10

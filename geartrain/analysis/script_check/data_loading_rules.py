@@ -17,7 +17,7 @@ from geartrain.engines.simulated.training_recorder.records import (
     ShuffleRecord,
     WorkerRandomState,
 )
-from geartrain.perf.trace.findings import Finding
+from geartrain.perf.trace.script_findings import Finding
 
 _MIN_SHARED_SAMPLES = 10
 """Two ranks that sample with replacement share this many before either repeats one with probability 2**-10."""

@@ -10,7 +10,7 @@ from functools import partial
 
 from geartrain.analysis.script_check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.engines.simulated.training_recorder.records import EvalOutputRecord, FileAccess, ScriptStep
-from geartrain.perf.trace.findings import Finding, format_file_and_line, shorten_path
+from geartrain.perf.trace.script_findings import Finding, format_file_and_line, shorten_path
 
 _DECIMAL_NUMBER = re.compile(r"(?<![\w.])-?\d+\.\d+(?![\w.])")
 _MIN_METRIC_DIGITS = 3

@@ -18,7 +18,7 @@ from geartrain.analysis.script_check.replica_groups import (
 )
 from geartrain.engines.simulated.training_recorder.records import ParameterSnapshot
 from geartrain.engines.simulated.training_recorder.tensor_summary import TensorSummary
-from geartrain.perf.trace.findings import Finding
+from geartrain.perf.trace.script_findings import Finding
 
 _FLOAT32_TOLERANCE = 5e-3
 """Relative error that counts as rounding. It is far above epsilon because rounding can flip a ReLU (heuristic)."""

@@ -10,7 +10,7 @@ from itertools import pairwise
 from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import LocalParameter, ReplicaGroups, have_equal_gradients
 from geartrain.engines.simulated.training_recorder.records import ScriptStep
-from geartrain.perf.trace.findings import Finding
+from geartrain.perf.trace.script_findings import Finding
 
 _DRIFT_TOLERANCE = 1e-3
 """Share of their total update by which replicas may differ, since ranks may add in different orders."""

@@ -24,8 +24,8 @@ from geartrain.engines.simulated.training_recorder.records import (
 )
 from geartrain.engines.simulated.user_scripts.run import simulate_script
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.findings import Finding, FindingRule
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.script_findings import Finding, FindingRule
 
 RecordT = TypeVar("RecordT")
 

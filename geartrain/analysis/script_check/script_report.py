@@ -11,7 +11,7 @@ from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result
 from geartrain.analysis.script_check.recorded_run import UncheckedRules
 from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.simulated.simulation_state import format_ranks
-from geartrain.perf.trace.findings import Finding, format_file_and_line
+from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 
 _MAX_LISTED_TENSORS = 3
 

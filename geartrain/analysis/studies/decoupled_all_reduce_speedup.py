@@ -10,7 +10,10 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Literal
 
-from geartrain.distributed.gradient_exchange.deferred_update_cost import layers_by_group, module_groups
+from geartrain.distributed.gradient_exchange.deferred_update_cost import (
+    bucket_parameters_by_module,
+    layer_indices_by_bucket,
+)
 from geartrain.models import get_workload
 from geartrain.strategies.data_parallel.dear_decoupled_all_reduce.cost import (
     DeARBucketTimes,
@@ -69,12 +72,12 @@ def bucketed_step_time(
     """
     spec = get_workload(workload)
     forward, backward = _layer_times(workload, batch, batch / alone)
-    groups = module_groups(spec, round(threshold), None)
+    groups = bucket_parameters_by_module(spec, round(threshold), None)
     sizes = [sum(spec.parameters[i].numel for i in group) * spec.element_size for group in groups]
     all_reduce_times = [all_reduce_time(startup, per_byte, size) for size in sizes]
     backward_fraction = {"wfbp": 1.0, "dear": 0.5}[method]
     rows = DeARBucketTimes(
-        layers=layers_by_group(spec, groups),
+        layers=layer_indices_by_bucket(spec, groups),
         reduce_scatter_seconds=[backward_fraction * seconds for seconds in all_reduce_times],
         all_gather_seconds=[(1 - backward_fraction) * seconds for seconds in all_reduce_times],
         optimizer_seconds=[0.0] * len(groups),

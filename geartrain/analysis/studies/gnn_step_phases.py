@@ -11,7 +11,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Cluster, parse_cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
 from geartrain.perf.trace.mean_step_times import WARMUP_STEPS
-from geartrain.perf.trace.time_breakdown import StepBreakdown, break_down_run
+from geartrain.perf.trace.time_breakdown import StepBreakdown, compute_run_time_breakdown
 from geartrain.strategies.sparse.neighbor_sampling import NeighborSampling
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
@@ -92,7 +92,11 @@ def measure_step_phases(
     trainer.check(workers)
     engine = engine or SimulatedEngine(DEFAULT_COMPUTE)
     record = engine.run(trainer, cluster or parse_cluster(T4_SERVER_TOML), workers=workers)
-    rows = [_step_phase_values(step) for rank in break_down_run(record).ranks for step in rank.steps[WARMUP_STEPS:]]
+    rows = [
+        _step_phase_values(step)
+        for rank in compute_run_time_breakdown(record).ranks
+        for step in rank.steps[WARMUP_STEPS:]
+    ]
     return NeighborSamplingStepTimes(**{name: fmean(row[name] for row in rows) for name in rows[0]})
 
 

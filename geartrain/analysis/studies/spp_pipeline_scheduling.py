@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from geartrain.distributed.parallel.uneven_pipeline.device_order import min_cut_order
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
     StageTransferTimes,
-    list_schedule,
+    build_greedy_list_schedule,
 )
-from geartrain.distributed.parallel.uneven_pipeline.partitioner import UniformStageCosts, partition_stages
+from geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.partitioner import HomogeneousStageCostModel, partition_stages
 
 
 def iteration_time(
@@ -28,7 +28,7 @@ def iteration_time(
         channel: Seconds per micro-batch and direction on each half-duplex channel.
         num_microbatches: Micro-batches per iteration.
     """
-    return list_schedule(_microbatch_times(forward, backward, channel), num_microbatches).total
+    return build_greedy_list_schedule(_microbatch_times(forward, backward, channel), num_microbatches).total
 
 
 def iteration_time_to_bound_ratio(
@@ -39,7 +39,7 @@ def iteration_time_to_bound_ratio(
     The arguments are those of `iteration_time`.
     """
     times = _microbatch_times(forward, backward, channel)
-    return list_schedule(times, num_microbatches).total / times.makespan_bound(num_microbatches)
+    return build_greedy_list_schedule(times, num_microbatches).total / times.makespan_bound(num_microbatches)
 
 
 def _microbatch_times(forward: Sequence[float], backward: Sequence[float], channel: float) -> MicrobatchTimes:
@@ -71,22 +71,24 @@ def device_order_speedup(
     bandwidths = [[0.0 if a == b else fast if placement[a] == placement[b] else slow for b in range(len(placement))]
              for a in range(len(placement))]  # fmt: skip
     num_blocks = len(output_bytes)
-    costs = UniformStageCosts(
+    costs = HomogeneousStageCostModel(
         [work] * num_blocks, [2 * work] * num_blocks, output_bytes, output_bytes, [0.0] * num_blocks, bandwidths
     )
     naive_time = _best_partition_time(costs, range(len(placement)), stages, num_microbatches)
     return naive_time / _best_partition_time(costs, min_cut_order(bandwidths), stages, num_microbatches)
 
 
-def _best_partition_time(costs: UniformStageCosts, order: Sequence[int], stages: int, micro_batches: int) -> float:
+def _best_partition_time(
+    costs: HomogeneousStageCostModel, order: Sequence[int], stages: int, micro_batches: int
+) -> float:
     """Split the model into pipeline stages by dynamic programming, and return the seconds per iteration."""
     plan, _ = partition_stages(costs, order, stages, micro_batches, replicate=False)
     chunks = plan.chunks
-    work = [costs.compute_times(span, plan.ranks_of(chunk)) for chunk, span in enumerate(chunks)]
+    work = [costs.compute_times(span, plan.ranks_of_chunk(chunk)) for chunk, span in enumerate(chunks)]
     channels = tuple(
-        costs.stage_transfer_times(span.stop, plan.ranks_of(chunk), plan.ranks_of(chunk + 1))
+        costs.stage_transfer_times(span.stop, plan.ranks_of_chunk(chunk), plan.ranks_of_chunk(chunk + 1))
         for chunk, span in enumerate(chunks[:-1])
     )
     forward, backward = zip(*work, strict=True)
     times = MicrobatchTimes(forward=forward, backward=backward, channels=channels, all_reduce_times=(0.0,) * stages)
-    return list_schedule(times, micro_batches).total
+    return build_greedy_list_schedule(times, micro_batches).total

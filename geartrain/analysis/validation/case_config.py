@@ -29,8 +29,8 @@ from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS, MAX_SEED
 from geartrain.common.units import format_bandwidth, parse_bandwidth, parse_flops, parse_size, parse_time
 from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star, load_cluster
-from geartrain.perf.cluster.field_types import FrozenSpec
 from geartrain.perf.cluster.overrides import Overrides
+from geartrain.perf.cluster.pydantic_field_types import FrozenSpec
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
 

@@ -54,7 +54,7 @@ from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel,
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json, to_jsonable
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
@@ -320,7 +320,7 @@ def mean_step_breakdown(record: RunRecord | None) -> MeanStepBreakdown | None:
     """Average a run's steps after warm-up. Return None if no step finished."""
     if record is None:
         return None
-    breakdown = break_down_run(record)
+    breakdown = compute_run_time_breakdown(record)
     finished = list(breakdown.finished_steps().values())
     warm_up = min(-(-len(finished) // _TOTAL_TO_WARMUP_STEPS_RATIO), max(len(finished) - 1, 0))
     mean = mean_step_statistics(breakdown, warm_up)

@@ -37,13 +37,13 @@ from geartrain.perf.cluster.measurements import bus_bandwidth_factor
 from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.comm.transfer_times import route_collective
-from geartrain.perf.compute.parsing import parse_compute
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.compute.compute_model_parser import parse_compute
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.strategies import from_table, parse
 from geartrain.training.core.strategy import Strategy
@@ -240,7 +240,7 @@ def efficiency_ratio(*, a: Mapping[str, Any], b: Mapping[str, Any]) -> float:
 
 def peak_flops_ratio(*, a: str | Mapping[str, Any], b: str | Mapping[str, Any], dtype: str = "fp32") -> float:
     """Peak compute rate of the first device of cluster `a` over that of cluster `b`."""
-    first, second = (resolve_cluster(cluster).nodes[0].device.flops_of(dtype) for cluster in (a, b))
+    first, second = (resolve_cluster(cluster).nodes[0].device.peak_flops_for_dtype(dtype) for cluster in (a, b))
     return first / second
 
 
@@ -371,7 +371,7 @@ def _run_spec(setup: ExperimentSetup) -> RunSpec:
 
 def _simulate_step(spec: RunSpec, steps: int) -> StepEstimate:
     record = run_on_meta_tensors(spec, steps)
-    mean = mean_step_statistics(break_down_run(record))
+    mean = mean_step_statistics(compute_run_time_breakdown(record))
     assert mean is not None, "a run that came to its end has steps"
     return StepEstimate(
         time=mean.step_time,

@@ -32,7 +32,7 @@ from geartrain.common.errors import ConfigurationError, GeartrainError, UnitErro
 from geartrain.common.input_files import read_toml
 from geartrain.common.units import QUANTITIES
 from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
-from geartrain.perf.cluster.field_types import FrozenSpec, IdentifierStr, NonEmptyStr, not_empty
+from geartrain.perf.cluster.pydantic_field_types import FrozenSpec, IdentifierStr, NonEmptyStr, validate_not_empty
 
 HOLDS, MISSED, KNOWN_MISS, UNPREDICTED = "holds", "missed", "missed, as known", "cannot be predicted"
 
@@ -209,7 +209,7 @@ class PaperResults(FrozenSpec):
 
     paper: IdentifierStr
     title: NonEmptyStr
-    figure: Annotated[tuple[PublishedResult, ...], AfterValidator(not_empty)]
+    figure: Annotated[tuple[PublishedResult, ...], AfterValidator(validate_not_empty)]
 
     @model_validator(mode="after")
     def _check_unique_names(self) -> PaperResults:

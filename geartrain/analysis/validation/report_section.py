@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.table import Table
 
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, print_display_items
-from geartrain.perf.trace.run_files import versions
+from geartrain.perf.trace.run_files import software_versions
 from geartrain.perf.trace.table_format import choose_time_unit
 
 TableValue = str | float | bool | None
@@ -117,7 +117,7 @@ def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -
     """Return the content of `validation.json`: software versions, the number of failed checks and all result tables."""
     return {
         "format": FORMAT_VERSION,
-        "versions": versions(),
+        "versions": software_versions(),
         "quick": quick,
         "missed": sum(section.missed for section in sections.values()),
         "sections": {name: section.as_json() for name, section in sections.items()},

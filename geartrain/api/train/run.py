@@ -35,11 +35,11 @@ from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.cluster.load import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import pretty_json
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.checkpoint.files import CheckpointMetadata
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
@@ -211,7 +211,7 @@ def _train_and_write_outputs(
             record = _run_trainer(folder, replace(trainer, on_step=on_step), run, options)
     notes += (*history_notes, *record.notes, *map(str, record.restarts))
     notes += tuple(f"worker {rank} was lost: {reason}" for rank, reason in record.lost.items())
-    outcome, mean = next(filter(None, record.results)), mean_step_statistics(break_down_run(record))
+    outcome, mean = next(filter(None, record.results)), mean_step_statistics(compute_run_time_breakdown(record))
     losses = history.losses | global_mean_loss_by_step(record.logs)
     result = TrainResult(
         task=trainer.task,

@@ -255,10 +255,14 @@ def _run_training_jobs(
         trainers = [replace(model.trainer, on_step=on_step) for model in models]
         main: Callable[[Context], Any] = MultiModelTrainer(trainers)
         if layer_groups:
-            from geartrain.distributed.parallel.multi_model_offload.trainer import SharpTrainer  # slow to import
+            from geartrain.distributed.parallel.multi_model_offload.trainer import (
+                MultiModelOffloadTrainer,  # slow to import
+            )
 
             steps = [options.steps - first for first in first_steps]
-            main = SharpTrainer(trainers=trainers, remaining_steps=steps, num_groups=layer_groups, folder=Path(scratch))
+            main = MultiModelOffloadTrainer(
+                trainers=trainers, remaining_steps=steps, num_groups=layer_groups, folder=Path(scratch)
+            )
         record = engine.run(main, cluster, workers=workers, seed=options.seed)
     if record.interrupted:
         raise KeyboardInterrupt(record.interrupted)

@@ -40,7 +40,7 @@ def emulate(
     from geartrain.engines.emulated.spawn import StartMethod
     from geartrain.engines.launch.local_launcher import parse_timeout
     from geartrain.perf.cluster import load_cluster
-    from geartrain.perf.compute.parsing import parse_compute
+    from geartrain.perf.compute.compute_model_parser import parse_compute
 
     seconds = parse_timeout(timeout)
     start: StartMethod = "torchrun" if torchrun else "fork"

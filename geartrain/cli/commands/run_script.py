@@ -41,12 +41,12 @@ def simulate(
     """Run a script in virtual time, print a summary, and return the exit code."""
     validate_script_launch_args(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
     from geartrain.cli.import_torch import import_torch_with_gc_paused
-    from geartrain.perf.compute.parsing import parse_compute
+    from geartrain.perf.compute.compute_model_parser import parse_compute
 
     import_torch_with_gc_paused()
     from geartrain.api.user_args import resolve_cluster_or_gpu
     from geartrain.engines.simulated.user_scripts.run import simulate_script
-    from geartrain.perf.graph.framework_compute import with_eager_timing
+    from geartrain.perf.graph.framework_overhead import with_eager_timing
 
     resolved_cluster, compute_model = resolve_cluster_or_gpu(cluster, gpu, ranks), parse_compute(compute)
 

@@ -61,7 +61,7 @@ def ring_neighbors(order: Sequence[int]) -> NeighborLists:
     return tuple(neighbors)
 
 
-def random_order(size: int, seed: int, step: int) -> tuple[int, ...]:
+def seeded_permutation(size: int, seed: int, step: int) -> tuple[int, ...]:
     """Return a permutation of `range(size)` determined by `seed` and `step`."""
     return tuple(np.random.default_rng([_RING_RNG_STREAM, seed, step]).permutation(size).tolist())
 
@@ -72,7 +72,7 @@ def in_neighbors(graph: GossipGraphName, size: int, seed: int = 0, step: int = 0
         case "ring":
             return ring_neighbors(range(size))
         case "random_ring":
-            return ring_neighbors(random_order(size, seed, step))
+            return ring_neighbors(seeded_permutation(size, seed, step))
         case "exponential":
             hops = [1 << k for k in range((size - 1).bit_length())]
             return tuple(tuple((worker - hop) % size for hop in hops) for worker in range(size))
@@ -97,7 +97,7 @@ def mixing_matrix(neighbors: NeighborLists) -> MixingMatrix:
 # AD-PSGD: pairs
 
 
-def bipartite_partners(graph: PairwiseGossipGraphName, size: int) -> NeighborLists:
+def bipartite_gossip_peers(graph: PairwiseGossipGraphName, size: int) -> NeighborLists:
     """For asynchronous gossip, return the peers that each worker may contact; `()` for workers that only respond.
 
     Even ranks are active and odd ranks passive, which prevents deadlock. Hops are therefore odd, in both directions: 1
@@ -105,7 +105,7 @@ def bipartite_partners(graph: PairwiseGossipGraphName, size: int) -> NeighborLis
     are both active and hops that wrap around are omitted.
 
     Example:
-        >>> bipartite_partners("exponential", 12)[0]
+        >>> bipartite_gossip_peers("exponential", 12)[0]
         (11, 1, 9, 3, 7, 5)
     """
     if graph == "random":
@@ -120,7 +120,7 @@ def bipartite_partners(graph: PairwiseGossipGraphName, size: int) -> NeighborLis
     return tuple(neighbors)
 
 
-def sample_partner(candidates: Sequence[int], seed: int, worker: int, count: int) -> int:
+def sample_gossip_peer(candidates: Sequence[int], seed: int, worker: int, count: int) -> int:
     """Pick the peer for `worker`'s `count`-th gossip exchange, uniformly from `candidates` and reproducibly."""
     return candidates[int(np.random.default_rng([_PARTNER_RNG_STREAM, seed, worker, count]).integers(len(candidates)))]
 
@@ -142,7 +142,7 @@ def pairwise_mixing_matrix(pairs: Sequence[tuple[int, int]], size: int) -> Mixin
 @cache
 def expected_pairwise_mixing_matrix(graph: PairwiseGossipGraphName, size: int) -> MixingMatrix:
     """Return the mean mixing matrix of one AD-PSGD exchange, in which a random worker and neighbor average models."""
-    candidates = bipartite_partners(graph, _check_graph_size(size))
+    candidates = bipartite_gossip_peers(graph, _check_graph_size(size))
     active = [worker for worker in range(size) if candidates[worker]]
     expected = np.eye(size)
     for worker in active:
@@ -220,7 +220,7 @@ def squared_consensus_rate(*, graph: GossipGraphName | Literal["matching", "pair
             return second_eigenvalue_magnitude(graph, size) ** 2
 
 
-def describe_mixing(graph: GossipGraphName, size: int) -> str:
+def describe_consensus_speed(graph: GossipGraphName, size: int) -> str:
     """Describe for the user how quickly gossip on `graph` makes the models of `size` workers agree."""
     contraction = squared_consensus_rate(graph=graph, ranks=size)
     qualifier = "on average" if graph == "random_ring" else "at most"

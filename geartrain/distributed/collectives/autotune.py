@@ -35,10 +35,10 @@ class AlgorithmTimings:
 
         "native" stands for the backend's own implementation.
         """
-        measured = self.at_nearest_size(kind, nbytes)
+        measured = self.times_at_nearest_size(kind, nbytes)
         return min(measured, key=lambda name: measured[name])
 
-    def at_nearest_size(self, kind: str, nbytes: int) -> Mapping[str, float]:
+    def times_at_nearest_size(self, kind: str, nbytes: int) -> Mapping[str, float]:
         """Return seconds by algorithm at the measured size nearest to `nbytes` on a log scale."""
         if kind not in self.seconds:
             raise UnknownNameError("measured collective", kind, self.seconds)
@@ -86,7 +86,7 @@ def benchmark_collectives(
     rounds = []
     for _ in range(repeats + 1):
         calls = (
-            _bind_collective(kind, get_collective(kind, name, nodes), *tensors[nbytes], group)
+            _bind_collective_arguments(kind, get_collective(kind, name, nodes), *tensors[nbytes], group)
             for kind, nbytes, name in cases
         )
         rounds.append([_time_call(call, ctx, group) for call in calls])
@@ -105,7 +105,7 @@ def _make_benchmark_tensors(nbytes: int, ctx: Context, group: dist.ProcessGroup)
     return torch.zeros(group.size() * shard.numel(), device=ctx.device), shard
 
 
-def _bind_collective(
+def _bind_collective_arguments(
     kind: str, function: Collective, flat: Tensor, shard: Tensor, group: dist.ProcessGroup
 ) -> Callable[[], None]:
     tensors = {"reduce_scatter": (shard, flat), "all_gather": (flat, shard)}.get(kind, (flat,))

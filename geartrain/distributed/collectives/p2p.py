@@ -19,7 +19,7 @@ def post_recv(tensor: Tensor, source: int, group: dist.ProcessGroup, tag: int = 
     return _as_work_list(dist.irecv(tensor, group=group, group_src=source, tag=tag)) if tensor.numel() else []
 
 
-def post_exchange(
+def post_batched_send_recv(
     received: Iterable[tuple[Tensor, int]], sent: Iterable[tuple[Tensor, int]], group: dist.ProcessGroup
 ) -> list[dist.Work]:
     """Start a batch of receives and sends, each `(tensor, group rank)`, and return the work handles.
@@ -71,7 +71,7 @@ class Subgroup:
 
     def exchange(self, outgoing: Tensor, dst: int, incoming: Tensor, source: int) -> None:
         """Send to member `dst` and receive from member `source` concurrently."""
-        wait_all(post_exchange([(incoming, self.ranks[source])], [(outgoing, self.ranks[dst])], self.group))
+        wait_all(post_batched_send_recv([(incoming, self.ranks[source])], [(outgoing, self.ranks[dst])], self.group))
 
 
 def as_subgroup(group: dist.ProcessGroup) -> Subgroup:

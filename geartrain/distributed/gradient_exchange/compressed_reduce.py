@@ -44,7 +44,7 @@ def bucket_specs(layouts: Sequence[BucketLayout]) -> list[BucketSpec]:
     return specs
 
 
-def shared_generator(ctx: Context) -> torch.Generator:
+def same_seed_generator(ctx: Context) -> torch.Generator:
     """Return a generator seeded identically on all workers."""
     device = "cpu" if ctx.device.type == "meta" else ctx.device
     return torch.Generator(device).manual_seed(derive_seed(ctx.seed, -1, _CODEC_RNG_NAME))
@@ -84,7 +84,7 @@ class CompressedGradReducer(BucketExchange):
     ) -> None:
         self._ctx, self._codec, self._specs, self._on_close = ctx, codec, tuple(specs), on_close
         self._channel = exchange.open(ctx, overlap=overlap)
-        self._generators = CodecRandomGenerators(ctx.rng(_CODEC_RNG_NAME), shared_generator(ctx))
+        self._generators = CodecRandomGenerators(ctx.rng(_CODEC_RNG_NAME), same_seed_generator(ctx))
         self._states: list[CodecState] = [codec.init_state(flat) for flat in specs]
         self._buckets: list[_InFlightBucket] = []
 
@@ -195,7 +195,7 @@ def estimate_bucket_cost(
         spec: Bucket layout, on the meta device.
         estimate_time: Returns the seconds of a sequence of operations on the slowest worker.
     """
-    profile = _profile_cache.get_or_compute((codec, spec), lambda: _CodecProfile(codec, spec))
+    profile = _profile_cache.get_or_compute((codec, spec), lambda: _CodecCostProfile(codec, spec))
     cost = exchange.cost(profile.payload, codec, spec, placement, estimate_time)
     scale_time, scale_comm_time, sent = None, 0.0, cost.sent
     if profile.scales is not None:
@@ -209,7 +209,7 @@ def estimate_bucket_cost(
         scale_comm_time=scale_comm_time,
         encode_time=estimate_time(profile.encode_ops) + cost.pack_time,
         comm_time=cost.comm_time,
-        decode_time=cost.decode_time + estimate_time(profile.finalize_ops(cost.may_drop_values)),
+        decode_time=cost.decode_time + estimate_time(profile.postprocessing_op_costs(cost.may_drop_values)),
         sent=sent,
         residual_bytes=codec.state_bytes(spec),
         buffer_bytes=profile.buffer_bytes + cost.buffer_bytes,
@@ -217,7 +217,7 @@ def estimate_bucket_cost(
     )
 
 
-class _CodecProfile:
+class _CodecCostProfile:
     """A gradient compressor's operators and memory use, recorded by running it on meta tensors.
 
     Attributes:
@@ -250,7 +250,7 @@ class _CodecProfile:
         generators = CodecRandomGenerators(torch.Generator(), torch.Generator())
         self.payload, _ = self._codec.encode(self._x, self._spec, self._state, generators, self.scales)
 
-    def finalize_ops(self, may_drop_values: bool) -> tuple[OpCost, ...]:
+    def postprocessing_op_costs(self, may_drop_values: bool) -> tuple[OpCost, ...]:
         """Return the operator costs of post-processing a summed gradient bucket.
 
         With `may_drop_values`, this includes adding undelivered values to the error-feedback residual.
@@ -264,4 +264,4 @@ class _CodecProfile:
         return record_op_costs(finalize, "conclude", self.payload, may_drop_values)
 
 
-_profile_cache: LRUCache[_CodecProfile] = LRUCache(512)
+_profile_cache: LRUCache[_CodecCostProfile] = LRUCache(512)

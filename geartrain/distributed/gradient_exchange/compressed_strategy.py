@@ -110,7 +110,7 @@ class CompressionConfig:
     bucket_size: int | None
     overlap: bool
 
-    def check(self, strategy: object) -> None:
+    def check_compatibility(self, strategy: object) -> None:
         """Raise `IncompatibleComponents` if the compressor conflicts with the collective or the error feedback."""
         codec, exchange = self.codec, self.exchange
         if codec.aggregation not in exchange.accepts:
@@ -139,7 +139,7 @@ class CompressionConfig:
                 "  use: codec=top_k; or no momentum correction"
             )
 
-    def check_workers(self, num_workers: int) -> None:
+    def check_sum_overflow(self, num_workers: int) -> None:
         """Raise `StrategyError` if summing the compressed gradients of `num_workers` could overflow."""
         max_workers = self.codec.max_workers
         if max_workers is not None and num_workers > max_workers:
@@ -149,7 +149,7 @@ class CompressionConfig:
                 f"  use at most {max_workers} workers, or codec=terngrad with exchange=gather_sum"
             )
 
-    def codec_with_feedback(self, momentum: float) -> Codec:
+    def codec_with_error_feedback(self, momentum: float) -> Codec:
         """Return the codec with the configured error feedback or momentum correction. Only the latter uses
         `momentum`.
         """
@@ -159,14 +159,16 @@ class CompressionConfig:
             return MomentumCorrection(inner=self.codec, momentum=momentum)
         return self.codec
 
-    def open(self, ctx: Context, optimizer: Optimizer, layouts: Sequence[BucketLayout]) -> CompressedGradReducer:
+    def create_grad_reducer(
+        self, ctx: Context, optimizer: Optimizer, layouts: Sequence[BucketLayout]
+    ) -> CompressedGradReducer:
         """Create the reducer that compresses this worker's gradients and sums them across workers.
 
         With momentum correction, the codec applies the momentum, so the optimizer's is zero until the reducer is
         closed.
         """
         cleanup = ExitStack()
-        codec = self.codec_with_feedback(
+        codec = self.codec_with_error_feedback(
             _extract_optimizer_momentum(optimizer, cleanup) if self.feedback == "momentum_correction" else 0.0
         )
         return CompressedGradReducer(
@@ -206,13 +208,13 @@ class CompressedStrategy(Strategy):
 
     def roles(self, num_workers: int) -> Roles:
         """Declare that no server ranks are needed. Raise `StrategyError` if the codec cannot sum this many workers."""
-        self.compression.check_workers(num_workers)
+        self.compression.check_sum_overflow(num_workers)
         return Roles()
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         """Return step hooks that compress and exchange this worker's gradient buckets."""
         config = self.compression
-        make_reducer = partial(config.open, ctx, loop.optimizer)
+        make_reducer = partial(config.create_grad_reducer, ctx, loop.optimizer)
         return bucketed_hooks(ctx, loop, make_reducer, bucket_size=config.bucket_size, overlap=config.overlap)
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
@@ -224,8 +226,8 @@ class CompressedStrategy(Strategy):
     ) -> Cost:
         """Estimate the cost of one step, bucket by bucket."""
         config = self.compression
-        config.check_workers(placement.num_workers)
-        codec = config.codec_with_feedback(0.0)
+        config.check_sum_overflow(placement.num_workers)
+        codec = config.codec_with_error_feedback(0.0)
 
         def bucket(shapes: tuple[torch.Size, ...], dtype: torch.dtype, estimate_time: ComputeTimeFn) -> BucketCost:
             sizes = tuple(shape.numel() for shape in shapes if shape.numel())

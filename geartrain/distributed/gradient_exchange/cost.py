@@ -122,7 +122,7 @@ def bucketed_step_cost(
         step = compute.forward_backward + compute.update
         return Cost(compute=step, sent=(Traffic(),) * placement.num_ranks, memory=memory)
     groups = [group for group, numel in zip(*cost_terms.plan_buckets(workload, bucket_size), strict=True) if numel]
-    return grouped_step_cost(
+    return step_cost_for_bucket_assignment(
         workload,
         placement,
         compute,
@@ -135,7 +135,7 @@ def bucketed_step_cost(
     )
 
 
-def grouped_step_cost(
+def step_cost_for_bucket_assignment(
     workload: Workload,
     placement: Placement,
     compute: cost_terms.StepComputeTimes,
@@ -169,7 +169,9 @@ def grouped_step_cost(
         launches = [cached_cost(bucket_shapes, dtype, host_time) for bucket_shapes in shapes]
         codec_host = sum((launch.scale_time or 0.0) + launch.encode_time + launch.decode_time for launch in launches)
         host_at_backward_end = compute.host - workload.update_kernels * compute.host_per_kernel
-        buckets[-1] = _delay_last_bucket(buckets, launches, compute.forward_backward - host_at_backward_end)
+        buckets[-1] = _add_launch_delay_to_last_bucket(
+            buckets, launches, compute.forward_backward - host_at_backward_end
+        )
     times = estimate_exchange_times(ready, compute.forward_backward, buckets, blocking=blocking)
     return Cost(
         compute=compute.forward_backward + compute.update_after(times.exposed + times.codec, codec_host),
@@ -182,7 +184,9 @@ def grouped_step_cost(
     )
 
 
-def _delay_last_bucket(buckets: Sequence[BucketCost], launches: Sequence[BucketCost], host_lead: float) -> BucketCost:
+def _add_launch_delay_to_last_bucket(
+    buckets: Sequence[BucketCost], launches: Sequence[BucketCost], host_lead: float
+) -> BucketCost:
     """Return the last gradient bucket's cost, including the device's wait for compression kernel launches.
 
     Args:

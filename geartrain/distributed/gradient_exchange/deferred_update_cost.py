@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
-from geartrain.perf.compute.compute_models import update_op_cost
+from geartrain.perf.compute.compute_models import optimizer_step_op_cost
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER
 from geartrain.training.user_loop.parameter_use_order import group_consecutive_by_size
 
 
-def module_groups(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:
+def bucket_parameters_by_module(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:
     """Group consecutive modules into buckets, and return each bucket's indices into `workload.parameters`."""
     parameters, modules = workload.parameters, list[list[int]]()
     for index, parameter in enumerate(parameters):
@@ -24,7 +24,7 @@ def module_groups(workload: Workload, threshold: int | None, count: int | None) 
     return [[index for module in group for index in modules[module]] for group in groups]
 
 
-def layers_by_group(workload: Workload, groups: Sequence[Sequence[int]]) -> list[list[int | None]]:
+def layer_indices_by_bucket(workload: Workload, groups: Sequence[Sequence[int]]) -> list[list[int | None]]:
     """Return, for each gradient bucket, the index of the layer that uses each of its parameters."""
     used: dict[int, int | None] = {}
     for number, layer in enumerate(workload.layers):
@@ -32,9 +32,9 @@ def layers_by_group(workload: Workload, groups: Sequence[Sequence[int]]) -> list
     return [[used[workload.parameters[position].index] for position in group] for group in groups]
 
 
-def bucket_update_time(
+def bucket_optimizer_step_time(
     group: Sequence[int], workload: Workload, placement: Placement, compute_model: ComputeModel
 ) -> float:
     """Return the seconds of the optimizer step for one parameter bucket on the slowest worker."""
-    update = update_op_cost(workload, sum(workload.parameters[i].numel for i in group), len(group))
+    update = optimizer_step_op_cost(workload, sum(workload.parameters[i].numel for i in group), len(group))
     return cost_terms.slowest_op_time(update, placement, compute_model)

@@ -104,13 +104,13 @@ class DeferredUpdateReducer(ABC):
         `last` is False in backward passes that only accumulate gradients.
         """
         if not self._first_use.parameter_group_was_used(parameter):
-            raise RunError(self._stale_parameter_message(parameter), rank=self._ctx.rank)
+            raise RunError(self._stale_parameter_error_message(parameter), rank=self._ctx.rank)
         self._used.add(parameter)
         self.buckets.move_grad_to_bucket(parameter)
         if last:
             self.buckets.mark_grad_ready(parameter)
 
-    def _stale_parameter_message(self, parameter: nn.Parameter) -> str:
+    def _stale_parameter_error_message(self, parameter: nn.Parameter) -> str:
         name = next(name for name, own in self._model.named_parameters() if own is parameter)
         return (
             f"{name} was used in forward while its update was pending: "
@@ -146,7 +146,9 @@ class DeferredUpdateReducer(ABC):
     def _defer_updates_to_next_forward(self) -> None:
         # Save the hyperparameters: a scheduler may change them before this step's deferred update runs.
         groups = self._optimizer.param_groups
-        self._hyperparameters = [{key: _snapshot(value) for key, value in g.items() if key != "params"} for g in groups]
+        self._hyperparameters = [
+            {key: _clone_if_tensor(value) for key, value in g.items() if key != "params"} for g in groups
+        ]
         self._pending = 0
         self._update_buckets_up_to(self._first_use.last_untriggered_group)
 
@@ -223,11 +225,11 @@ class DeferredUpdateHooks(StepHooks):
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if last:
-            self._begin()
+            self._begin_backward_once()
         self._reducer.on_grad_ready(parameter, last=last)
 
     def after_backward(self) -> None:
-        self._begin()
+        self._begin_backward_once()
         parameters = self._reducer.parameters
         used = [parameter.grad is not None for parameter in parameters]
         self._reducer.flush()
@@ -243,7 +245,7 @@ class DeferredUpdateHooks(StepHooks):
             parameter.grad = None
         self._open, self._exchanged = False, True
 
-    def _begin(self) -> None:
+    def _begin_backward_once(self) -> None:
         if not self._open:
             self._open, self._reducer.weight = True, self._loop.batch_weight()
             self._reducer.buckets.reset_pending()
@@ -270,5 +272,5 @@ class DeferredUpdateHooks(StepHooks):
         self._reducer.close()
 
 
-def _snapshot(value: Any) -> Any:
+def _clone_if_tensor(value: Any) -> Any:
     return value.clone() if isinstance(value, Tensor) else value

@@ -66,7 +66,7 @@ class GTopKTree(Exchange):
         def decode() -> None:
             codec.decode(payload, spec, out)
             if codec.keeps_residual:
-                _unselected_values(payload, payload.sent[1])
+                _values_outside_global_top_k(payload, payload.sent[1])
 
         merge_time = estimate_time(record_op_costs(merge, "merge", payload))
         return ExchangeCost(
@@ -94,7 +94,7 @@ def _merge_top_k(values: Tensor, indices: Tensor, other_values: Tensor, other_in
     indices.copy_(all_indices[best])
 
 
-def _unselected_values(local: Payload, chosen: Tensor) -> Payload:
+def _values_outside_global_top_k(local: Payload, chosen: Tensor) -> Payload:
     """Return this worker's sparse gradient with the entries that made the global top k set to zero."""
     values, indices = local.sent
     return Payload((values * ~torch.isin(indices, chosen), indices))
@@ -109,7 +109,7 @@ class _GTopKChannel(ExchangeChannel):
             group = ctx.group(range(ctx.num_workers))
             assert group is not None, "every worker is in it"
             self._group = group
-            self._background = BackgroundCollectives(ctx, group, self._run, "gtopk_tree")
+            self._background = BackgroundCollectives(ctx, group, self._tree_reduce_and_broadcast, "gtopk_tree")
 
     def start(self, payload: Payload, codec: Codec, spec: BucketSpec) -> PendingExchange:
         with self._ctx.trace.span("compress"), cache_op_costs(codec, spec, "pack"):
@@ -118,10 +118,12 @@ class _GTopKChannel(ExchangeChannel):
         if self._background is not None:
             self._background.start(values, indices, buffer)
         else:
-            self._run(values, indices, buffer, self._group)
+            self._tree_reduce_and_broadcast(values, indices, buffer, self._group)
         return _PendingGTopK(self._ctx, self._background, Payload((values, indices)), payload, codec, spec)
 
-    def _run(self, values: Tensor, indices: Tensor, buffer: Tensor, group: dist.ProcessGroup) -> None:
+    def _tree_reduce_and_broadcast(
+        self, values: Tensor, indices: Tensor, buffer: Tensor, group: dist.ProcessGroup
+    ) -> None:
         """Merge all ranks' sparse gradients up a tree, keeping the top k, and broadcast the result.
 
         Works in place on the packed `buffer`, of which `values` and `indices` are views.
@@ -164,4 +166,4 @@ class _PendingGTopK(PendingExchange):
 
     def undelivered(self) -> Payload | None:
         with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "undelivered"):
-            return _unselected_values(self._local, self._chosen.sent[1])
+            return _values_outside_global_top_k(self._local, self._chosen.sent[1])

@@ -27,7 +27,7 @@ class AsyncGradReducer(BucketExchange):
         self._works.clear()
 
 
-class FunctionGradReducer(BucketExchange):
+class BlockingCollectiveGradReducer(BucketExchange):
     """Sums buckets with a blocking collective function, inline or in a background task.
 
     Args:
@@ -58,14 +58,16 @@ def make_grad_reducer(ctx: Context, exchange: str, *, overlap: bool) -> BucketEx
     """Return a reducer over all workers that uses the all-reduce algorithm named `exchange`."""
     if exchange == "native":
         return (
-            AsyncGradReducer(ctx.workers) if overlap else FunctionGradReducer(ctx, _native_all_reduce, ctx.workers, "")
+            AsyncGradReducer(ctx.workers)
+            if overlap
+            else BlockingCollectiveGradReducer(ctx, _native_all_reduce, ctx.workers, "")
         )
     function = get_collective("all_reduce", exchange, ctx.nodes[: ctx.num_workers])
     if not overlap:
-        return FunctionGradReducer(ctx, function, ctx.workers, "")
+        return BlockingCollectiveGradReducer(ctx, function, ctx.workers, "")
     group = ctx.group(range(ctx.num_workers))
     assert group is not None, "every worker is in it"
-    return FunctionGradReducer(ctx, function, group, exchange)
+    return BlockingCollectiveGradReducer(ctx, function, group, exchange)
 
 
 def _native_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:

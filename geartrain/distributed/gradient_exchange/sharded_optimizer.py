@@ -39,7 +39,7 @@ def shard_sizes(numels: Sequence[int], num_shards: int, mode: PartitionMode) -> 
     return [end - begin for begin, end in itertools.pairwise(offsets)]
 
 
-def overlapping_tensors(numels: Sequence[int], sizes: Sequence[int]) -> list[range]:
+def tensor_indices_per_shard(numels: Sequence[int], sizes: Sequence[int]) -> list[range]:
     """Return the indices of the tensors that overlap each consecutive shard of `sizes` elements."""
     ends = list(itertools.accumulate(numels, initial=0))
     return [
@@ -103,7 +103,7 @@ class _ParameterSlice:
         is_whole = self.parameter.shape == self.source_shape
         return self.source_name if is_whole else f"{self.source_name}[{self.span.start}:{self.span.stop}]"
 
-    def select_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
+    def slice_optimizer_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Slice the full parameter's optimizer state to this part of it. Scalars, such as the step count, are
         copied.
         """
@@ -148,16 +148,16 @@ class ShardOptimizer(OptimizerStep):
         self.shards, self.scaler = shards, None  # `TaskBackward` reports an overflow as unused parameters
         self._slices = dict(_slice_parameters(model, layout, shards))
         replacements: dict[nn.Parameter, list[nn.Parameter]] = {}
-        for part in self._all_slices():
+        for part in self._all_parameter_slices():
             source = self._named_parameters[part.source_name]
             replacements.setdefault(source, []).append(part.parameter)
             if source in self.optimizer.state:  # Adagrad creates its state in the constructor
-                self.optimizer.state[part.parameter] = part.select_state(self.optimizer.state[source])
+                self.optimizer.state[part.parameter] = part.slice_optimizer_state(self.optimizer.state[source])
         self.replace_parameters(replacements)
-        self._named_parameters = {part.name: part.parameter for part in self._all_slices()}
+        self._named_parameters = {part.name: part.parameter for part in self._all_parameter_slices()}
         self._group_index = {p: k for k, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
 
-    def _all_slices(self) -> Iterator[_ParameterSlice]:
+    def _all_parameter_slices(self) -> Iterator[_ParameterSlice]:
         return itertools.chain.from_iterable(self._slices.values())
 
     def load_gradients(self) -> None:
@@ -173,7 +173,7 @@ class ShardOptimizer(OptimizerStep):
             may_be_unused = first == 0 and math.copysign(1, first.real) < 0
             part.parameter.grad = None if may_be_unused and is_gradient_unused(part.gradient) else part.gradient
 
-    def apply(self, lr_factor: float = 1.0) -> None:
+    def clip_and_step(self, lr_factor: float = 1.0) -> None:
         """Clip the gradients and step the optimizer on this rank's shards, at `lr_factor` times the learning rates.
 
         The learning-rate schedule is advanced separately, by `advance_lr_schedule`.
@@ -184,7 +184,7 @@ class ShardOptimizer(OptimizerStep):
         self.update()
         self._multiply_learning_rates(1 / lr_factor)
 
-    def apply_to_shard(self, shard: int) -> None:
+    def step_shard(self, shard: int) -> None:
         """Step the optimizer on one shard. Only correct if the update does not need the other shards' gradients."""
         self._load_shard_gradients(shard)
         groups, parameters = self.optimizer.param_groups, [part.parameter for part in self._slices[shard]]
@@ -199,8 +199,8 @@ class ShardOptimizer(OptimizerStep):
         """Load this rank's saved optimizer state, or its part of a full state from `merge_shard_states`."""
         saved = state["state"]
         if state.get("merged"):
-            parts = [part for part in self._all_slices() if part.source_name in saved]
-            saved = {part.name: part.select_state(saved[part.source_name]) for part in parts}
+            parts = [part for part in self._all_parameter_slices() if part.source_name in saved]
+            saved = {part.name: part.slice_optimizer_state(saved[part.source_name]) for part in parts}
         groups = zip(state["param_groups"], self.state_dict()["param_groups"], strict=True)
         param_groups = [{**group, "params": own["params"]} for group, own in groups]
         super().load_state_dict({**state, "state": saved, "param_groups": param_groups})
@@ -217,7 +217,7 @@ def _slice_parameters(
     names = {parameter: name for name, parameter in model.named_parameters()}
     numels, bounds = [parameter.numel() for parameter in layout.parameters], layout.slices()
     starts = list(itertools.accumulate(numels, initial=0))
-    overlaps = overlapping_tensors(numels, [bound.stop - bound.start for bound in bounds])
+    overlaps = tensor_indices_per_shard(numels, [bound.stop - bound.start for bound in bounds])
     for shard, buffers in shards.items():
         slices = []
         for index in (index for index in overlaps[shard] if numels[index]):

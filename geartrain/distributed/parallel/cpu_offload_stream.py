@@ -11,7 +11,7 @@ from torch import Tensor
 
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, is_op_timing_active, uncharged
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost
 from geartrain.training.core.context import Context
 
 
@@ -57,7 +57,7 @@ class CpuOffloadStream:
         if self._cuda_stream is not None:
             with torch.cuda.stream(self._cuda_stream):
                 return [tensor.detach().to(self._ctx.device) for tensor in tensors]  # blocks only this thread
-        add_simulated_op_time(host_copy_cost(sum(tensor.nbytes for tensor in tensors)))
+        add_simulated_op_time(host_device_copy_cost(sum(tensor.nbytes for tensor in tensors)))
         with uncharged():
             return [tensor.detach().clone() for tensor in tensors]
 

@@ -24,7 +24,7 @@ REPLICATE_AXES = ("dp_replicate",)
 _REPLICA_LAYER_NAME = "replica"
 
 
-def shard_workload(model: PartitionedModel, stage: int) -> Workload:
+def workload_of_local_shards(model: PartitionedModel, stage: int) -> Workload:
     """Describe one rank's parameter shards on pipeline stage `stage` as a zero-FLOP model, to estimate their traffic.
 
     This is the input for estimating the cost of synchronizing those shards across replicas.
@@ -90,7 +90,12 @@ def sharded_replicas_step_cost(
         groups = layout.groups(REPLICATE_AXES, stage)
         replicas = placement.subgroup(groups[0], all_groups)
         step_time = inner.step_time * min(map(replicas.speed, replicas.representative_ranks))
-        arguments = shard_workload(model, stage), replicas, batch, _ReplicaStepComputeModel(compute_model, step_time)
+        arguments = (
+            workload_of_local_shards(model, stage),
+            replicas,
+            batch,
+            _ReplicaStepComputeModel(compute_model, step_time),
+        )
         outers.append(replicate.resolve_options(*arguments).cost(*arguments))
         for group, index in product(groups, range(replicas.num_workers)):
             sent[group[index]] += outers[-1].sent[index]

@@ -14,7 +14,7 @@ from geartrain.common.torch_compat import all_gather_single, reduce_scatter_sing
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
-from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES, shard_workload
+from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES, workload_of_local_shards
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import (
@@ -26,7 +26,7 @@ from geartrain.perf.capture.compute_accounting import (
 )
 from geartrain.perf.compute.compute_models import OpCost
 from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.mesh_network import deduplicate_tokens, stage_groups
+from geartrain.perf.graph.mesh_comm_cost import deduplicate_moe_dispatch_tokens, pipeline_stage_rank_groups
 from geartrain.perf.graph.nodes import (
     Allocate,
     AsyncCollective,
@@ -52,7 +52,7 @@ _ProcessGroupKey = tuple[MeshAxes, tuple[int, ...], bool]
 """Identifies a process group by its mesh axes, pipeline stages and whether its collectives are asynchronous."""
 
 
-class ReplayWorker(Worker):
+class StepGraphReplayWorker(Worker):
     """Simulates a rank's step without a model, by advancing the clock per operator and issuing its collectives.
 
     Unlike the analytical schedule, the simulator adds contention between streams, stragglers and faults.
@@ -82,7 +82,7 @@ class ReplayWorker(Worker):
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
-        return _buffer(4, 4)
+        return _make_meta_buffer(4, 4)
 
     def step(self, batches: Batches) -> StepResult:
         samples = batches.take().num_samples
@@ -98,24 +98,26 @@ class ReplayWorker(Worker):
             elif isinstance(node, MeshCollective):
                 self._run_collective(node, self._groups[node.axes, node.stages, False])
             elif isinstance(node, AsyncCollective):
-                self._start(node)
+                self._start_async_collective(node)
             elif isinstance(node, AsyncHostOp):
                 self._start_host_op(node)
             elif isinstance(node, WaitEvent):
                 self._events[node.event]()
             elif isinstance(node, StageSend):
-                sends += post_send(_buffer(node.nbytes, 1), self._pipeline[node.stage], workers, node.tag)
+                sends += post_send(_make_meta_buffer(node.nbytes, 1), self._pipeline[node.stage], workers, node.tag)
             elif isinstance(node, StageRecv):
-                works = post_recv(_buffer(node.nbytes, 1), self._pipeline[node.stage], workers, node.tag)
+                works = post_recv(_make_meta_buffer(node.nbytes, 1), self._pipeline[node.stage], workers, node.tag)
                 self._events[node.tag] = partial(wait_all, works)
         wait_all(sends)
         for stream in self._streams.values():
             stream.wait()
 
     def _run_collective(self, collective: MeshCollective, group: dist.ProcessGroup) -> None:
-        _issue_collective(deduplicate_tokens(collective, self.local_model.layout, self._stage, self._ctx.nodes), group)
+        _issue_collective(
+            deduplicate_moe_dispatch_tokens(collective, self.local_model.layout, self._stage, self._ctx.nodes), group
+        )
 
-    def _start(self, node: AsyncCollective) -> None:
+    def _start_async_collective(self, node: AsyncCollective) -> None:
         wait_for_input, done = self._events[node.after], self._ctx.queue()
 
         def run(group: dist.ProcessGroup) -> None:
@@ -157,8 +159,8 @@ class ShardedReplicasReplayWorker(TaskWorker):
     """
 
     def __init__(self, ctx: Context, task: Task, layout: ParallelLayout, framework: str, replicate: Strategy) -> None:
-        self._replica = ReplayWorker(ctx, task, layout, framework, REPLICATE_AXES)
-        shards = _ReplicaShardTask(self._replica, layout.index(ctx.rank, ("pp",)))
+        self._replica = StepGraphReplayWorker(ctx, task, layout, framework, REPLICATE_AXES)
+        shards = _ShardedReplicaTimingTask(self._replica, layout.index(ctx.rank, ("pp",)))
         super().__init__(replica_context(ctx, layout.groups(REPLICATE_AXES)), shards, replicate.attach)
 
     def close(self) -> None:
@@ -166,9 +168,9 @@ class ShardedReplicasReplayWorker(TaskWorker):
         self._replica.close()
 
 
-class _ReplicaShardTask(TimingOnlyTask):
-    def __init__(self, replica: ReplayWorker, stage: int) -> None:
-        super().__init__(shard_workload(replica.local_model, stage))
+class _ShardedReplicaTimingTask(TimingOnlyTask):
+    def __init__(self, replica: StepGraphReplayWorker, stage: int) -> None:
+        super().__init__(workload_of_local_shards(replica.local_model, stage))
         self._replica = replica
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> Tensor:
@@ -202,24 +204,28 @@ def _process_groups(model: PartitionedModel) -> list[tuple[_ProcessGroupKey, lis
             call = node.collective if isinstance(node, AsyncCollective) else node
             if isinstance(call, MeshCollective):
                 spans[(call.axes, call.stages, call is not node), call.stages or (stage,)] = None
-    return [(key, sorted(ranks)) for key, stages in spans for ranks in stage_groups(layout, key[0], stages).tolist()]
+    return [
+        (key, sorted(ranks))
+        for key, stages in spans
+        for ranks in pipeline_stage_rank_groups(layout, key[0], stages).tolist()
+    ]
 
 
 @lru_cache(maxsize=1024)
-def _buffer(nbytes: int, element_size: int) -> Tensor:
+def _make_meta_buffer(nbytes: int, element_size: int) -> Tensor:
     with without_dispatch_modes():
         return torch.empty(nbytes // element_size, dtype=_DTYPES[element_size], device="meta")
 
 
 def _issue_collective(call: MeshCollective, group: dist.ProcessGroup) -> None:
-    shard = _buffer(call.nbytes // group.size(), call.element_size)
-    full = _buffer(shard.nbytes * group.size(), call.element_size)
+    shard = _make_meta_buffer(call.nbytes // group.size(), call.element_size)
+    full = _make_meta_buffer(shard.nbytes * group.size(), call.element_size)
     if call.kind == "all_reduce":
-        dist.all_reduce(_buffer(call.nbytes, call.element_size), group=group)
+        dist.all_reduce(_make_meta_buffer(call.nbytes, call.element_size), group=group)
     elif call.kind == "broadcast":
-        dist.broadcast(_buffer(call.nbytes, call.element_size), group=group, group_src=call.root)
+        dist.broadcast(_make_meta_buffer(call.nbytes, call.element_size), group=group, group_src=call.root)
     elif call.kind == "reduce":
-        dist.reduce(_buffer(call.nbytes, call.element_size), group=group, group_dst=call.root)
+        dist.reduce(_make_meta_buffer(call.nbytes, call.element_size), group=group, group_dst=call.root)
     elif call.kind == "all_gather":
         all_gather_single(full, shard, group=group)
     elif call.kind == "reduce_scatter":

@@ -12,9 +12,9 @@ from torch import nn
 from geartrain.distributed.gradient_exchange.sharded_optimizer import (
     PartitionMode,
     assign_tensors_to_shards,
-    overlapping_tensors,
     shard_layout,
     shard_sizes,
+    tensor_indices_per_shard,
 )
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
 from geartrain.training.core.optimizer_shardability import OptimizerScope
@@ -123,8 +123,8 @@ class ServerPartition:
             return "model"
         return "tensor" if self.mode == "tensors" else "element"
 
-    def overlapping_tensors(self, numels: Sequence[int]) -> list[Sequence[int]]:
+    def tensor_indices_per_shard(self, numels: Sequence[int]) -> list[Sequence[int]]:
         """Return, for each chunk, the indices of the tensors that overlap it."""
         if self.mode == "tensors":
             return list(assign_tensors_to_shards(len(numels), self.num_servers))
-        return list(overlapping_tensors(numels, self.sizes))
+        return list(tensor_indices_per_shard(numels, self.sizes))

@@ -215,7 +215,7 @@ class SyncServerService(Service):
         sum_in_fixed_order(self._sums[chunk], into=self._rack)
         if self._needs_all_gradients:
             return self._finish_step_if_last_chunk()
-        self._optimizer.apply_to_shard(chunk)
+        self._optimizer.step_shard(chunk)
         return self._finish_step_if_last_chunk() + self._send_parameters(chunk)
 
     def _finish_step_if_last_chunk(self) -> list[dist.Work]:
@@ -229,7 +229,7 @@ class SyncServerService(Service):
             return []
         delayed = self._owned if self._needs_all_gradients else []
         if delayed:
-            self._optimizer.apply()
+            self._optimizer.clip_and_step()
         self._optimizer.advance_lr_schedule()
         return [work for chunk in delayed for work in self._send_parameters(chunk)]
 

@@ -114,7 +114,7 @@ def _push_update_pull_times(
         )
     ready = [compute.forward_backward] * len(partition.sizes)
     if partition.overlap:
-        ready = cost_terms.grad_ready_times(compute, workload, partition.overlapping_tensors(numels))
+        ready = cost_terms.grad_ready_times(compute, workload, partition.tensor_indices_per_shard(numels))
     # Ranks: the owner of each part, and the server to which a rack pushes it.
     owners = {chunk: workers + partition.chunk_owner(chunk) for chunk in partition.chunk_push_order}
     entries = {
@@ -140,7 +140,7 @@ def _push_update_pull_times(
 
     free_at.clear()
     served, server_time = {}, {}
-    tensors = partition.overlapping_tensors([parameter.numel for parameter in workload.parameters])
+    tensors = partition.tensor_indices_per_shard([parameter.numel for parameter in workload.parameters])
     for chunk, owner in owners.items():
         server_time[chunk] = _chunk_update_time(
             partition, chunk, len(tensors[chunk]), workload, placement, compute_model

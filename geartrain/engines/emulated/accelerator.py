@@ -89,7 +89,7 @@ class EmulatedAccelerator:
         compute_accounting.set_op_time_accumulator(self)
         self.on_thread_unblocked()
 
-    def charge(self, op_cost: OpCost) -> None:
+    def add_op_time(self, op_cost: OpCost) -> None:
         """Queue the estimated time of one operator on the device."""
         self._add_device_seconds(self._op_times.op_seconds(op_cost))
 
@@ -160,5 +160,5 @@ class _EmulatedTimingMode(DispatchMode):
             return result
         work = self._cost(func, args, kwargs, result)
         if work is not ZERO_COST and not is_fake:
-            self._accelerator.charge(work)
+            self._accelerator.add_op_time(work)
         return result

@@ -50,7 +50,7 @@ from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.offload import host_resources_per_rank
+from geartrain.perf.compute.host_work_cost import host_resources_per_rank
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 

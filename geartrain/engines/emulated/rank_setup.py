@@ -21,7 +21,7 @@ from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
 from geartrain.perf.cluster.placement import DeviceSpeed
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.offload import HostResourcesPerRank
+from geartrain.perf.compute.host_work_cost import HostResourcesPerRank
 
 
 @dataclass(frozen=True)

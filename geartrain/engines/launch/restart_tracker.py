@@ -23,7 +23,7 @@ from geartrain.engines.launch.rank_process import (
 from geartrain.engines.launch.resume import ATTEMPT_START_FILE, LAST_SAVE_FILE, RestartAttemptInfo
 from geartrain.engines.launch.watchdog.watchdog import Watchdog
 from geartrain.perf.trace.incremental_rank_logs import load_log_segment
-from geartrain.perf.trace.merge_elastic_restarts import Generation, merge_elastic_run_records
+from geartrain.perf.trace.merge_elastic_restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.perf.trace.rank_log import RankLog, Restart, RunRecord
 from geartrain.training.checkpoint.files import LOG_DIR
 
@@ -114,7 +114,7 @@ class RestartTracker:
         worker_ids = range(num_workers)
         next_start = _read_attempt_start(Path(self._job.folder)) or RestartAttemptInfo(self._past_attempts[-1].end_time)
         generations = [
-            Generation(
+            RestartGeneration(
                 record=record, workers=worker_ids, start_time=next_start.start_time, steps=(next_start.step, inf)
             )
         ]
@@ -126,7 +126,7 @@ class RestartTracker:
             )
             end_time = until if attempt.exited_cleanly else attempt.end_time
             generations.append(
-                Generation(
+                RestartGeneration(
                     record=attempt.record,
                     workers=worker_ids,
                     start_time=start.start_time,

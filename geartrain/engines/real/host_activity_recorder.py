@@ -15,9 +15,9 @@ import torch
 from geartrain.common.torch_compat.compiler import disable_compile
 from geartrain.common.torch_compat.dataloader_hooks import wrap_loader_next
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
-from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
+from geartrain.perf.capture.call_sites import current_script_line, is_user_script_frame
 from geartrain.perf.capture.training_steps import TrainingStepTracker
-from geartrain.perf.trace.script_timing_events import HostInterval, ScriptActivity, TimeCategory
+from geartrain.perf.trace.script_timing_events import HostActivityInterval, ScriptActivity, TimeCategory
 
 
 @disable_compile
@@ -43,7 +43,7 @@ class HostActivityRecorder:
         @functools.wraps(function)
         def recorded(*args: Any, **kwargs: Any) -> Any:
             call = functools.partial(function, *args, **kwargs)
-            return self._record_call(category, call) if runs_script_code(sys._getframe(1)) else call()
+            return self._record_call(category, call) if is_user_script_frame(sys._getframe(1)) else call()
 
         return recorded
 
@@ -68,4 +68,4 @@ class HostActivityRecorder:
     def _end_interval(self, category: TimeCategory) -> None:
         if self._open is not None and self._open[0] is category:
             begin, end, self._open = self._open[1], self._recorder.now(), None
-            self._activity.host_intervals.append(HostInterval(begin, end, category, current_script_line(), end))
+            self._activity.host_intervals.append(HostActivityInterval(begin, end, category, current_script_line(), end))

@@ -27,10 +27,10 @@ from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultOccurrence
 from geartrain.perf.cluster.placement import DeviceSpeed
-from geartrain.perf.compute.async_launch_timing import KernelLaunch, StreamClocks
+from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks, KernelLaunch
 from geartrain.perf.compute.compute_models import ComputeModel, OpCost
-from geartrain.perf.compute.offload import HostResourcesPerRank
-from geartrain.perf.graph.framework_compute import communication_timing
+from geartrain.perf.compute.host_work_cost import HostResourcesPerRank
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 
 
 class ComputeSpeedSampler:
@@ -105,7 +105,7 @@ class OpTimeCache:
         self.simulated_device = (device, compute_model)
         self.queued = compute_model.is_async
         self._launches: dict[OpCost, tuple[KernelLaunch, ...]] = {
-            COLLECTIVE_LAUNCH: (KernelLaunch(communication_timing(compute_model).host_time, 0.0),),
+            COLLECTIVE_LAUNCH: (KernelLaunch(framework_comm_overheads(compute_model).host_time, 0.0),),
             HOST_SYNC: (KernelLaunch(0.0, 0.0, blocking=True),),
         }
         self._seconds_by_op: dict[OpCost, float] = {}
@@ -219,7 +219,7 @@ class OpTimingMode(DispatchMode):
         """
         return self._thread.calls + self._explicit_calls
 
-    def charge(self, op_cost: OpCost) -> None:
+    def add_op_time(self, op_cost: OpCost) -> None:
         """Advance the thread's clock by the time of one operator."""
         self._explicit_calls += 1
         self._advance_clock(op_cost)
@@ -238,9 +238,9 @@ class OpTimingMode(DispatchMode):
     def _launch_kernels(self, op_cost: OpCost) -> None:
         """Advance the host and device clocks for an operator's kernel launches."""
         thread, slowdown = self._thread, self._speed_sampler.slowdown
-        clocks = StreamClocks(thread.host_time, thread.now)
+        clocks = HostAndDeviceClocks(thread.host_time, thread.now)
         for launch in self._op_times.kernel_launches(op_cost):
-            clocks.run(launch, slowdown)
+            clocks.advance_by_kernel(launch, slowdown)
         thread.host_time, thread.now = clocks.host, clocks.device
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
@@ -254,6 +254,6 @@ class OpTimingMode(DispatchMode):
             return
         now, slowdown = self._thread.now, self._speed_sampler.slowdown
         for seconds in self._op_times.sequence_op_seconds(op_costs):
-            now += seconds * slowdown  # added one by one to stay bitwise equal to `charge`
+            now += seconds * slowdown  # added one by one to stay bitwise equal to `add_op_time`
         self._thread.now = now
         self._thread.polls = 0

@@ -30,7 +30,7 @@ from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.cluster.fault_schedule import list_fault_events
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.offload import host_resources_per_rank
+from geartrain.perf.compute.host_work_cost import host_resources_per_rank
 from geartrain.perf.trace.rank_log import RankLog, RunRecord
 
 GC_THRESHOLD = 20_000

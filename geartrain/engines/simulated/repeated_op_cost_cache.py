@@ -43,7 +43,7 @@ class RepeatedOpCostCache:
     def __init__(self, mode: OpInterceptor) -> None:
         self._mode = mode
         self._records: dict[Hashable, RegionRecording | None] = {}
-        self.active_region: compute_accounting.RepeatedRegion | None = None
+        self.active_region: compute_accounting.CachedOpCostRegion | None = None
 
     def begin_region(self, key: Hashable) -> OpCostCacheContext | None:
         """Return a context manager that records the enclosed code's operator costs or reuses those cached under `key`.
@@ -69,18 +69,18 @@ class OpCostCacheContext:
         self._mode, self._cache = mode, cache
 
     def __enter__(self) -> None:
-        self.resume()
+        self.resume_cost_reuse()
 
     def __exit__(self, *error: object) -> None:
-        self.suspend()
+        self.suspend_cost_reuse()
         if error[0] is None:
             self.end()
 
-    def suspend(self) -> None:
+    def suspend_cost_reuse(self) -> None:
         """Pause recording or reusing operator costs when the `with` block ends or calls other code, such as a hook."""
         self._cache.active_region = None
 
-    def resume(self) -> None:
+    def resume_cost_reuse(self) -> None:
         """Start or resume recording, or reusing, the operator costs of code that repeats every step."""
         self._cache.active_region = self
 
@@ -95,12 +95,12 @@ class _RecordOpCostsContext(OpCostCacheContext):
         super().__init__(mode, cache)
         self._key, self._segments, self._replayable = key, list[OpCostSequence](), True
 
-    def resume(self) -> None:
-        super().resume()
+    def resume_cost_reuse(self) -> None:
+        super().resume_cost_reuse()
         self._calls, self._mode.recorded_ops = self._mode.num_simulator_calls(), []
 
-    def suspend(self) -> None:
-        super().suspend()
+    def suspend_cost_reuse(self) -> None:
+        super().suspend_cost_reuse()
         recorded_ops, self._mode.recorded_ops = self._mode.recorded_ops, None
         assert recorded_ops is not None, "the segment began with an empty list"
         self._replayable &= self._mode.num_simulator_calls() == self._calls
@@ -117,12 +117,12 @@ class _ReplayOpCostsContext(OpCostCacheContext):
         super().__init__(mode, cache)
         self._segments = iter(record)
 
-    def resume(self) -> None:
-        super().resume()
+    def resume_cost_reuse(self) -> None:
+        super().resume_cost_reuse()
         self._mode.suspend()
 
-    def suspend(self) -> None:
-        super().suspend()
+    def suspend_cost_reuse(self) -> None:
+        super().suspend_cost_reuse()
         self._mode.reactivate()
         self._mode.add_op_times(next(self._segments))
 

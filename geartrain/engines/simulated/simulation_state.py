@@ -15,9 +15,9 @@ from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import route_collective, route_uneven_all_to_all
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.graph.framework_compute import communication_timing
-from geartrain.perf.trace.findings import Finding
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
+from geartrain.perf.trace.script_findings import Finding
 from geartrain.perf.trace.script_memory_records import PeakGpuMemory, PlaceholderUse
 
 _T = TypeVar("_T")
@@ -95,7 +95,7 @@ class SimulationState:
     ) -> None:
         self.placement = placement
         self.algorithms = algorithms
-        timing = communication_timing(compute)
+        timing = framework_comm_overheads(compute)
         self.collective_efficiency = timing.collective_efficiency
         # A slowdown that was calibrated for the cluster replaces the framework's, and `predict` adds it.
         self.overlap_slowdown = 0.0 if placement.overlap_slowdown else timing.overlap_slowdown

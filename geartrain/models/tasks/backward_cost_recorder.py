@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
-from geartrain.perf.capture.compute_accounting import OpCostSequence, is_op_timing_paused, time_ops_with
+from geartrain.perf.capture.compute_accounting import OpCostSequence, is_op_timing_paused, redirect_op_costs_to
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.compute_models import OpCost
 
@@ -44,7 +44,7 @@ class RecordedBackwardCosts:
 class BackwardCostRecorder(DispatchMode):
     """Dispatch mode that records a backward pass as operator costs and the points at which gradients are ready.
 
-    Costs added with `charge` are recorded too. Other dispatch modes do not see the operators.
+    Costs added with `add_op_time` are recorded too. Other dispatch modes do not see the operators.
     """
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class BackwardCostRecorder(DispatchMode):
             self._pending.append(op_cost)
         return result
 
-    def charge(self, op_cost: OpCost) -> None:
+    def add_op_time(self, op_cost: OpCost) -> None:
         self._pending.append(op_cost)
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
@@ -97,8 +97,8 @@ def record_backward_costs(
         if requires_grad:
             parameter.register_post_accumulate_grad_hook(lambda _, position=position: recorder.on_grad_ready(position))
     with torch.enable_grad():  # the caller is inside a backward pass, where grad mode is off
-        with time_ops_with(None):
+        with redirect_op_costs_to(None):
             loss = forward()
-        with time_ops_with(recorder), recorder:
+        with redirect_op_costs_to(recorder), recorder:
             loss.backward()
     return recorder.finish()

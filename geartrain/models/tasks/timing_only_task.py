@@ -21,7 +21,7 @@ from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import post_accumulate_grad_hooks, without_dispatch_modes
 from geartrain.models.tasks.backward_cost_recorder import GradState, RecordedBackwardCosts, record_backward_costs
 from geartrain.perf.capture.compute_accounting import OpCostSequence, add_simulated_op_time, add_simulated_op_times
-from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost, update_op_cost
+from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Block, Layer, Workload
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.definition import Task
@@ -306,7 +306,7 @@ class TimingOnlySGD(torch.optim.Optimizer):
                     with without_dispatch_modes():
                         self.state[p]["momentum_buffer"] = torch.empty(p.shape, dtype=p.dtype, device="meta")
         if numel:
-            add_simulated_op_time(update_op_cost(self._workload, numel, num_tensors))
+            add_simulated_op_time(optimizer_step_op_cost(self._workload, numel, num_tensors))
         return loss
 
 

@@ -17,7 +17,7 @@ from geartrain.models.tracing.tracer import OptimizerFactory
 from geartrain.models.workload_options import WorkloadOptions, resolve_model_options
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.transforms import with_embedding_skew
+from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
 
 EMBEDDING_SKEW_OPTION = "skew"
 """Name of the option for the Zipf exponent of embedding lookups. It affects no shapes."""
@@ -70,7 +70,7 @@ class ModelPreset:
             # A mismatch is a bug in the model definition, not a user error.
             count = workload.num_parameters
             assert count == self.num_parameters, f"{name}: {count} != {self.num_parameters}"
-        return with_embedding_skew(workload, skew) if skew else workload
+        return with_zipf_embedding_lookups(workload, skew) if skew else workload
 
 
 def classification_loss(logits: Tensor) -> Tensor:

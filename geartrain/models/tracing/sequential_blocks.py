@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import MetaShapeCache
-from geartrain.perf.capture.model_blocks import BlockDataflow, block_names, tied_parameter_names
+from geartrain.perf.capture.model_blocks import BlockDataflowTracer, block_names, tied_parameter_names
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.definition import Task
 
@@ -69,8 +69,8 @@ def _trace_sequential_outputs(task: str, model: nn.Module, names: Sequence[str],
     """Return each module's output. Raises `TaskError` unless each takes only the previous output."""
     version = inputs._version
     with MetaShapeCache():
-        flow = BlockDataflow(model, lambda: model(inputs), len(inputs), names)
-    if flow.order != list(names) or not flow.is_chain(inputs, version):
+        flow = BlockDataflowTracer(model, lambda: model(inputs), len(inputs), names)
+    if flow.order != list(names) or not flow.are_blocks_sequential(inputs, version):
         raise TaskError(
             f"the split points of task {task!r} do not form a chain: each module must run once, in this order, "
             "on the output of the previous one (the first on the inputs), "

@@ -27,7 +27,7 @@ from geartrain.models.tracing.meta_device import OptimizerFactory as OptimizerFa
 from geartrain.models.tracing.meta_device import StepFn as StepFn
 from geartrain.models.tracing.meta_device import copy_to_meta as copy_to_meta
 from geartrain.models.tracing.sequential_blocks import sequential_blocks
-from geartrain.perf.capture.kernel_cost_fitting import KernelBuilder
+from geartrain.perf.capture.kernel_cost_fitting import KernelCostFitter
 from geartrain.perf.capture.memory_tracker import (
     AllocationTracker,
     StepMemoryTracker,
@@ -269,7 +269,7 @@ def trace_step(
             f"{name}: the model runs different layers for batch sizes {_TRACE_BATCH_SIZES[0]} and "
             f"{_TRACE_BATCH_SIZES[1]}"
         )
-    parameters, kernels = _trainable_parameter_specs(module), KernelBuilder(_TRACE_BATCH_SIZES)
+    parameters, kernels = _trainable_parameter_specs(module), KernelCostFitter(_TRACE_BATCH_SIZES)
     layers = [
         _fit_layer_costs(*pair, parameters, kernels)
         for pair in zip(_deduplicate_layer_names(small), large, strict=True)
@@ -332,12 +332,14 @@ def _deduplicate_layer_names(records: Iterable[_LayerRecord]) -> Iterator[_Layer
 
 
 def _fit_layer_costs(
-    small: _LayerRecord, large: _LayerRecord, parameters: Sequence[ParameterSpec], kernels: KernelBuilder
+    small: _LayerRecord, large: _LayerRecord, parameters: Sequence[ParameterSpec], kernels: KernelCostFitter
 ) -> Layer:
-    forward_fixed_flop, forward_flop = kernels.fit_line(small.forward.flop, large.forward.flop)
-    forward_fixed_bytes, forward_bytes = kernels.fit_line(small.forward.nbytes, large.forward.nbytes)
-    backward_fixed_flop, backward_flop = kernels.fit_line(small.backward.flop, large.backward.flop)
-    backward_fixed_bytes, backward_bytes = kernels.fit_line(small.backward.nbytes, large.backward.nbytes)
+    forward_fixed_flop, forward_flop = kernels.fit_linear_in_batch_size(small.forward.flop, large.forward.flop)
+    forward_fixed_bytes, forward_bytes = kernels.fit_linear_in_batch_size(small.forward.nbytes, large.forward.nbytes)
+    backward_fixed_flop, backward_flop = kernels.fit_linear_in_batch_size(small.backward.flop, large.backward.flop)
+    backward_fixed_bytes, backward_bytes = kernels.fit_linear_in_batch_size(
+        small.backward.nbytes, large.backward.nbytes
+    )
     return Layer(
         name=small.name,
         parameters=tuple(parameters[index] for index in sorted(small.parameters)),
@@ -349,12 +351,12 @@ def _fit_layer_costs(
         backward_fixed_flop=backward_fixed_flop,
         forward_fixed_bytes=forward_fixed_bytes,
         backward_fixed_bytes=backward_fixed_bytes,
-        activation=kernels.fit_line(small.activation_bytes, large.activation_bytes)[1],
-        fixed_activation=kernels.fit_line(small.activation_bytes, large.activation_bytes)[0],
+        activation=kernels.fit_linear_in_batch_size(small.activation_bytes, large.activation_bytes)[1],
+        fixed_activation=kernels.fit_linear_in_batch_size(small.activation_bytes, large.activation_bytes)[0],
         num_kernels=small.forward.num_kernels,
         num_backward_kernels=small.backward.num_kernels,
-        forward_kernels=kernels.build(small.forward.op_costs, large.forward.op_costs),
-        backward_kernels=kernels.build(small.backward.op_costs, large.backward.op_costs),
+        forward_kernels=kernels.fit_kernels(small.forward.op_costs, large.forward.op_costs),
+        backward_kernels=kernels.fit_kernels(small.backward.op_costs, large.backward.op_costs),
         forward_held=fit_peak_memory(small.forward_live_bytes, large.forward_live_bytes, _TRACE_BATCH_SIZES),
         backward_held=fit_peak_memory(small.backward_live_bytes, large.backward_live_bytes, _TRACE_BATCH_SIZES),
     )
@@ -384,7 +386,7 @@ def _with_optimizer_cost(
         update_flop=counted.flop / numel,
         update_traffic=counted.nbytes / nbytes,
         update_kernels=counted.num_kernels,
-        update_operations=KernelBuilder(_TRACE_BATCH_SIZES).build(counted.op_costs, counted.op_costs),
+        update_operations=KernelCostFitter(_TRACE_BATCH_SIZES).fit_kernels(counted.op_costs, counted.op_costs),
         memory=workload.memory and replace(workload.memory, update=tracker.peak_bytes),
     )
 

@@ -33,7 +33,7 @@ _GEARTRAIN_FILE_KINDS: dict[str, _FileKind] = {
 
 
 @cache
-def _classify_file(filename: str) -> _FileKind:
+def _classify_source_file(filename: str) -> _FileKind:
     if filename.startswith("<"):
         return "import" if "importlib" in filename else "python"
     if is_user_file(filename):
@@ -54,7 +54,7 @@ def current_script_line(*, outside_model: bool = False) -> SourceLine | None:
     """
     frame: FrameType | None = sys._getframe(1)
     user_frame = package_frame = None
-    while frame is not None and (kind := _classify_file(frame.f_code.co_filename)) != "launcher":
+    while frame is not None and (kind := _classify_source_file(frame.f_code.co_filename)) != "launcher":
         if kind == "user":
             user_frame = user_frame or frame
             if not outside_model:
@@ -68,10 +68,10 @@ def current_script_line(*, outside_model: bool = False) -> SourceLine | None:
     return None if chosen is None else (chosen.f_code.co_filename, chosen.f_lineno or 0)
 
 
-def runs_script_code(frame: FrameType | None) -> bool:
+def is_user_script_frame(frame: FrameType | None) -> bool:
     """Return whether `frame` is the script or a library that it called, and not PyTorch, geartrain or an import."""
     reached_script = False
-    while frame is not None and (kind := _classify_file(frame.f_code.co_filename)) != "launcher":
+    while frame is not None and (kind := _classify_source_file(frame.f_code.co_filename)) != "launcher":
         if kind == "import" or (not reached_script and kind in ("torch", "module_call", "geartrain")):
             return False
         reached_script = reached_script or kind == "user" or frame.f_globals.get("__name__") == "__main__"
@@ -84,10 +84,10 @@ def current_comm_call_site() -> CommCallSite:
     frame: FrameType | None = sys._getframe(1)
     origin = None
     while frame is not None and origin is None:
-        origin, frame = _origin_of_module(str(frame.f_globals.get("__name__"))), frame.f_back
+        origin, frame = _comm_origin_for_module_name(str(frame.f_globals.get("__name__"))), frame.f_back
     return CommCallSite(current_script_line(), origin or "script", current_graph_task_id())
 
 
 @cache
-def _origin_of_module(name: str) -> str | None:
+def _comm_origin_for_module_name(name: str) -> str | None:
     return next((origin for prefix, origin in _ORIGIN_BY_MODULE.items() if f"{name}.".startswith(f"{prefix}.")), None)

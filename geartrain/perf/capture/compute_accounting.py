@@ -1,6 +1,6 @@
-"""Advancing a simulated rank's clock by the estimated time of its operators, called "charging".
+"""Advancing a simulated rank's clock by the estimated time of its operators.
 
-The simulated engine installs one account per thread. Other engines install none, so charging is a no-op.
+The simulated engine installs one `OpTimeAccumulator` per thread. On other engines these functions do nothing.
 """
 
 from __future__ import annotations
@@ -32,45 +32,45 @@ class OpCostSequence:
 class OpTimeAccumulator(Protocol):
     """Interface that receives the FLOPs and bytes of a thread's operators, e.g. to advance a simulated clock."""
 
-    def charge(self, op_cost: OpCost) -> None: ...
+    def add_op_time(self, op_cost: OpCost) -> None: ...
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         """Account for the FLOPs and bytes of several operators, in order."""
 
 
-class RepeatedRegion(AbstractContextManager[None], Protocol):
+class CachedOpCostRegion(AbstractContextManager[None], Protocol):
     """Code that runs the same operators every time, so that the simulator can reuse their recorded costs."""
 
-    def suspend(self) -> None:
+    def suspend_cost_reuse(self) -> None:
         """Pause the reuse of recorded operator costs, because the next operators may differ between executions."""
 
-    def resume(self) -> None:
-        """Continue to reuse recorded operator costs after `suspend`."""
+    def resume_cost_reuse(self) -> None:
+        """Continue to reuse recorded operator costs after `suspend_cost_reuse`."""
 
 
 class RegionCostCache(Protocol):
     """Cache of the operator costs of code that repeats exactly, which spares the simulator intercepting them."""
 
-    active_region: RepeatedRegion | None
+    active_region: CachedOpCostRegion | None
 
-    def begin_region(self, key: Hashable) -> RepeatedRegion | None:
+    def begin_region(self, key: Hashable) -> CachedOpCostRegion | None:
         """Return a context that caches operator costs under `key`, or None to intercept each operator as usual."""
 
 
-class _AccountingState(threading.local):
+class _ThreadOpTimingState(threading.local):
     account: OpTimeAccumulator | None = None
     region_cache: RegionCostCache | None = None
     paused: bool = False
     force_charging: bool = False
 
 
-_thread_state = _AccountingState()
+_thread_state = _ThreadOpTimingState()
 
 
 def add_simulated_op_time(op_cost: OpCost) -> None:
     """Advance the calling rank's simulated clock by an operator's estimated time, without running it."""
     if _thread_state.account is not None and not _thread_state.paused:
-        _thread_state.account.charge(op_cost)
+        _thread_state.account.add_op_time(op_cost)
 
 
 def add_simulated_op_times(op_costs: OpCostSequence) -> None:
@@ -107,11 +107,11 @@ def pause_op_cost_cache() -> Iterator[None]:
     if region is None:
         yield
         return
-    region.suspend()
+    region.suspend_cost_reuse()
     try:
         yield
     finally:
-        region.resume()
+        region.resume_cost_reuse()
 
 
 @contextmanager
@@ -155,7 +155,7 @@ def force_op_timing() -> Iterator[None]:
 
 
 @contextmanager
-def time_ops_with(account: OpTimeAccumulator | None) -> Iterator[None]:
+def redirect_op_costs_to(account: OpTimeAccumulator | None) -> Iterator[None]:
     """Report the FLOPs and bytes of the enclosed operators to `account`, or discard them if it is None."""
     previous = _thread_state.account, _thread_state.region_cache, _thread_state.paused
     _thread_state.account, _thread_state.region_cache, _thread_state.paused = account, None, False

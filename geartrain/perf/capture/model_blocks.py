@@ -36,20 +36,22 @@ def block_names(model: nn.Module) -> tuple[str, ...]:
 def _iter_block_names(module: nn.Module, path: str) -> Iterator[str]:
     for name, child in module.named_children():
         child_path = f"{path}.{name}" if path else name
-        if _is_container(child) or (not _is_container(module) and _holds_container(child)):
+        if _is_module_container(child) or (not _is_module_container(module) and _has_nested_module_container(child)):
             yield from _iter_block_names(child, child_path)
         elif not isinstance(child, nn.ParameterList | nn.ParameterDict):  # these are never called
             yield child_path
 
 
-def _holds_container(module: nn.Module) -> bool:
+def _has_nested_module_container(module: nn.Module) -> bool:
     """Return whether a descendant of `module` is a container, not counting parametrizations such as weight norm."""
     return any(
-        _is_container(child) for name, child in module.named_modules() if "parametrizations" not in name.split(".")
+        _is_module_container(child)
+        for name, child in module.named_modules()
+        if "parametrizations" not in name.split(".")
     )
 
 
-def _is_container(module: nn.Module) -> bool:
+def _is_module_container(module: nn.Module) -> bool:
     """Return whether `module` is a pure container. A Sequential with a custom forward is not."""
     plain = isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward
     return plain or isinstance(module, nn.ModuleList | nn.ModuleDict)
@@ -75,7 +77,7 @@ def trace_blocks(model: nn.Module, run: Callable[[], Any], samples: int) -> tupl
     """
     if not block_names(model):
         return ()
-    flow = BlockDataflow(model, run, samples)
+    flow = BlockDataflowTracer(model, run, samples)
     blocks: list[Block] = []
     for position, name in enumerate(flow.order):
         block = flow.describe_block(position)
@@ -100,7 +102,7 @@ class _TensorLifetime:
     last_consumer: int
 
 
-class BlockDataflow(DispatchMode):
+class BlockDataflowTracer(DispatchMode):
     """Dispatch mode that records which tensors flow between blocks in one forward pass.
 
     The batch is considered replicated on every device. So are tensors derived from it without parameters and outside
@@ -143,7 +145,7 @@ class BlockDataflow(DispatchMode):
                 hook.remove()
 
     def _enter_block(self, name: str, module: nn.Module, args: Any, kwargs: Any) -> None:
-        self._received.append(_with_version(args[0] if len(args) == 1 and not kwargs else None))
+        self._received.append(_with_version_counter(args[0] if len(args) == 1 and not kwargs else None))
         if name in self.order:
             self.reruns[name] = len(self.order) - 1
         else:
@@ -155,7 +157,7 @@ class BlockDataflow(DispatchMode):
 
     def _exit_block(self, name: str, module: nn.Module, args: Any, output: Any) -> None:
         self.outputs[name] = output
-        self._returned.append(_with_version(output))
+        self._returned.append(_with_version_counter(output))
         if not self._reads_activations and not any(True for _ in module.parameters()):
             # A rotary embedding takes the hidden state only for its dtype, so every device can compute it.
             for key in self._created & self._lifetimes.keys():
@@ -187,23 +189,25 @@ class BlockDataflow(DispatchMode):
                 self._replicated.add(key)
         return result
 
-    def is_chain(self, inputs: Tensor, version: int) -> bool:
-        """Return whether the model only passed `inputs`, at that in-place version, through its blocks in turn."""
-        pairs = zip([(inputs, version), *self._returned], [*self._received, _with_version(self._result)], strict=True)
+    def are_blocks_sequential(self, inputs: Tensor, version: int) -> bool:
+        """Return whether forward only chained the blocks like `nn.Sequential`, from `inputs` at `version`."""
+        pairs = zip(
+            [(inputs, version), *self._returned], [*self._received, _with_version_counter(self._result)], strict=True
+        )
         return not self.reruns and all(isinstance(a, Tensor) and a is b and old == new for (a, old), (b, new) in pairs)
 
-    def is_output_replicated(self, name: str) -> bool:
+    def is_computable_on_every_stage(self, name: str) -> bool:
         """Return whether every pipeline stage can compute the outputs of module `name` itself, as for a mask."""
         return all(storage_key(tensor) in self._replicated for tensor in tensors_in(self.outputs[name]))
 
-    def boundary_output(self, position: int) -> tuple[str, int] | None:
+    def activation_at_pipeline_split(self, position: int) -> tuple[str, int] | None:
         """Identify the single activation that a pipeline split after model block number `position` would send.
 
         Return the name of the block that returned it and its index among that block's outputs. Return None if several
         tensors cross, or if the tensor is only derived from a block's output.
         """
         crossing = {key for key, entry in self._lifetimes.items() if entry.producer <= position < entry.last_consumer}
-        computing = [name for name in self.order[: position + 1] if not self.is_output_replicated(name)]
+        computing = [name for name in self.order[: position + 1] if not self.is_computable_on_every_stage(name)]
         if len(crossing) != 1 or not computing or self._earlier_block_runs_again(position):
             return None
         returned, (only,) = [storage_key(tensor) for tensor in tensors_in(self.outputs[computing[-1]])], crossing
@@ -215,7 +219,7 @@ class BlockDataflow(DispatchMode):
 
     def describe_block(self, position: int) -> Block:
         """Describe the `position`-th executed model block and its output shape (the model's, for the last block)."""
-        boundary, last = self.boundary_output(position), position == len(self.order) - 1
+        boundary, last = self.activation_at_pipeline_split(position), position == len(self.order) - 1
         if last:
             crossing = [tensor for tensor in tensors_in(self._result) if self._has_batch_dim(tensor)]
         elif boundary is not None:
@@ -245,8 +249,8 @@ class BlockDataflow(DispatchMode):
         return tensor.dim() > 0 and len(tensor) == self._samples
 
 
-def _with_version(value: Any) -> tuple[Any, int]:
-    """Return `value` and the number of times that it has been modified in place."""
+def _with_version_counter(value: Any) -> tuple[Any, int]:
+    """Return `value` with its tensor version counter, which counts in-place modifications."""
     return value, value._version if isinstance(value, Tensor) else 0
 
 
@@ -254,7 +258,7 @@ def _total_bytes(tensors: Iterable[Tensor]) -> int:
     return sum(tensor.nbytes for tensor in tensors)
 
 
-def untraced_blocks(model: nn.Module, names: Sequence[str] | None) -> tuple[Block, ...]:
+def find_blocks_without_tracing(model: nn.Module, names: Sequence[str] | None) -> tuple[Block, ...]:
     """Divide a model into blocks for sharding without running it, which leaves their output shapes unknown.
 
     Args:

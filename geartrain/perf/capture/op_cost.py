@@ -22,7 +22,7 @@ from torch.utils.flop_counter import flop_registry
 from geartrain.common.cache import LRUCache
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import sparse_stored_numel
-from geartrain.perf.capture.compute_accounting import time_ops_with
+from geartrain.perf.capture.compute_accounting import redirect_op_costs_to
 from geartrain.perf.compute.compute_models import OpCost
 
 ZERO_COST = OpCost(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
@@ -389,6 +389,6 @@ def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[Op
 
 
 def _record_costs_uncached(run: Callable[[], object]) -> tuple[OpCost, ...]:
-    with time_ops_with(None), _OpCostRecorder() as recorder:
+    with redirect_op_costs_to(None), _OpCostRecorder() as recorder:
         run()
     return tuple(recorder.op_costs)

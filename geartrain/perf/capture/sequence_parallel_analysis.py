@@ -113,7 +113,7 @@ class SequenceParallelAnalysis:
         block = self._current
         for tensor in tensors_in(inputs):
             key = storage_key(tensor)
-            self._mark_needs_full_output(key)
+            self._mark_output_needs_all_gather(key)
             if block is not None and input_is_sharded:
                 block.rows.add(name)
             elif block is not None and key in block.dependent_storages:
@@ -130,7 +130,7 @@ class SequenceParallelAnalysis:
     ) -> None:
         """Check whether an operator outside the linear layers treats each token position independently."""
         for key in inputs:
-            self._mark_needs_full_output(key)
+            self._mark_output_needs_all_gather(key)
         block = self._current
         if block is None or block.dependent_storages.isdisjoint(inputs):
             return
@@ -144,18 +144,18 @@ class SequenceParallelAnalysis:
         block.is_positionwise &= all(tensor.shape[:2] == block.hidden_states.shape[:2] for tensor in produced)
         block.dependent_storages.update(map(storage_key, produced))
 
-    def _mark_needs_full_output(self, key: StorageWeakRef) -> None:
+    def _mark_output_needs_all_gather(self, key: StorageWeakRef) -> None:
         """Record that a block's output must be gathered along the sequence, unless it is a later block's input."""
         producer = self._producers.get(key)
         if producer is not None and (self._current is None or key not in self._current.dependent_storages):
             producer.needs_full_output = True
 
-    def sequence_blocks(
+    def sequence_shardable_blocks(
         self, tp_pairs: Sequence[TensorParallelLinearPair], result: Any
     ) -> tuple[SequenceParallelBlock, ...]:
         """Return the blocks that can be sharded along the sequence, given the tensor-parallel linear layers."""
         for tensor in tensors_in(result):
-            self._mark_needs_full_output(storage_key(tensor))
+            self._mark_output_needs_all_gather(storage_key(tensor))
         columns, rows = ({name for split in tp_pairs for name in getattr(split, side)} for side in ("columns", "rows"))
         call_counts = Counter(block.name for block in self._blocks)
 

@@ -106,7 +106,7 @@ def analyze_tensor_parallelism(
         for hook in hooks:
             hook.remove()
     tp_pairs = flow.tp_pairs(result)
-    return tp_pairs, sp_analysis.sequence_blocks(tp_pairs, result)
+    return tp_pairs, sp_analysis.sequence_shardable_blocks(tp_pairs, result)
 
 
 class _LinearDataflow(DispatchMode):

@@ -44,12 +44,12 @@ class TrainingStepTracker:
         self._read_clock: Callable[[], float] = float
 
     @property
-    def completed(self) -> int:
+    def completed_steps(self) -> int:
         """The number of completed training steps."""
         return len(self.end_times)
 
     @property
-    def in_update(self) -> bool:
+    def in_optimizer_step(self) -> bool:
         """Whether a call to `Optimizer.step` is running."""
         return self._nesting_depth > 0
 
@@ -76,31 +76,31 @@ class TrainingStepTracker:
             self._registered_params.setdefault(optimizer, set()).update(map(id, param_group["params"]))
 
         setattr(Optimizer, "add_param_group", add_and_register)  # noqa: B010  (mypy rejects assigning to a method)
-        register_optimizer_step_pre_hook(wrap_hook(self._enter_update))
-        register_optimizer_step_post_hook(wrap_hook(self._leave_update))
+        register_optimizer_step_pre_hook(wrap_hook(self._before_optimizer_step))
+        register_optimizer_step_post_hook(wrap_hook(self._after_optimizer_step))
 
-    def end_open_step(self) -> None:
-        """End the current step if it has had an update."""
+    def end_current_step(self) -> None:
+        """End the current training step if `Optimizer.step` has been called in it."""
         if not self._updated_params:
             return
         self._previous_step_params, self._updated_params = self._updated_params, set()
         self.end_times.append(self._last_update_time)
         for listener in self.on_step_end:
-            listener(self.completed, self._last_update_time)
+            listener(self.completed_steps, self._last_update_time)
 
-    def _enter_update(self, optimizer: Optimizer, *_: Any) -> None:
+    def _before_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         params = {id(param) for group in optimizer.param_groups for param in group["params"]}
-        if not self.in_update:
+        if not self.in_optimizer_step:
             if not params.isdisjoint(self._updated_params):
-                self.end_open_step()
+                self.end_current_step()
             for listener in self.before_update:
                 listener(optimizer)
         self._nesting_depth += 1
         self._updated_params |= params
 
-    def _leave_update(self, optimizer: Optimizer, *_: Any) -> None:
+    def _after_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._nesting_depth -= 1
-        if self.in_update:
+        if self.in_optimizer_step:
             return
         self.num_updates += 1
         for listener in self.after_update:
@@ -108,4 +108,4 @@ class TrainingStepTracker:
         self._last_update_time = self._read_clock()
         expected = self._previous_step_params or set[int]().union(*self._registered_params.values())
         if expected <= self._updated_params:
-            self.end_open_step()
+            self.end_current_step()

@@ -12,7 +12,8 @@ from pydantic import (
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.common.input_files import read_text
-from geartrain.perf.cluster.field_types import (
+from geartrain.perf.cluster.parsing import is_path, parse_toml_as, preset_files
+from geartrain.perf.cluster.pydantic_field_types import (
     DataType,
     DurationSeconds,
     Flops,
@@ -23,9 +24,8 @@ from geartrain.perf.cluster.field_types import (
     PositiveCount,
     SizeInBytes,
     Watts,
-    not_empty,
+    validate_not_empty,
 )
-from geartrain.perf.cluster.parsing import is_path, parse_toml_as, preset_files
 
 _GPU_ALIASES: Mapping[str, tuple[str, ...]] = {
     "a100-pcie-80gb": ("a100-pcie", "A100 80GB PCIe"),
@@ -67,7 +67,7 @@ class Device(FrozenSpec):
     """
 
     name: NonEmptyStr
-    flops: Annotated[Mapping[DataType, Flops], AfterValidator(not_empty)]
+    flops: Annotated[Mapping[DataType, Flops], AfterValidator(validate_not_empty)]
     memory: SizeInBytes
     memory_bandwidth: MemoryBandwidth
     launch_overhead: DurationSeconds = 0.0
@@ -85,7 +85,7 @@ class Device(FrozenSpec):
             (self.name, frozenset(self.flops.items()), self.memory, self.memory_bandwidth, self.launch_overhead)
         )
 
-    def flops_of(self, dtype: str) -> float:
+    def peak_flops_for_dtype(self, dtype: str) -> float:
         """Return the peak FLOP/s for `dtype`. Raises `UnknownNameError` if the device does not list it."""
         for known, rate in self.flops.items():
             if known == dtype:

@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.common.seeding import derive_seed
-from geartrain.perf.cluster.fault_targets import FaultTarget, resolve_targets
+from geartrain.perf.cluster.fault_targets import FaultTarget, resolve_fault_targets
 from geartrain.perf.cluster.injected_faults import MEMBERSHIP_FAULTS, FaultAction, FaultKind, InjectedFault
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.rank_log import Incident
+from geartrain.perf.trace.rank_log import FaultEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class FaultSchedule:
         self._faults = [
             (index, event, target)
             for index, event in enumerate(cluster.events)
-            for target in resolve_targets(cluster, event, num_nodes)
+            for target in resolve_fault_targets(cluster, event, num_nodes)
         ]
 
     def slowdowns(self, node: int) -> Iterator[FaultOccurrence]:
@@ -171,14 +171,14 @@ class FaultSchedule:
             yield FaultOccurrence(begin, now, target, event.action)
 
 
-def list_fault_events(schedule: FaultSchedule, placement: Placement, end: float) -> list[Incident]:
+def list_fault_events(schedule: FaultSchedule, placement: Placement, end: float) -> list[FaultEvent]:
     """Return the faults that occurred in a run of `end` seconds, with the ranks they affected."""
     ranks = {
         node: tuple(rank for rank, rank_node in enumerate(placement.nodes) if rank_node == node)
         for node in set(placement.nodes)
     }
     return [
-        Incident(
+        FaultEvent(
             begin=occurrence.time,
             end=occurrence.until,
             what=str(occurrence.action),

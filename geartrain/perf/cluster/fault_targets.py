@@ -43,7 +43,7 @@ class FaultTarget:
     links: re.Pattern[str] | None = None
 
 
-def resolve_targets(cluster: NodeNameResolver, event: InjectedFault, num_nodes: int) -> Iterator[FaultTarget]:
+def resolve_fault_targets(cluster: NodeNameResolver, event: InjectedFault, num_nodes: int) -> Iterator[FaultTarget]:
     """Yield the fault's targets among the first `num_nodes` nodes, or raise `UnknownNameError`."""
     if event.node is not None:
         matched = cluster.find(event.node)
@@ -59,16 +59,16 @@ def _link_targets(cluster: NodeNameResolver, ref: int | str, num_nodes: int) -> 
         yield FaultTarget(text, links=re.compile(re.escape(text) if text.endswith(("up", "down")) else rf"{text}\.\w+"))
         return
     if cluster.topology_kind == "matrix":
-        yield from _matrix_link_targets(cluster, ref, num_nodes)
+        yield from _link_targets_in_matrix_topology(cluster, ref, num_nodes)
         return
-    nodes, direction = _parse_direction(cluster, ref)
+    nodes, direction = _parse_link_direction(cluster, ref)
     for node in nodes[: max(0, num_nodes - nodes.start)]:
         name = cluster.node_name(node)
         links = re.compile(rf"{re.escape(name)}(\.\d+)?\.({direction or 'up|down'})")  # matches all NICs of the node
         yield FaultTarget(f"{name}.{direction}" if direction else name, (node,), links)
 
 
-def _parse_direction(cluster: NodeNameResolver, ref: int | str) -> tuple[range, str]:
+def _parse_link_direction(cluster: NodeNameResolver, ref: int | str) -> tuple[range, str]:
     """Parse a link name such as "node-3.up" into node indices and a direction: "up", "down", or "" for both."""
     base, _, direction = str(ref).rpartition(".")
     if isinstance(ref, str) and direction in ("up", "down"):
@@ -76,7 +76,9 @@ def _parse_direction(cluster: NodeNameResolver, ref: int | str) -> tuple[range, 
     return cluster.find(ref), ""
 
 
-def _matrix_link_targets(cluster: NodeNameResolver, ref: int | str, num_nodes: int) -> Iterator[FaultTarget]:
+def _link_targets_in_matrix_topology(
+    cluster: NodeNameResolver, ref: int | str, num_nodes: int
+) -> Iterator[FaultTarget]:
     """Yield the links that a fault affects in a topology of node-to-node links: one, or all links of a node."""
     source, separator, target = str(ref).partition(">")
     if separator:
@@ -97,6 +99,6 @@ def fault_target_errors(cluster: NodeNameResolver, events: Sequence[InjectedFaul
     for number, event in enumerate(events):
         key = "node" if event.node is not None else "link"
         try:
-            next(resolve_targets(cluster, event, 1 << 62), None)
+            next(resolve_fault_targets(cluster, event, 1 << 62), None)
         except UnknownNameError as error:
             yield f"events[{number}].{key}: {error}".replace("\n  known:", "; known:")

@@ -20,7 +20,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import PlainSerializer, PlainValidator, model_validator
 
 from geartrain.common.units import BANDWIDTH, TIME
-from geartrain.perf.cluster.field_types import DurationSeconds, FrozenSpec, NodeRef
+from geartrain.perf.cluster.pydantic_field_types import DurationSeconds, FrozenSpec, NodeRef
 
 FaultKind = Literal["dies", "leaves", "joins", "slows", "down", "loses", "bandwidth"]
 
@@ -68,7 +68,7 @@ class FaultAction:
         return value if math.isinf(self.duration) else f"{value} for {TIME.format_exact(self.duration)}"
 
 
-def parse_action(text: Any) -> FaultAction:
+def parse_fault_action(text: Any) -> FaultAction:
     """Parse a string such as "slows to 0.3 for 10 s". Raises `ValueError` if it is invalid."""
     if isinstance(text, FaultAction):
         return text
@@ -81,11 +81,11 @@ def parse_action(text: Any) -> FaultAction:
         if match:
             value = match[1] if match.groups() else "0"
             action = FaultAction(kind, BANDWIDTH.parse(value) if kind == "bandwidth" else float(value), seconds)
-            return _validate_action(action, text)
+            return _validate_fault_action(action, text)
     raise ValueError(f"{text!r} is not an event; {_FAULT_SYNTAX_HINT}")
 
 
-def _validate_action(action: FaultAction, text: str) -> FaultAction:
+def _validate_fault_action(action: FaultAction, text: str) -> FaultAction:
     """Check that a fault's values are in range, and convert a packet-loss percentage to a fraction."""
     kind, value = action.kind, action.value
     if action.duration == 0:
@@ -121,7 +121,7 @@ class InjectedFault(FrozenSpec):
     node: NodeRef | None = None
     link: NodeRef | None = None
     action: Annotated[
-        FaultAction, PlainValidator(parse_action), PlainSerializer(str, return_type=str, when_used="json")
+        FaultAction, PlainValidator(parse_fault_action), PlainSerializer(str, return_type=str, when_used="json")
     ]
 
     @model_validator(mode="before")

@@ -14,7 +14,7 @@ import numpy as np
 from pydantic import AfterValidator, Field
 
 from geartrain.common.errors import closest_name
-from geartrain.perf.cluster.field_types import (
+from geartrain.perf.cluster.pydantic_field_types import (
     DurationSeconds,
     FrozenSpec,
     LinkBandwidth,
@@ -23,7 +23,7 @@ from geartrain.perf.cluster.field_types import (
     NonNegativeIndex,
     PositiveCount,
     SizeInBytes,
-    not_empty,
+    validate_not_empty,
 )
 
 PROVENANCE_PREFIXES = ("measured", "given", "default")
@@ -96,7 +96,7 @@ class RankPairMeasurement(FrozenSpec):
     bandwidth: LinkBandwidth
 
 
-class CollectiveCurve(FrozenSpec):
+class CollectiveTimeCurve(FrozenSpec):
     """A piecewise model of a collective's time as a function of its size s.
 
         s <= size_flat    overhead
@@ -130,17 +130,17 @@ class CollectiveCurve(FrozenSpec):
         if nbytes <= self.size_flat:
             return self.overhead
         if nbytes >= self.size_full:
-            return self._saturated_seconds(nbytes)
+            return self._bandwidth_bound_seconds(nbytes)
         height, middle, steepness, low = self.sigmoid
         log_bandwidth = height / (1 + math.exp(-steepness * (math.log2(nbytes) - middle))) + low
         between: float = bus_bandwidth_factor(self.kind, self.ranks) * nbytes / 10**log_bandwidth
-        return min(max(between, self.overhead), self._saturated_seconds(self.size_full))
+        return min(max(between, self.overhead), self._bandwidth_bound_seconds(self.size_full))
 
-    def _saturated_seconds(self, nbytes: int) -> float:
+    def _bandwidth_bound_seconds(self, nbytes: int) -> float:
         return bus_bandwidth_factor(self.kind, self.ranks) * nbytes / self.bandwidth + self.overhead
 
 
-class CollectiveTable(FrozenSpec):
+class CollectiveTimeTable(FrozenSpec):
     """The measured times of one collective type and process group by size, as nccl-tests prints them.
 
     Args:
@@ -156,7 +156,7 @@ class CollectiveTable(FrozenSpec):
     link_bandwidth: LinkBandwidth
     link_latency: DurationSeconds
     overhead: DurationSeconds
-    times: Annotated[tuple[tuple[SizeInBytes, DurationSeconds], ...], AfterValidator(not_empty)]
+    times: Annotated[tuple[tuple[SizeInBytes, DurationSeconds], ...], AfterValidator(validate_not_empty)]
 
     def seconds(self, nbytes: int, link_bandwidth: float, link_latency: float) -> float | None:
         """Return the interpolated time, rescaled to the given link, or None below the smallest measured size."""
@@ -210,11 +210,11 @@ class Measurements(FrozenSpec):
     reduction_bandwidth: MemoryBandwidth | None = None
     pairs: tuple[RankPairMeasurement, ...] = ()
     collectives: tuple[CollectiveTime, ...] = ()
-    curves: tuple[CollectiveCurve, ...] = ()
-    tables: tuple[CollectiveTable, ...] = ()
+    curves: tuple[CollectiveTimeCurve, ...] = ()
+    tables: tuple[CollectiveTimeTable, ...] = ()
     contention: tuple[HostContention, ...] = ()
 
-    def collective_time_curve(self, kind: str, ranks: int) -> CollectiveCurve | None:
+    def collective_time_curve(self, kind: str, ranks: int) -> CollectiveTimeCurve | None:
         """Return the fitted curve of time over message size for a collective type and group size, or None."""
         return next((entry for entry in self.curves if (entry.kind, entry.ranks) == (kind, ranks)), None)
 
@@ -227,16 +227,16 @@ class Measurements(FrozenSpec):
         return next((entry.time for entry in self.collectives if (entry.kind, entry.size) == (kind, size)), None)
 
 
-def key_paths(data: Any, prefix: str = "") -> Iterator[str]:
+def nested_key_paths(data: Any, prefix: str = "") -> Iterator[str]:
     """Yield every key path in `data`, e.g. `nodes[0].device.flops.fp32`, including tables and lists."""
     if prefix:
         yield prefix
     if isinstance(data, Mapping):
         for key, value in data.items():
-            yield from key_paths(value, f"{prefix}.{key}" if prefix else str(key))
+            yield from nested_key_paths(value, f"{prefix}.{key}" if prefix else str(key))
     elif isinstance(data, list | tuple):
         for index, value in enumerate(data):
-            yield from key_paths(value, f"{prefix}[{index}]")
+            yield from nested_key_paths(value, f"{prefix}[{index}]")
 
 
 def find_provenance(key_path: str, origins: Mapping[str, str]) -> str | None:
@@ -250,7 +250,7 @@ def find_provenance(key_path: str, origins: Mapping[str, str]) -> str | None:
 
 def provenance_errors(data: Mapping[str, Any], origins: Mapping[str, str]) -> Iterator[str]:
     """Yield an error message for each provenance note whose key is not in the cluster file."""
-    known = tuple(key_paths(data))
+    known = tuple(nested_key_paths(data))
     for key in origins:
         if key not in known:
             suggestion = closest_name(key, known)

@@ -16,7 +16,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, UnknownNameError
-from geartrain.perf.cluster.measurements import CollectiveTable, Measurements, bus_bandwidth_factor
+from geartrain.perf.cluster.measurements import CollectiveTimeTable, Measurements, bus_bandwidth_factor
 from geartrain.perf.cluster.nccl_efficiency import intra_node_collective_seconds
 from geartrain.perf.cluster.nccl_tests_output import NCCL_TESTS_ADVICE, NcclTestsRun, parse_nccl_tests_output
 from geartrain.perf.cluster.spec import Cluster, LinkSpec
@@ -33,14 +33,14 @@ def cluster_from_nccl_tests(text: str, path: str) -> Cluster:
     """
     runs = sorted(parse_nccl_tests_output(text, path), key=lambda run: len(run.hosts))
     for run in runs:
-        if run.times[-1][0] < _MIN_BANDWIDTH_BOUND_BYTES or run.times[-1][1] <= _latency_seconds(run):
+        if run.times[-1][0] < _MIN_BANDWIDTH_BOUND_BYTES or run.times[-1][1] <= _small_collective_seconds(run):
             raise ClusterError(f"the messages in {path} are too small to show the bandwidth; {NCCL_TESTS_ADVICE}")
     data = _typical_cluster_for_runs(runs, path).model_dump(exclude_none=True)
     data["name"] = re.sub(r"[^A-Za-z0-9_]+", "-", Path(path).stem).strip("-_") or "nccl-tests"
     data["summary"] = f"{len(runs[-1].hosts)} x {runs[-1].gpu}, measured by nccl-tests"
     data["source"] = f"nccl-tests output {Path(path).name}; everything else is {data['source']}"
     try:
-        _apply_measured_runs(data, runs)
+        _set_links_from_measurements(data, runs)
         return Cluster.model_validate(data)
     except ValidationError as error:
         raise ClusterError(f"{path} has implausible results: {error.errors()[0]['msg']}") from error
@@ -60,8 +60,8 @@ def _typical_cluster_for_runs(runs: Sequence[NcclTestsRun], path: str) -> Cluste
         ) from error
 
 
-def _apply_measured_runs(data: dict[str, Any], runs: Sequence[NcclTestsRun]) -> None:
-    """Set the links and collective tables in a cluster's data from nccl-tests runs, sorted by their number of ranks."""
+def _set_links_from_measurements(data: dict[str, Any], runs: Sequence[NcclTestsRun]) -> None:
+    """Set the links and collective times of a cluster description from nccl-tests runs, sorted by world size."""
     node, topology = data["nodes"][0], data["topology"]
     node_size = node["devices_per_node"]
     single_node_runs = [run for run in runs if len(run.hosts) <= node_size]
@@ -76,20 +76,20 @@ def _apply_measured_runs(data: dict[str, Any], runs: Sequence[NcclTestsRun]) -> 
         num_nodes = math.ceil(len(run.hosts) / node_size)
         link = LinkSpec.model_validate(topology["intra_node" if num_nodes == 1 else "link"])
         tables.append(
-            CollectiveTable(
+            CollectiveTimeTable(
                 kind=run.kind,
                 ranks=len(run.hosts),
                 nodes=num_nodes,
                 link_bandwidth=link.bandwidth,
                 link_latency=link.latency,
-                overhead=_latency_seconds(run),
+                overhead=_small_collective_seconds(run),
                 times=run.times,
             )
         )
     data["measured"] = Measurements(ranks=len(runs[-1].hosts), backend="nccl", tables=tuple(tables))
 
 
-def _latency_seconds(run: NcclTestsRun) -> float:
+def _small_collective_seconds(run: NcclTestsRun) -> float:
     """Return the time of the fastest small collective of an nccl-tests run, or 0 if it has only large ones."""
     return min((seconds for size, seconds in run.times if size <= _MAX_LATENCY_BOUND_BYTES), default=0.0)
 
@@ -105,7 +105,7 @@ def _fit_intra_node_link(data: dict[str, Any], run: NcclTestsRun) -> None:
     modeled_latency = intra_node_collective_seconds(profile, run.kind, len(run.hosts), 0, link)
     modeled_seconds = intra_node_collective_seconds(profile, run.kind, len(run.hosts), size, link)
     assert modeled_latency is not None and modeled_seconds is not None, "the parser accepts only profiled collectives"
-    latency = _latency_seconds(run) or min(modeled_latency, seconds / 2)
+    latency = _small_collective_seconds(run) or min(modeled_latency, seconds / 2)
     fields["latency"] = link.latency * latency / modeled_latency
     fields["bandwidth"] = link.bandwidth * (modeled_seconds - modeled_latency) / (seconds - latency)
 
@@ -121,7 +121,7 @@ def _fit_network_link(topology: dict[str, Any], run: NcclTestsRun, node_size: in
     else:
         node_bytes = size * bus_bandwidth_factor(run.kind, len(run.hosts))
     hops = 2 * math.ceil(math.log2(num_nodes)) if run.kind == "all_reduce" else num_nodes
-    latency = _latency_seconds(run)
+    latency = _small_collective_seconds(run)
     topology["link"] = {
         "bandwidth": node_bytes / (seconds - latency) / topology["nics"],
         "latency": latency / hops or topology["link"]["latency"],

@@ -43,7 +43,7 @@ class NcclTestsRun(NamedTuple):
 
 
 @dataclass
-class _RunLines:
+class _RunOutputLines:
     """The program name, if printed, and the matched rank and result lines of one nccl-tests run."""
 
     program: str = ""
@@ -59,12 +59,12 @@ def is_nccl_tests_output(text: str) -> bool:
 
 def parse_nccl_tests_output(text: str, location: str) -> list[NcclTestsRun]:
     """Return the runs in nccl-tests output, with out-of-place times. Raises `ClusterError` if one is unusable."""
-    runs = [_RunLines()]
+    runs = [_RunOutputLines()]
     for line in text.splitlines():
         program = re.search(r"Collective test starting: (\w+)_perf", line)
         rank = _RANK_LINE.search(line)
         if (program or rank) and runs[-1].results:
-            runs.append(_RunLines())
+            runs.append(_RunOutputLines())
         if program:
             runs[-1].program = program[1]
         elif rank:
@@ -74,7 +74,7 @@ def parse_nccl_tests_output(text: str, location: str) -> list[NcclTestsRun]:
     return [_parse_run(lines, location) for lines in runs]
 
 
-def _parse_run(lines: _RunLines, location: str) -> NcclTestsRun:
+def _parse_run(lines: _RunOutputLines, location: str) -> NcclTestsRun:
     if not lines.results or len(lines.ranks) < 2:
         raise ClusterError(
             f"{location} has a run with {len(lines.ranks)} rank(s) and {len(lines.results)} result(s), but needs "
@@ -96,10 +96,10 @@ def _parse_run(lines: _RunLines, location: str) -> NcclTestsRun:
     return NcclTestsRun(_collective_kind(lines, location), gpus[0], tuple(rank["host"] for rank in lines.ranks), times)
 
 
-def _collective_kind(lines: _RunLines, location: str) -> CollectiveKind:
+def _collective_kind(lines: _RunOutputLines, location: str) -> CollectiveKind:
     """Return the collective of an nccl-tests run, after checking it against the printed bus bandwidth."""
     largest = max(lines.results, key=lambda result: int(result["size"]))
-    kind = _KIND_BY_PROGRAM.get(lines.program or _infer_program(largest, location))
+    kind = _KIND_BY_PROGRAM.get(lines.program or _infer_collective_from_result_line(largest, location))
     if kind is not None:
         gigabytes_per_second = int(largest["size"]) / float(largest["time"]) / 1e3
         expected = gigabytes_per_second * bus_bandwidth_factor(kind, len(lines.ranks))
@@ -111,7 +111,7 @@ def _collective_kind(lines: _RunLines, location: str) -> CollectiveKind:
     )
 
 
-def _infer_program(result: re.Match[str], location: str) -> str:
+def _infer_collective_from_result_line(result: re.Match[str], location: str) -> str:
     """Infer the benchmarked collective from a result line of an nccl-tests release that does not print its name."""
     if result["root"] not in (None, "-1"):
         return "broadcast"

@@ -4,7 +4,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from geartrain.perf.cluster.field_types import DurationSeconds, FrozenSpec, LinkBandwidth, NodeRef, NonNegativeIndex
+from geartrain.perf.cluster.pydantic_field_types import (
+    DurationSeconds,
+    FrozenSpec,
+    LinkBandwidth,
+    NodeRef,
+    NonNegativeIndex,
+)
 
 
 class Straggler(FrozenSpec):

@@ -12,7 +12,7 @@ from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.common.input_files import parse_toml
-from geartrain.perf.cluster.field_types import REQUIRE_UNITS_KEY
+from geartrain.perf.cluster.pydantic_field_types import REQUIRE_UNITS_KEY
 
 _ModelT = TypeVar("_ModelT", bound=BaseModel)
 
@@ -30,7 +30,7 @@ def parse_toml_as(kind: type[_ModelT], text: str, location: str, noun: str) -> _
     try:
         return kind.model_validate(data, context={REQUIRE_UNITS_KEY: True})
     except ValidationError as error:
-        problems = [problem for details in error.errors() for problem in _format_error(details, kind)]
+        problems = [problem for details in error.errors() for problem in _format_validation_error(details, kind)]
         plural = "problem" if len(problems) == 1 else "problems"
         listed = "\n".join(f"  {problem}" for problem in problems)
         raise ClusterError(f"{location} describes no {noun}: {len(problems)} {plural}\n{listed}") from error
@@ -44,11 +44,11 @@ def preset_files(kind: str) -> Mapping[str, str]:
     return {file.name.removesuffix(".toml"): file.read_text(encoding="utf-8") for file in files}
 
 
-def _format_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]:
+def _format_validation_error(details: ErrorDetails, root: type[BaseModel]) -> Iterator[str]:
     """Yield "key: problem" lines for one pydantic error, with the key as written in the file."""
-    location, models = _locate_error_key(details["loc"], root)
+    location, models = _validation_error_key_path(details["loc"], root)
     known = sorted({name for model in models for name in model.model_fields})
-    kinds = [str(_discriminator_value(model)) for model in models]
+    kinds = [str(_pydantic_union_tag(model)) for model in models]
     context = details.get("ctx", {})
     match details["type"]:
         case "value_error":
@@ -83,13 +83,13 @@ def _did_you_mean(given: str, known: Iterable[str]) -> str:
     return f" (did you mean {suggestion!r}?)" if suggestion else ""
 
 
-def _locate_error_key(loc: tuple[int | str, ...], root: type[BaseModel]) -> tuple[str, list[type[BaseModel]]]:
+def _validation_error_key_path(loc: tuple[int | str, ...], root: type[BaseModel]) -> tuple[str, list[type[BaseModel]]]:
     """Return an error's key path, e.g. `nodes[0].device.memry`, and the pydantic models valid there."""
     location = ""
     models: list[type[BaseModel]] = [root]
     for part in loc:
         holders = [model for model in models if part in model.model_fields]
-        tagged = [model for model in models if part == _discriminator_value(model)]
+        tagged = [model for model in models if part == _pydantic_union_tag(model)]
         if isinstance(part, int):
             location += f"[{part}]"
         elif not holders and tagged:
@@ -109,5 +109,5 @@ def _pydantic_models_in(annotation: object) -> list[type[BaseModel]]:
     return [model for inner in get_args(annotation) for model in _pydantic_models_in(inner)]
 
 
-def _discriminator_value(model: type[BaseModel]) -> str | None:
+def _pydantic_union_tag(model: type[BaseModel]) -> str | None:
     return model.model_fields["kind"].default if "kind" in model.model_fields else None

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from geartrain.common.errors import PlacementError
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.measurements import CollectiveCurve
+from geartrain.perf.cluster.measurements import CollectiveTimeCurve
 from geartrain.perf.cluster.overrides import Straggler
 from geartrain.perf.cluster.spec import Cluster, Host, Matrix, NodeGroup, Star, TwoLevelTopology
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX, Link, Route, build_topology, switched_routes
@@ -166,7 +166,7 @@ class Placement:
         """Compute seconds lost per second of overlapped communication, or 0 if not measured."""
         return self.contention.overlap_slowdown if self.contention else 0.0
 
-    def collective_time_curve(self, kind: str, num_ranks: int) -> CollectiveCurve | None:
+    def collective_time_curve(self, kind: str, num_ranks: int) -> CollectiveTimeCurve | None:
         """Return the measured curve of time over message size for a collective type and group size, or None."""
         return self.cluster.measured.collective_time_curve(kind, num_ranks) if self.cluster.measured else None
 

@@ -82,7 +82,7 @@ def typical_cluster(
     node_size = gpus_per_node = gpus_per_node or node["devices_per_node"]
     if node["devices_per_node"] == _NVL72_RACK_GPUS and gpus_per_node in (_NVL72_TRAY_GPUS, _NVL72_RACK_GPUS):
         node_size = _NVL72_RACK_GPUS if num_gpus < _NVL72_RACK_GPUS or num_gpus % _NVL72_RACK_GPUS == 0 else 64
-    _resize_node(node, topology, node_size)
+    _set_gpus_per_node(node, topology, node_size)
     if node_bandwidth is not None:
         topology["link"]["bandwidth"] = node_bandwidth * node_size / gpus_per_node / topology["nics"]
 
@@ -93,7 +93,7 @@ def typical_cluster(
     return Cluster.model_validate(data | {"name": gpu, "source": f"based on the preset {preset}: {server.source}"})
 
 
-def _resize_node(node: dict[str, Any], topology: dict[str, Any], num_gpus: int) -> None:
+def _set_gpus_per_node(node: dict[str, Any], topology: dict[str, Any], num_gpus: int) -> None:
     """Set the GPUs per node in a cluster's data. The node's NICs and power scale along."""
     scale = num_gpus / node["devices_per_node"]
     node["devices_per_node"] = num_gpus

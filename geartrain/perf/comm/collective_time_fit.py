@@ -19,7 +19,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.cluster.measurements import CollectiveCurve, CollectiveKind, CollectiveTime, bus_bandwidth_factor
+from geartrain.perf.cluster.measurements import (
+    CollectiveKind,
+    CollectiveTime,
+    CollectiveTimeCurve,
+    bus_bandwidth_factor,
+)
 
 _LATENCY_BOUND_TOLERANCE, _SATURATION_FRACTION = 0.1, 0.95
 _SATURATION_OFFSET = 2
@@ -28,8 +33,8 @@ _SIGMOID_STEEPNESS_GRID = (0.2, 0.3, 0.45, 0.7, 1.0, 1.5)
 _MIN_MEASURED_SIZES = 4
 
 
-def fit_curve(kind: CollectiveKind, ranks: int, times: Sequence[CollectiveTime]) -> CollectiveCurve:
-    """Fit a curve to the measured times of one collective type.
+def fit_collective_time_curve(kind: CollectiveKind, ranks: int, times: Sequence[CollectiveTime]) -> CollectiveTimeCurve:
+    """Fit a piecewise curve of time over message size to the measurements of one collective type.
 
     Args:
         kind, ranks: Collective type and group size.
@@ -47,11 +52,11 @@ def fit_curve(kind: CollectiveKind, ranks: int, times: Sequence[CollectiveTime])
     factor = bus_bandwidth_factor(kind, ranks)
     bandwidths = [factor * size / time for size, time in rows]
     flat = _last_latency_bound_index(rows)
-    full = min(_last_unsaturated_index(bandwidths) + _SATURATION_OFFSET, len(rows) - 1)
+    full = min(_last_index_below_peak_bandwidth(bandwidths) + _SATURATION_OFFSET, len(rows) - 1)
     overhead = rows[flat][1]
     between = range(flat + 1, max(full, flat + 2))
     points = [(math.log2(rows[i][0]), math.log10(bandwidths[i])) for i in between if i < len(rows)]
-    return CollectiveCurve(
+    return CollectiveTimeCurve(
         kind=kind,
         ranks=ranks,
         overhead=overhead,
@@ -71,7 +76,7 @@ def _last_latency_bound_index(rows: Sequence[tuple[int, float]]) -> int:
     return len(rows) - 1
 
 
-def _last_unsaturated_index(bandwidths: Sequence[float]) -> int:
+def _last_index_below_peak_bandwidth(bandwidths: Sequence[float]) -> int:
     best = max(bandwidths)
     return max(
         (index for index, bandwidth in enumerate(bandwidths) if bandwidth < _SATURATION_FRACTION * best), default=0

@@ -116,7 +116,7 @@ def route_collective(
         algorithm: Overrides the cluster's algorithm, in which case measured curves are ignored.
     """
     library = placement.cluster.collectives
-    chosen = algorithm or library.algorithm(kind) or _default_algorithm(placement, kind)
+    chosen = algorithm or library.algorithm(kind) or _default_collective_algorithm(placement, kind)
     if chosen is None or chosen not in CHANNEL_ALGORITHMS.get(kind, {}):
         cost = _route_single_channel_collective(placement, kind, chosen, ranks, nbytes, element_size, root)
     elif len(ranks) == 1:
@@ -125,9 +125,9 @@ def route_collective(
         cost = _route_multi_channel_collective(placement, kind, chosen, ranks, nbytes, element_size, root)
     if algorithm is not None:
         return cost
-    cost = _apply_intra_node_profile(placement, cost, kind, ranks, nbytes)
+    cost = _apply_nccl_intra_node_timing(placement, cost, kind, ranks, nbytes)
     if (measured_seconds := _nccl_tests_seconds(placement, kind, ranks, nbytes)) is not None:
-        return _with_total_seconds(placement, cost, measured_seconds)
+        return _rescale_collective_duration(placement, cost, measured_seconds)
     return replace(
         cost,
         overhead_seconds=collective_overhead_seconds(
@@ -157,7 +157,7 @@ def route_uneven_all_to_all(
     return RoutedCollective(even.algorithm, overhead, seconds, loads, tuple(sent))
 
 
-def _apply_intra_node_profile(
+def _apply_nccl_intra_node_timing(
     placement: Placement, cost: RoutedCollective, kind: str, ranks: Sequence[int], nbytes: int
 ) -> RoutedCollective:
     """Time a collective from fitted NCCL benchmarks, used as is within a node and as a lower bound across nodes."""
@@ -175,7 +175,7 @@ def _apply_intra_node_profile(
     seconds += _launch_overhead(placement, ranks)
     if local_ranks < len(ranks) and seconds <= cost.overhead_seconds + cost.transmission_seconds:
         return cost
-    return _with_total_seconds(placement, cost, seconds)
+    return _rescale_collective_duration(placement, cost, seconds)
 
 
 def _nccl_tests_seconds(placement: Placement, kind: str, ranks: Sequence[int], nbytes: int) -> float | None:
@@ -191,7 +191,7 @@ def _nccl_tests_seconds(placement: Placement, kind: str, ranks: Sequence[int], n
     return None
 
 
-def _with_total_seconds(placement: Placement, cost: RoutedCollective, seconds: float) -> RoutedCollective:
+def _rescale_collective_duration(placement: Placement, cost: RoutedCollective, seconds: float) -> RoutedCollective:
     """Adjust the network model of a collective so that it takes `seconds` without competing traffic."""
     if seconds < cost.transmission_seconds:
         # An NVSwitch that performs the reduction carries fewer bytes than the routed algorithm.
@@ -201,7 +201,7 @@ def _with_total_seconds(placement: Placement, cost: RoutedCollective, seconds: f
     return replace(cost, overhead_seconds=seconds - cost.transmission_seconds)
 
 
-def _default_algorithm(placement: Placement, kind: str) -> str | None:
+def _default_collective_algorithm(placement: Placement, kind: str) -> str | None:
     """Return the NCCL-style collective algorithm if nodes have several NICs, or None to select by message size."""
     topology = placement.cluster.topology
     has_multiple_nics = isinstance(topology, SwitchedTopology) and (topology.nics or 1) > 1
@@ -238,8 +238,8 @@ def _route_multi_channel_collective(
     cache_key = ("channels", kind, algorithm, tuple(ranks), root)
     if cache_key not in placement.cache:
         pattern = build_channel_pattern(kind, algorithm, tuple([placement.nodes[rank] for rank in ranks]), root)
-        placement.cache[cache_key] = _RoutedChannels.from_pattern(placement, ranks, pattern)
-    routed: _RoutedChannels = placement.cache[cache_key]
+        placement.cache[cache_key] = _NcclChannelRoutes.from_pattern(placement, ranks, pattern)
+    routed: _NcclChannelRoutes = placement.cache[cache_key]
     pattern, library = routed.pattern, placement.cluster.collectives
     sizes = pattern.numels(nbytes // element_size) * element_size
     carried = np.bincount(routed.links, sizes[routed.messages])
@@ -253,7 +253,7 @@ def _route_multi_channel_collective(
         else 0.0
     )
     stream = pattern.busiest_rank_factor * int(sizes.max())
-    segmentation = _segmentation_overhead(
+    segmentation = _chunk_pipelining_overhead(
         pattern, busy, routed.send_overhead, max(1.0, stream / (library.segment_size or CHANNEL_SEGMENT_SIZE))
     )
     fixed = _launch_overhead(placement, ranks) + routed.path_delay + steps + segmentation
@@ -261,7 +261,7 @@ def _route_multi_channel_collective(
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class _RoutedChannels:
+class _NcclChannelRoutes:
     """The network links used by each message of an NCCL-style collective, reusable for any tensor size.
 
     Attributes:
@@ -281,7 +281,7 @@ class _RoutedChannels:
     @classmethod
     def from_pattern(
         cls, placement: Placement, ranks: Sequence[int], pattern: ChannelTrafficPattern
-    ) -> _RoutedChannels:
+    ) -> _NcclChannelRoutes:
         sources, targets = np.take(ranks, pattern.sources), np.take(ranks, pattern.targets)
         links, (_, latencies, overheads) = placement.route_links(sources, targets), placement.link_table
         delays = latencies[links].sum(axis=1) + overheads[links[:, 0]] + overheads[links[:, -1]]
@@ -303,7 +303,7 @@ class _RoutedChannels:
         )
 
 
-def _segmentation_overhead(
+def _chunk_pipelining_overhead(
     pattern: ChannelTrafficPattern, busy: float, send_overhead: float, min_segments: float
 ) -> float:
     """Return the pipeline-fill and send overhead, in seconds, of a collective sent in `min_segments` or more pieces."""
@@ -394,10 +394,10 @@ def concurrent_collectives_time(
     collectives = [
         route_collective(placement, kind, tuple(ranks), nbytes, element_size=element_size) for ranks in groups
     ]
-    return time_on_shared_links(placement, collectives)
+    return time_with_link_contention(placement, collectives)
 
 
-def time_on_shared_links(placement: Placement, collectives: Sequence[RoutedCollective]) -> float:
+def time_with_link_contention(placement: Placement, collectives: Sequence[RoutedCollective]) -> float:
     """Return the seconds until collectives that start together and compete for network links have all finished."""
     loads: dict[int, int] = defaultdict(int)
     for collective in collectives:

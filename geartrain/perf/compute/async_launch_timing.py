@@ -3,7 +3,7 @@
     host   += launch.host
     device  = max(device, host) + launch.device            a launch that blocks: host = device
 
-`geartrain.perf.graph.scheduler` adds communication streams and several ranks.
+`geartrain.perf.graph.step_simulator` adds communication streams and several ranks.
 
 Source: the end-to-end algorithm of Lin et al., Towards Universal Performance Modeling (arXiv 2404.12674). Its gap of 1
 us between kernels and 5 us per kernel are omitted, because the measured kernel times include them.
@@ -30,13 +30,13 @@ class KernelLaunch:
 
 
 @dataclass
-class StreamClocks:
+class HostAndDeviceClocks:
     """The current times of a host and its device stream, in seconds."""
 
     host: float = 0.0
     device: float = 0.0
 
-    def run(self, launch: KernelLaunch, slowdown: float = 1.0) -> None:
+    def advance_by_kernel(self, launch: KernelLaunch, slowdown: float = 1.0) -> None:
         """Advance the clocks by one kernel, which starts once it is launched and the device is free."""
         self.host += launch.host * slowdown
         self.device = max(self.device, self.host) + launch.device * slowdown

@@ -23,12 +23,12 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_exact
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks
 from geartrain.perf.compute.async_launch_timing import KernelLaunch as KernelLaunch
-from geartrain.perf.compute.async_launch_timing import StreamClocks
 from geartrain.perf.compute.kernel_classification import kernel_class
-from geartrain.perf.compute.kernel_efficiency import KernelEfficiency, PeakRates, load_kernel_efficiencies
+from geartrain.perf.compute.kernel_efficiency import KernelEfficiency, PeakDeviceThroughput, load_kernel_efficiencies
 from geartrain.perf.compute.matmul_dims import equivalent_matmul_dims
-from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.compute.op_timing_table import TimingTable
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, EmbeddingLookup, Kernel, Layer, Workload
 
 
@@ -144,7 +144,7 @@ def _warn_missing_dtype(message: str) -> None:
     warnings.warn(message, stacklevel=4)
 
 
-class MissingDtypeWarning:
+class MissingDtypeWarningHandler:
     """Holds the handler called once when a device lacks a FLOP rate for a dtype. It warns by default."""
 
     handler: Callable[[str], None] = staticmethod(_warn_missing_dtype)
@@ -158,10 +158,10 @@ def _peak_flops(device: Device, dtype: str) -> float:
     # Without a matrix unit, integers run at the fp32 rate on every device, so no warning is needed.
     if (device.name, dtype) not in _warned_missing_dtypes and dtype not in ("fp32", "int8"):
         _warned_missing_dtypes.add((device.name, dtype))
-        MissingDtypeWarning.handler(
+        MissingDtypeWarningHandler.handler(
             f"device {device.name!r} gives no compute rate for {dtype}; its rate for fp32 is used"
         )
-    return device.flops_of("fp32")
+    return device.peak_flops_for_dtype("fp32")
 
 
 @dataclass(frozen=True)
@@ -263,7 +263,7 @@ def _fitted_kernel_seconds(kernel: OpCost, device: Device, efficiency: KernelEff
     """Return the device time of a kernel. Without matmul shapes, it is a roofline of the achievable rates."""
     flops = _peak_flops(device, kernel.dtype) * (device.derating or 1.0) if kernel.flop else math.inf
     launch = kernel.num_kernels * device.launch_overhead
-    matmul = efficiency.matmul_for_dtype(kernel.dtype)
+    matmul = efficiency.matmul_efficiency_for_dtype(kernel.dtype)
     dims = equivalent_matmul_dims(kernel.key)
     if dims is None:
         nbytes = kernel.nbytes * (_BATCH_NORM_TRAFFIC_FACTOR if "batch_norm" in kernel.name else 1.0)
@@ -271,7 +271,7 @@ def _fitted_kernel_seconds(kernel: OpCost, device: Device, efficiency: KernelEff
         compute = kernel.flop / (flops * matmul.flops_fraction)
         return launch + kernel.num_kernels * efficiency.latency + max(compute, memory)
 
-    peak = PeakRates(flops, device.memory_bandwidth, device.multiprocessors or _DEFAULT_MULTIPROCESSORS)
+    peak = PeakDeviceThroughput(flops, device.memory_bandwidth, device.multiprocessors or _DEFAULT_MULTIPROCESSORS)
     kind = kernel_class(kernel.name)
     if kind == "attention":
         flop = kernel.flop * (_ATTENTION_BACKWARD_SLOWDOWN if "backward" in kernel.name else 1.0)
@@ -336,7 +336,9 @@ class MeasuredCompute(ComputeModel):
         self._unmeasured_ops[op_cost if op_cost.key is None else op_cost.key] = op_cost.name
         seconds = self._estimated_seconds_cache.get(op_cost.key) if op_cost.key is not None else None
         if seconds is None:
-            estimate = self.table.estimate(op_cost.name, op_cost.flop, op_cost.nbytes, op_cost.num_kernels)
+            estimate = self.table.estimate_unmeasured_op(
+                op_cost.name, op_cost.flop, op_cost.nbytes, op_cost.num_kernels
+            )
             seconds = self.fallback.seconds(op_cost, device) if estimate is None else estimate
             if op_cost.key is not None and estimate is not None:  # the fallback depends on the device
                 self._estimated_seconds_cache[op_cost.key] = seconds
@@ -377,7 +379,7 @@ def backward_op_cost(workload: Workload, layer: Layer, samples: float) -> OpCost
     )
 
 
-def update_op_cost(workload: Workload, numel: int | None = None, num_tensors: int | None = None) -> OpCost:
+def optimizer_step_op_cost(workload: Workload, numel: int | None = None, num_tensors: int | None = None) -> OpCost:
     """Return the cost of an optimizer step on `numel` elements in `num_tensors` tensors, by default all parameters."""
     num_kernels = workload.update_kernels
     if num_tensors is not None:
@@ -445,14 +447,14 @@ def step_times(
 def _step_times(
     workload: Workload, device: Device, samples: float, compute_model: ComputeModel, buckets: bool
 ) -> StepTimes:
-    clocks = StreamClocks()
+    clocks = HostAndDeviceClocks()
 
     def advance(op_cost: OpCost) -> float:
         if not compute_model.is_async:
             return compute_model.seconds(op_cost, device)
         before = clocks.device
         for launch in compute_model.launches(op_cost, device):
-            clocks.run(launch)
+            clocks.advance_by_kernel(launch)
         return clocks.device - before
 
     forward = [advance(forward_op_cost(workload, layer, samples)) for layer in workload.layers]
@@ -466,7 +468,7 @@ def _step_times(
             sizes = [parameter.numel * workload.element_size for parameter in reversed(layer.parameters)]
             seconds += sum(advance(OpCost("copy", 0.0, 2 * nbytes, workload.dtype)) for nbytes in sizes if nbytes)
         backward.append(seconds)
-    update = update_op_cost(workload)
+    update = optimizer_step_op_cost(workload)
     return StepTimes(
         forward=tuple(forward),
         backward=tuple(reversed(backward)),

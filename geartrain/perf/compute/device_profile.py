@@ -17,7 +17,7 @@ from geartrain.common.input_files import read_json, record_input_file, validate_
 from geartrain.common.output_files import write_files_atomically
 from geartrain.common.units import BANDWIDTH, BYTE_SIZE
 from geartrain.perf.cluster.device import Device, is_same_device_model
-from geartrain.perf.compute.async_launch_timing import KernelLaunch, StreamClocks
+from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks, KernelLaunch
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel, OpCost
 from geartrain.perf.compute.embedding_lookup import lookup_seconds
 from geartrain.perf.compute.kernel_classification import KernelClass, kernel_class
@@ -26,7 +26,7 @@ from geartrain.perf.compute.matmul_dims import (
     equivalent_matmul_dims,
     op_base_name,
 )
-from geartrain.perf.compute.timing_table import (
+from geartrain.perf.compute.op_timing_table import (
     MAX_TIMING_FILE_BYTES,
     FlopOrByteCount,
     Seconds,
@@ -133,7 +133,7 @@ class DeviceProfile:
 
     @classmethod
     def _from_json_data(cls, data: Any, location: str) -> DeviceProfile:
-        parsed = validate_data(_ProfileFile, data, location, "device profile", ConfigurationError)
+        parsed = validate_data(_ProfileFileSchema, data, location, "device profile", ConfigurationError)
         return cls(
             **{name: getattr(parsed, name) for name in _JSON_NATIVE_FIELDS},
             device=parsed.device,
@@ -153,7 +153,7 @@ def _validate_time_curve(points: tuple[tuple[float, float], ...]) -> tuple[tuple
 
 @with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, kw_only=True)
-class _ProfileFile:
+class _ProfileFileSchema:
     """The schema of a profile file; see `DeviceProfile`."""
 
     format: Literal["geartrain profile 1"]
@@ -242,9 +242,9 @@ class ProfiledCompute(ComputeModel):
         launches = self.launches(op_cost, device)
         if not self.is_async:
             return sum(launch.host + launch.device for launch in launches)
-        clocks = StreamClocks()
+        clocks = HostAndDeviceClocks()
         for launch in launches:
-            clocks.run(launch)
+            clocks.advance_by_kernel(launch)
         return clocks.device
 
     def launches(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
@@ -282,7 +282,7 @@ class ProfiledCompute(ComputeModel):
         if entry is not None:
             return entry.seconds
         kind = kernel_class(op_cost.name)
-        seconds = self._matmul_fit_seconds(kind, op_cost)
+        seconds = self._fitted_matmul_seconds(kind, op_cost)
         if seconds is None and kind == "lookup":
             seconds = self._embedding_lookup_seconds(op_cost)
         if seconds is None and kind in profile.curves:
@@ -293,7 +293,7 @@ class ProfiledCompute(ComputeModel):
             seconds = DEFAULT_COMPUTE.seconds(bare, profile.device)
         return seconds
 
-    def _matmul_fit_seconds(self, kind: KernelClass, op_cost: OpCost) -> float | None:
+    def _fitted_matmul_seconds(self, kind: KernelClass, op_cost: OpCost) -> float | None:
         """Estimate the seconds of a matmul, convolution or attention kernel from the device's fitted matmul times.
 
         A backward kernel scales the forward time by the ratio of their FLOPs. Return None if no fit applies.
@@ -301,13 +301,13 @@ class ProfiledCompute(ComputeModel):
         dims = equivalent_matmul_dims(op_cost.key)
         if dims is None:
             return None
-        fit = self._find_matmul_fit(op_base_name(op_cost.name), kind, dims.kernel_size, op_cost.dtype)
+        fit = self._find_matmul_time_model(op_base_name(op_cost.name), kind, dims.kernel_size, op_cost.dtype)
         if fit is None:
             return None
         seconds = fit.seconds(dims.m, dims.n, dims.k, dims.count)
         return seconds * op_cost.flop / dims.flop if op_cost.flop else seconds
 
-    def _find_matmul_fit(self, base: str, kind: KernelClass, size: str, dtype: str) -> MatmulTimeFit | None:
+    def _find_matmul_time_model(self, base: str, kind: KernelClass, size: str, dtype: str) -> MatmulTimeFit | None:
         """Return the fitted matmul time model for an operator. Convolutions use the nearest kernel size."""
         fits = self.profile.fits
         for prefix in (base, kind):

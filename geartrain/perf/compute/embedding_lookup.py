@@ -32,16 +32,16 @@ _NUM_UNBINNED_ROWS = 1000  # the most popular rows get one bin each
 
 def cache_hit_rate(lookup: EmbeddingLookup, lookups: float, cache_rows: float) -> float:
     """Return the fraction of `lookups` lookups that hit a cache of `cache_rows` rows."""
-    _validate_lookup(lookup)
+    _validate_embedding_lookup(lookup)
     if lookups <= 0:
         return 0.0
     capacity = min(max(cache_rows, 0.0), lookup.rows, lookups)
-    bins = _popularity_bins(lookup.rows, lookup.skew)
+    bins = _bin_rows_by_access_probability(lookup.rows, lookup.skew)
     touched = sum(count * _row_access_probability(p, lookups) for count, p in bins)
     if touched <= capacity:
         misses = touched
     else:
-        misses = capacity + (lookups - capacity) * (1.0 - _top_rows_probability(bins, capacity))
+        misses = capacity + (lookups - capacity) * (1.0 - _hottest_rows_hit_probability(bins, capacity))
     return min(max(1.0 - misses / lookups, 0.0), 1.0)
 
 
@@ -62,7 +62,7 @@ def lookup_seconds(
     return narrow_row_penalty * max((rest + (1.0 - hits) * rows) / memory_rate, hits * rows / cache_rate)
 
 
-def _validate_lookup(lookup: EmbeddingLookup) -> None:
+def _validate_embedding_lookup(lookup: EmbeddingLookup) -> None:
     if lookup.rows < 1 or lookup.width < 1 or lookup.skew < 0:
         raise ConfigurationError(
             f"an embedding table needs at least one row and one column, and a non-negative skew, got {lookup}"
@@ -75,7 +75,7 @@ def _row_access_probability(p: float, lookups: float) -> float:
 
 
 @lru_cache(maxsize=256)
-def _popularity_bins(rows: int, skew: float) -> tuple[tuple[int, float], ...]:
+def _bin_rows_by_access_probability(rows: int, skew: float) -> tuple[tuple[int, float], ...]:
     """Bin an embedding table's rows by Zipf access probability, as `(row count, probability per row)`, highest
     first.
     """
@@ -91,7 +91,7 @@ def _popularity_bins(rows: int, skew: float) -> tuple[tuple[int, float], ...]:
     return tuple((count, weight / total) for count, weight in bins)
 
 
-def _top_rows_probability(bins: tuple[tuple[int, float], ...], rows: float) -> float:
+def _hottest_rows_hit_probability(bins: tuple[tuple[int, float], ...], rows: float) -> float:
     """Return the probability that a lookup hits one of the `rows` most accessed rows of an embedding table."""
     share, left = 0.0, rows
     for count, p in bins:

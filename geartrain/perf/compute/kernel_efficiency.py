@@ -26,7 +26,7 @@ _SOFTMAX_COST_IN_HEAD_DIMS = 48
 
 
 @dataclass(frozen=True, slots=True)
-class PeakRates:
+class PeakDeviceThroughput:
     """A device's data sheet for one dtype: FLOP/s, memory bytes/s and the number of multiprocessors."""
 
     flops: float
@@ -53,7 +53,7 @@ class MatmulEfficiency:
     split_k: float
     overlap: float
 
-    def seconds(self, dims: MatmulDims, flop: float, nbytes: float, peak: PeakRates) -> float:
+    def seconds(self, dims: MatmulDims, flop: float, nbytes: float, peak: PeakDeviceThroughput) -> float:
         """Return the time of a matmul that performs `flop` operations and moves `nbytes` bytes."""
         unsplit_k = dims.k * self.split_k / (dims.k + self.split_k)
         idle_flop = 2 * self.idle_outputs * peak.multiprocessors * unsplit_k
@@ -80,7 +80,7 @@ class AttentionEfficiency:
     setup_keys: float
     idle_blocks: float
 
-    def seconds(self, dims: MatmulDims, flop: float, nbytes: float, peak: PeakRates, causal: bool) -> float:
+    def seconds(self, dims: MatmulDims, flop: float, nbytes: float, peak: PeakDeviceThroughput, causal: bool) -> float:
         """Return the time of an attention kernel, given the dimensions of its query-key matmul.
 
         `flop` includes masked scores. A causal kernel skips half of them, also under load-balanced context parallelism.
@@ -112,7 +112,7 @@ class KernelEfficiency:
     matmul: Mapping[str, MatmulEfficiency]
     attention: AttentionEfficiency
 
-    def matmul_for_dtype(self, dtype: str) -> MatmulEfficiency:
+    def matmul_efficiency_for_dtype(self, dtype: str) -> MatmulEfficiency:
         """Return the matmul coefficients of the nearest measured dtype: fp8 for 8 bits or fewer, otherwise bf16."""
         use_fp8 = dtype in ("fp8", "mxfp8", "nvfp4", "int8") and "fp8" in self.matmul
         return self.matmul["fp8" if use_fp8 else "bf16"]

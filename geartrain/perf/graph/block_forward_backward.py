@@ -8,14 +8,14 @@ from functools import lru_cache
 from itertools import groupby
 
 from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost
-from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost
 from geartrain.perf.graph.framework_profiles import FrameworkProfile
 from geartrain.perf.graph.fsdp_units import has_no_empty_shard
-from geartrain.perf.graph.kernel_fusion import contains_op, drop_permutation_by_rank, fuse_layers
+from geartrain.perf.graph.kernel_fusion import contains_op, drop_moe_token_sort_by_rank, fuse_layers
 from geartrain.perf.graph.kernel_sharding import (
     ShardStyle,
     find_matmul,
-    is_batched,
+    has_batch_dim,
     is_matmul,
     numel_per_sample,
     shard_layer,
@@ -50,7 +50,7 @@ class BlockSharding:
     overlaps_all_to_alls: bool = False
 
     @property
-    def offloads_input(self) -> bool:
+    def offloads_checkpointed_input(self) -> bool:
         """Whether the block is checkpointed, and its input is copied to the host until backward."""
         return self.plan.activation_offload and self.plan.activation_checkpoint == "full"
 
@@ -61,14 +61,14 @@ class BlockSharding:
             return False
         if item.role in _VOCAB_SHARD_STYLES:
             return self.plan.vocab_parallel and (divisible or self.framework.vocab_multiple > 0)
-        unsplit = item.role == "between" and self.gathers_features(item)
+        unsplit = item.role == "between" and self.all_gathers_tp_activations(item)
         return divisible and item.role in _TP_SHARD_STYLES and not unsplit
 
     def sequence_parallel_degree(self, item: TracedLayer) -> int:
         """Return the number of tensor-parallel ranks among which the layer's tokens are split."""
         return self.tp if self.plan.sequence_parallel and item.role in ("other", "experts") else 1
 
-    def gathers_features(self, item: TracedLayer) -> bool:
+    def all_gathers_tp_activations(self, item: TracedLayer) -> bool:
         """Return whether activations are all-gathered between the column- and row-parallel linear layers."""
         return item.has_fused_projection and "linear" not in self.framework.fused
 
@@ -109,7 +109,7 @@ class _LayerShard:
 
 
 @lru_cache(maxsize=512)
-def local_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
+def shard_and_fuse_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
     """Return one rank's shards of a model block's layers, with kernels fused as the training framework would."""
     sharded, seq_len = list[TracedLayer](), split.template.seq_len
     for item in split.template.layers:
@@ -119,7 +119,7 @@ def local_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
     fused = fuse_layers(sharded, split.framework.fused) if split.framework.fused else sharded
     if split.framework.deduplicates_tokens:
         fused = [
-            item._replace(layer=drop_permutation_by_rank(item.layer)) if item.role == "experts" else item
+            item._replace(layer=drop_moe_token_sort_by_rank(item.layer)) if item.role == "experts" else item
             for item in fused
         ]
     local = (
@@ -149,7 +149,7 @@ def build_block_subgraph(
 
 
 def _overlap_all_to_alls(graph: Subgraph) -> Subgraph:
-    """Run an MoE block's all-to-alls beside its kernels, which stand in for those of another micro-batch."""
+    """Model the overlap of an MoE block's all-to-alls with another micro-batch's compute, using its own kernels."""
     all_to_alls = [node for node in graph.nodes if isinstance(node, MeshCollective) and node.kind == "all_to_all"]
     if not all_to_alls:
         return graph
@@ -162,7 +162,7 @@ class _BlockGraphBuilder:
 
     def __init__(self, split: BlockSharding, samples: float) -> None:
         self._split, self._samples, self._size = split, samples, split.workload.compute_element_size
-        items = local_layers(split)
+        items = shard_and_fuse_layers(split)
         layers = [self._build_layer_shard(items, index) for index in range(len(items))]
         for local in _layers_saved_by_selective_checkpoint(layers, split.framework):
             local.checkpoint_saves_output = True
@@ -175,13 +175,13 @@ class _BlockGraphBuilder:
                 yield from _temporary_allocation(peak_bytes_at_batch_size(local.layer.forward_held, self._samples))
                 yield Allocate("activations", local.saved_activation_bytes if local.checkpoint == "none" else 0)
             yield Allocate("activations", self._activation_checkpoint_bytes(segment))
-            yield from self._offloaded_input_copy(segment)
+            yield from self._activation_offload_copy_nodes(segment)
 
     def backward(self, kind: ActionKind, new_gradients: bool) -> Iterator[GraphNode]:
         gradients = 0
         for segment in reversed(self._segments):
             if segment[0].checkpoint != "none" and kind != "W":
-                yield from self._offloaded_input_copy(segment)
+                yield from self._activation_offload_copy_nodes(segment)
                 nodes = list(self._activation_recompute_nodes(segment))
                 yield from nodes if self._split.plan.activation_checkpoint != "none" else _merge_recomputed_ops(nodes)
             for local in reversed(segment):
@@ -195,15 +195,15 @@ class _BlockGraphBuilder:
                     gradients += nbytes
         yield Allocate("gradients", -gradients)
 
-    def _offloaded_input_copy(self, segment: Sequence[_LayerShard]) -> Iterator[GraphNode]:
-        if self._split.offloads_input and segment[0].checkpoint != "none":
-            yield host_copy_cost(round(self._samples * input_bytes(segment[0].layer)))
+    def _activation_offload_copy_nodes(self, segment: Sequence[_LayerShard]) -> Iterator[GraphNode]:
+        if self._split.offloads_checkpointed_input and segment[0].checkpoint != "none":
+            yield host_device_copy_cost(round(self._samples * input_bytes(segment[0].layer)))
 
     def _output_gradient_bytes(self, layer: Layer) -> int:
         """Return the bytes of a layer's output gradient, which a zero-bubble pipeline keeps to compute weight
         gradients.
         """
-        outputs = [shape for kernel in layer.forward_kernels[-1:] for shape in kernel.shapes if is_batched(shape)]
+        outputs = [shape for kernel in layer.forward_kernels[-1:] for shape in kernel.shapes if has_batch_dim(shape)]
         if not (layer.parameters and outputs):
             return 0
         numel = numel_per_sample(outputs[-1]) if find_matmul(layer) else max(map(numel_per_sample, outputs))
@@ -227,7 +227,11 @@ class _BlockGraphBuilder:
         """Return the bytes that activation checkpointing saves for these layers: input and, if selective, matmul
         outputs.
         """
-        if segment[0].checkpoint == "none" or self._split.offloads_input or self._split.framework.offloads_activations:
+        if (
+            segment[0].checkpoint == "none"
+            or self._split.offloads_checkpointed_input
+            or self._split.framework.offloads_activations
+        ):
             return 0
         outputs = sum(self._saved_output_numel(local) for local in segment if local.checkpoint_saves_output)
         return round(self._samples * (input_bytes(segment[0].layer) + outputs * self._size))
@@ -271,7 +275,7 @@ class _BlockGraphBuilder:
         local = _LayerShard(item.layer, "full" if item.recomputed else checkpoint, saved)
         if split.is_tensor_parallel(item):
             self._add_tensor_parallelism(local, item.role, items[index - 1].role if index else "other")
-            if split.gathers_features(item) and (matmul := find_matmul(item.layer)):
+            if split.all_gathers_tp_activations(item) and (matmul := find_matmul(item.layer)):
                 position, collectives = (
                     (-1, local.post_forward_collectives) if item.role == "columns" else (-3, local.backward_collectives)
                 )
@@ -280,9 +284,9 @@ class _BlockGraphBuilder:
         if split.is_expert_parallel(item):
             experts = [position for position, other in enumerate(items) if other.role == "experts"]
             self._add_expert_all_to_alls(local, item, index in experts[:1], index in experts[-1:])
-        self._add_weight_slicing(local)
+        self._add_sliced_weight_collectives(local)
         if split.cp > 1:
-            self._add_key_value_exchange(local)
+            self._add_context_parallel_kv_exchange(local)
         if not split.framework.flat_buffers:
             self._add_replicated_grad_all_reduces(local, item)
         return local
@@ -331,9 +335,9 @@ class _BlockGraphBuilder:
                 )
             ]
 
-    def _add_weight_slicing(self, local: _LayerShard) -> None:
+    def _add_sliced_weight_collectives(self, local: _LayerShard) -> None:
         slicing = self._split.slicing
-        if not slicing or not (weight := slicing.find_weight(local.layer)):
+        if not slicing or not (weight := slicing.find_sliced_weight(local.layer)):
             return
         is_trainable = weight.index >= 0
         needs_input_grad = sum(k.count for k in local.layer.backward_kernels if is_matmul(k)) > is_trainable
@@ -355,7 +359,7 @@ class _BlockGraphBuilder:
                 if item.role != "rows" or len(parameter.shape) == 1
             ]
 
-    def _add_key_value_exchange(self, local: _LayerShard) -> None:
+    def _add_context_parallel_kv_exchange(self, local: _LayerShard) -> None:
         axes = self._split.plan.context
         for kernel in local.layer.forward_kernels:
             for numel in map(numel_per_sample, kernel.shapes[1:3] if "attention" in kernel.op else ()):
@@ -441,5 +445,7 @@ def _backward_pass_cost(workload: Workload, layer: Layer, samples: float, kind: 
         return replace(
             full, flop=full.flop / 2, nbytes=full.nbytes / 2, num_kernels=-(-full.num_kernels // 2), kernels=()
         )
-    kernels = [kernel for kernel in layer.backward_kernels if any(map(is_batched, kernel.shapes[-1:])) == (kind == "I")]
+    kernels = [
+        kernel for kernel in layer.backward_kernels if any(map(has_batch_dim, kernel.shapes[-1:])) == (kind == "I")
+    ]
     return backward_op_cost(workload, with_kernels(layer, (), kernels), samples)

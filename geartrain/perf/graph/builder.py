@@ -9,10 +9,15 @@ from itertools import zip_longest
 
 from geartrain.perf.cluster.batch_split import even_split_size
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.offload import HOST_COPY_OP
+from geartrain.perf.compute.host_work_cost import HOST_COPY_OP
 from geartrain.perf.graph.block_forward_backward import build_block_subgraph
 from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
-from geartrain.perf.graph.parameter_sync_cost import FlatBufferState, FullyShardState, GraphNodeRecorder, ModelState
+from geartrain.perf.graph.parameter_sync_cost import (
+    DistributedOptimizerSyncModel,
+    FSDPSyncModel,
+    GraphNodeRecorder,
+    ParameterSyncModel,
+)
 from geartrain.perf.graph.partitioned_model import LocalModelChunk, PartitionedModel, RankLocalModelBlock
 from geartrain.perf.graph.pipeline_actions import ActionKind, PipelineAction, actions_by_stage, prefetches_receives
 from geartrain.perf.graph.sharded_classifier import ShardedClassifierGraphBuilder
@@ -60,10 +65,10 @@ class _StageGraphBuilder:
         self._model, self._layout, self._stage, self._local_batch = model, model.layout, stage, local_batch
         self._out = GraphNodeRecorder()
         sharded = any(plan.param_shard or plan.grad_shard or plan.cpu_offload for plan in model.layout.plans)
-        self._state: ModelState = (
-            FlatBufferState(model, stage, self._out)
+        self._state: ParameterSyncModel = (
+            DistributedOptimizerSyncModel(model, stage, self._out)
             if model.framework.flat_buffers and not sharded
-            else FullyShardState(model, stage, self._out, staging_copy)
+            else FSDPSyncModel(model, stage, self._out, staging_copy)
         )
         self._cache = dict[Hashable, tuple[Subgraph, dict[Hashable, Allocate]]]()
 
@@ -75,7 +80,7 @@ class _StageGraphBuilder:
         actions = list(first_round)
         for start in range(per_round, self._num_microbatches, per_round):
             actions += [PipelineAction(kind, chunk, start + index) for kind, chunk, index in first_round]
-        receives, ahead = [self._receives(action) for action in actions], prefetches_receives(schedule)
+        receives, ahead = [self._pipeline_recv_nodes(action) for action in actions], prefetches_receives(schedule)
         self._state.begin_step()
         nodes.append(Allocate("buffers", self._module_buffer_bytes()))
         nodes.append(Allocate("activations", self._retained_logits_bytes(actions[0])))
@@ -88,7 +93,7 @@ class _StageGraphBuilder:
             nodes += [
                 *(WaitEvent(receive.tag) for receive in needed),
                 self._microbatch_pass_subgraph(action),
-                *self._sends(action),
+                *self._pipeline_send_nodes(action),
             ]
         self._state.end_step()
         if any(plan.activation_offload for plan in layout.plans):
@@ -124,12 +129,12 @@ class _StageGraphBuilder:
     def _microbatch_size(self, action: PipelineAction) -> int:
         return even_split_size(self._local_batch, self._num_microbatches, action.microbatch)
 
-    def _receives(self, action: PipelineAction) -> list[StageRecv]:
+    def _pipeline_recv_nodes(self, action: PipelineAction) -> list[StageRecv]:
         return [
             StageRecv(*message) for message in self._adjacent_stage_messages(action, -1 if action.kind == "F" else 1)
         ]
 
-    def _sends(self, action: PipelineAction) -> list[StageSend]:
+    def _pipeline_send_nodes(self, action: PipelineAction) -> list[StageSend]:
         return [
             StageSend(*message) for message in self._adjacent_stage_messages(action, 1 if action.kind == "F" else -1)
         ]
@@ -157,17 +162,17 @@ class _StageGraphBuilder:
             if self._model.framework.synchronizes_microbatches and (action.kind == "F" or self._layout.pp > 1):
                 out.nodes.append(WaitEvent(None, blocks_host=True))
             if action.kind == "F":
-                self._forward(self._model.chunks[action.chunk], samples)
+                self._add_forward_nodes(self._model.chunks[action.chunk], samples)
             else:
-                self._backward(self._model.chunks[action.chunk], samples, action.kind, last)
+                self._add_backward_nodes(self._model.chunks[action.chunk], samples, action.kind, last)
             self._cache[key], out.nodes = (Subgraph(tuple(out.nodes)), out.live_buffers), outer
         subgraph, live = self._cache[key]
         out.live_buffers = dict(live)
         return subgraph
 
-    def _forward(self, chunk: LocalModelChunk, samples: int) -> None:
+    def _add_forward_nodes(self, chunk: LocalModelChunk, samples: int) -> None:
         state, nodes, upcoming = self._state, self._out.nodes, list(chunk.units)
-        gathered = [[unit for unit in block.units if unit.is_gathered] for block in chunk.blocks]
+        gathered = [[unit for unit in block.units if unit.needs_all_gather] for block in chunk.blocks]
         needed_first_in_backward = next((units[0] for units in reversed(gathered) if units), None)
         if chunk.root_unit.numel:
             state.unshard(upcoming.pop(0), upcoming)
@@ -184,7 +189,7 @@ class _StageGraphBuilder:
                 samples
             )
 
-    def _backward(self, chunk: LocalModelChunk, samples: int, kind: ActionKind, last: bool) -> None:
+    def _add_backward_nodes(self, chunk: LocalModelChunk, samples: int, kind: ActionKind, last: bool) -> None:
         state, nodes = self._state, self._out.nodes
         upcoming = [unit for block in reversed(chunk.blocks) for unit in block.units]
         for index, block in reversed(list(enumerate(chunk.blocks))):
@@ -196,7 +201,7 @@ class _StageGraphBuilder:
             )
             nodes += self._reshard_activations(chunk, index, samples, backward=True) if kind != "W" else ()
             if kind != "I":
-                state.keep_gradients(block, chunk.root_unit)
+                state.record_gradient_memory(block, chunk.root_unit)
                 for unit in reversed(block.units):
                     state.after_backward(unit, last)
         if kind != "I":

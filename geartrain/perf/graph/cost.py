@@ -13,13 +13,17 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.batch_split import even_split_size, split_proportionally
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.compute.offload import host_resources_per_rank
+from geartrain.perf.compute.host_work_cost import host_resources_per_rank
 from geartrain.perf.graph.builder import StepGraph, build_step_graph
 from geartrain.perf.graph.framework_profiles import load_framework
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
-from geartrain.perf.graph.pipeline_network import PipelineCommCostModel, has_unequal_pipelines, pipeline_ranks
-from geartrain.perf.graph.scheduler import DeviceTimer, schedule
+from geartrain.perf.graph.pipeline_comm_cost import (
+    PipelineCommCostModel,
+    has_heterogeneous_replicas,
+    ranks_by_replica_and_stage,
+)
+from geartrain.perf.graph.step_simulator import OpTimeEstimator, simulate_step_time
 from geartrain.perf.layout import MeshAxes, ParallelLayout
 from geartrain.perf.memory import allocator_cache_bytes, total_bytes
 from geartrain.perf.step_cost import Cost, Traffic
@@ -28,7 +32,7 @@ from geartrain.perf.workload.spec import Workload
 _MEMORY_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
 
 
-class _ScheduledStep(NamedTuple):
+class _StepCostEstimate(NamedTuple):
     """A scheduled training step's time breakdown, bytes and messages sent per rank, and peak bytes per category."""
 
     seconds: NDArray[np.float64]
@@ -63,10 +67,10 @@ def layout_cost(
     """
     model = partition_workload(workload, layout, framework, unreduced)
     _check_layout_applies_to_model(model)
-    local_batches, network = _local_batch_sizes(layout, placement, batch), MeshNetwork(layout, placement)
-    timers = _device_timers(placement, compute_model)
+    local_batches, network = _local_batch_sizes(layout, placement, batch), MeshCommCostModel(layout, placement)
+    timers = _op_time_estimators_by_rank(placement, compute_model)
     totals = _extrapolate_over_microbatches(
-        partial(_schedule_step, model, placement, network, timers), layout, local_batches
+        partial(_simulate_step_graphs, model, placement, network, timers), layout, local_batches
     )
     compute, bubble, exposed, hidden = totals.seconds.tolist()
     peak = max(totals.memory_by_stage, key=total_bytes)
@@ -86,10 +90,10 @@ def layout_cost(
 
 
 def _extrapolate_over_microbatches(
-    schedule_step: Callable[[NDArray[np.int64], int], _ScheduledStep],
+    schedule_step: Callable[[NDArray[np.int64], int], _StepCostEstimate],
     layout: ParallelLayout,
     local_batches: NDArray[np.int64],
-) -> _ScheduledStep:
+) -> _StepCostEstimate:
     """Predict a pipeline step's cost, extrapolating from two shorter steps if it has many equal micro-batches.
 
     Once a pipeline is full, each further `pp` micro-batches add the same time, traffic and memory.
@@ -97,25 +101,25 @@ def _extrapolate_over_microbatches(
     if layout.delayed_update:  # further micro-batches add no time while the update takes longer
         return schedule_step(local_batches, layout.num_microbatches)
     if layout.pipeline_rounds > 1:
-        return _extrapolate_over_rounds(schedule_step, layout, local_batches)
+        return _extrapolate_over_pipeline_runs(schedule_step, layout, local_batches)
     count, period = layout.num_microbatches, layout.pp
     is_periodic = layout.schedule != "gpipe" and not (local_batches % count).any()
     short_count = 3 * period + count % period
     while is_periodic and 2 * (short_count + period) < count:
         short = schedule_step(local_batches // count * short_count, short_count)
         longer = schedule_step(local_batches // count * (short_count + period), short_count + period)
-        if totals := _extend_steady_state(short, longer, (count - short_count) // period):
+        if totals := _extrapolate_pipeline_steady_state(short, longer, (count - short_count) // period):
             return totals
         short_count += 2 * (short_count - count % period)
     return schedule_step(local_batches, count)
 
 
-def _extrapolate_over_rounds(
-    schedule_step: Callable[[NDArray[np.int64], int], _ScheduledStep],
+def _extrapolate_over_pipeline_runs(
+    schedule_step: Callable[[NDArray[np.int64], int], _StepCostEstimate],
     layout: ParallelLayout,
     local_batches: NDArray[np.int64],
-) -> _ScheduledStep:
-    """Schedule a step that runs its pipeline several times. Each later round costs as much as the second."""
+) -> _StepCostEstimate:
+    """Predict the cost of a step that runs the pipeline schedule several times, extrapolating from two runs."""
     rounds, per_round = layout.pipeline_rounds, layout.microbatches_per_round
     if rounds == 2 or (local_batches % layout.num_microbatches).any():
         return schedule_step(local_batches, layout.num_microbatches)
@@ -125,7 +129,9 @@ def _extrapolate_over_rounds(
     return two._replace(seconds=seconds.clip(0), sent=two.sent + (rounds - 2) * (two.sent - one.sent))
 
 
-def _extend_steady_state(short: _ScheduledStep, longer: _ScheduledStep, periods: int) -> _ScheduledStep | None:
+def _extrapolate_pipeline_steady_state(
+    short: _StepCostEstimate, longer: _StepCostEstimate, periods: int
+) -> _StepCostEstimate | None:
     """Extrapolate a pipeline step's cost from two with fewer micro-batches, or return None without a steady state."""
     seconds = short.seconds + periods * (longer.seconds - short.seconds)
     memory = [
@@ -136,7 +142,7 @@ def _extend_steady_state(short: _ScheduledStep, longer: _ScheduledStep, periods:
     stalls_shrink = (seconds < short.seconds - 0.002 * seconds.sum()).any()
     if stalls_shrink or any(nbytes < 0 for peak in memory for nbytes in peak.values()):
         return None
-    return _ScheduledStep(
+    return _StepCostEstimate(
         seconds.clip(0),
         short.sent + periods * (longer.sent - short.sent),
         memory,
@@ -145,34 +151,34 @@ def _extend_steady_state(short: _ScheduledStep, longer: _ScheduledStep, periods:
     )
 
 
-def _schedule_step(
+def _simulate_step_graphs(
     model: PartitionedModel,
     placement: Placement,
-    network: MeshNetwork,
-    timers: Sequence[DeviceTimer],
+    network: MeshCommCostModel,
+    timers: Sequence[OpTimeEstimator],
     local_batches: NDArray[np.int64],
     num_microbatches: int,
-) -> _ScheduledStep:
+) -> _StepCostEstimate:
     """Build and schedule the graphs of all pipeline stages, given each rank's device timer and local batch size."""
     layout = model.layout
     staging_copy, sent = bool(placement.cluster.collectives.staging_copy), np.zeros((layout.world_size, 2))
-    slowest, peak_memory_graphs = list[tuple[StepGraph, DeviceTimer]](), list[StepGraph]()
-    work_by_rank = dict[int, tuple[StepGraph, DeviceTimer]]()
+    slowest, peak_memory_graphs = list[tuple[StepGraph, OpTimeEstimator]](), list[StepGraph]()
+    work_by_rank = dict[int, tuple[StepGraph, OpTimeEstimator]]()
     for stage, ranks in enumerate(layout.group_array(("pp",)).T):
-        candidates = list[tuple[StepGraph, DeviceTimer]]()
+        candidates = list[tuple[StepGraph, OpTimeEstimator]]()
         for samples in sorted(set(local_batches[ranks].tolist())):
             graph, members = (
                 build_step_graph(model, stage, samples, staging_copy, num_microbatches),
                 ranks[local_batches[ranks] == samples],
             )
-            sent[members] = network.traffic(graph.nodes.communication, stage)[members]
+            sent[members] = network.traffic(graph.nodes.comm_call_counts, stage)[members]
             work_by_rank |= {rank: (graph, timers[rank]) for rank in members.tolist()}
             candidates += [(graph, timer) for timer in dict.fromkeys(timers[rank] for rank in members.tolist())]
-        slowest.append(max(candidates, key=_compute_seconds))
+        slowest.append(max(candidates, key=_stage_compute_seconds))
         peak_memory_graphs.append(candidates[-1][0])
-    if has_unequal_pipelines(layout, placement):
-        slowest, network = _find_slowest_pipeline(layout, placement, work_by_rank)
-    return _ScheduledStep(
+    if has_heterogeneous_replicas(layout, placement):
+        slowest, network = _find_slowest_pipeline_replica(layout, placement, work_by_rank)
+    return _StepCostEstimate(
         seconds=np.array(_time_breakdown(slowest, network)),
         sent=sent,
         memory_by_stage=[graph.nodes.memory.peak for graph in peak_memory_graphs],
@@ -184,52 +190,54 @@ def _schedule_step(
 
 
 def _allocator_cache_bytes(graph: StepGraph) -> int:
-    return allocator_cache_bytes(graph.nodes.category_peaks, graph.nodes.memory.peak)
+    return allocator_cache_bytes(graph.nodes.peak_bytes_by_category, graph.nodes.memory.peak)
 
 
-def _compute_seconds(work: tuple[StepGraph, DeviceTimer]) -> float:
+def _stage_compute_seconds(work: tuple[StepGraph, OpTimeEstimator]) -> float:
     graph, timer = work
     return timer(graph.nodes).seconds_if_device_idle
 
 
-def _find_slowest_pipeline(
-    layout: ParallelLayout, placement: Placement, work_by_rank: dict[int, tuple[StepGraph, DeviceTimer]]
-) -> tuple[list[tuple[StepGraph, DeviceTimer]], MeshNetwork]:
+def _find_slowest_pipeline_replica(
+    layout: ParallelLayout, placement: Placement, work_by_rank: dict[int, tuple[StepGraph, OpTimeEstimator]]
+) -> tuple[list[tuple[StepGraph, OpTimeEstimator]], MeshCommCostModel]:
     """Time each distinct data-parallel replica of a pipeline, and return the slowest one's stages and network."""
     seen, scheduled = set[Hashable](), []
-    for ranks in pipeline_ranks(layout):
+    for ranks in ranks_by_replica_and_stage(layout):
         network = PipelineCommCostModel(layout, placement, ranks)
-        stages = [max((work_by_rank[rank] for rank in row), key=_compute_seconds) for row in ranks.tolist()]
+        stages = [max((work_by_rank[rank] for rank in row), key=_stage_compute_seconds) for row in ranks.tolist()]
         graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
-        times = [network.seconds(node, stage) for stage, graph in enumerate(graphs) for node in graph.communication]
+        times = [network.seconds(node, stage) for stage, graph in enumerate(graphs) for node in graph.comm_call_counts]
         if (signature := (*graphs, *timers, *times)) not in seen:
             seen.add(signature)
-            scheduled.append((schedule(graphs, timers, network), stages, network))
+            scheduled.append((simulate_step_time(graphs, timers, network), stages, network))
     return max(scheduled, key=lambda entry: entry[0])[1:]
 
 
-def _time_breakdown(stages: Sequence[tuple[StepGraph, DeviceTimer]], network: MeshNetwork) -> tuple[float, ...]:
+def _time_breakdown(
+    stages: Sequence[tuple[StepGraph, OpTimeEstimator]], network: MeshCommCostModel
+) -> tuple[float, ...]:
     """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication."""
     graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
     compute, busiest = max((timers[stage](graph).seconds_if_device_idle, stage) for stage, graph in enumerate(graphs))
     if len(stages) == 1 and stages[0][0].host_memory:  # waiting for the host is not the network's fault
-        compute = schedule(graphs, timers, None)
-    bubble = max(0.0, schedule(graphs, timers, None) - compute) if len(stages) > 1 else 0.0
+        compute = simulate_step_time(graphs, timers, None)
+    bubble = max(0.0, simulate_step_time(graphs, timers, None) - compute) if len(stages) > 1 else 0.0
     communication = max(
-        sum(count * network.seconds(node, stage) for node, count in graph.communication.items())
+        sum(count * network.seconds(node, stage) for node, count in graph.comm_call_counts.items())
         for stage, graph in enumerate(graphs)
     )
     communication /= timers[busiest].timing.collective_efficiency
-    exposed = max(0.0, schedule(graphs, timers, network) - compute - bubble) if communication else 0.0
+    exposed = max(0.0, simulate_step_time(graphs, timers, network) - compute - bubble) if communication else 0.0
     return compute, bubble, exposed, max(0.0, communication - exposed)
 
 
-def _device_timers(placement: Placement, compute_model: ComputeModel) -> list[DeviceTimer]:
+def _op_time_estimators_by_rank(placement: Placement, compute_model: ComputeModel) -> list[OpTimeEstimator]:
     """Return an operator-time estimator for each worker. Workers with the same device and speed share one."""
     if len(placement.cluster.nodes) == 1 and not placement.cluster.overrides.nodes:
-        return [DeviceTimer(placement, 0, compute_model)] * placement.num_workers
+        return [OpTimeEstimator(placement, 0, compute_model)] * placement.num_workers
     keys = [(id(placement.device(rank)), placement.speed(rank)) for rank in range(placement.num_workers)]
-    timers = {key: DeviceTimer(placement, keys.index(key), compute_model) for key in set(keys)}
+    timers = {key: OpTimeEstimator(placement, keys.index(key), compute_model) for key in set(keys)}
     return [timers[key] for key in keys]
 
 
@@ -262,7 +270,9 @@ def _check_layout_applies_to_model(model: PartitionedModel) -> None:
             f"sequence_parallel=true: {name} has no transformer blocks whose linear layers can all be split evenly; "
             "give another tp, or sequence_parallel=false"
         )
-    if any(plan.activation_offload for plan in plans) and not any(split.offloads_input for split in splits):
+    if any(plan.activation_offload for plan in plans) and not any(
+        split.offloads_checkpointed_input for split in splits
+    ):
         raise StrategyError(
             f"{name} has no checkpointed layers whose inputs could be offloaded; leave out activation_offload"
         )

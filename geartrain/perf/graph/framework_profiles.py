@@ -207,7 +207,7 @@ def with_framework_options(text: str, **options: object) -> str:
     return ":".join([name, *(f"{key}={value}".lower() for key, value in merged.items())])
 
 
-def select_framework(text: str, workload: Workload) -> FrameworkProfile:
+def load_framework_for_workload(text: str, workload: Workload) -> FrameworkProfile:
     """Load a framework profile without the features that are not modeled for this workload.
 
     Fused layers are modeled only for 16-bit transformers, and flat buffers only with fp32 master weights.

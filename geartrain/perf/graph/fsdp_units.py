@@ -15,7 +15,7 @@ from geartrain.perf.workload.spec import Block
 Shape = Sequence[int]
 
 
-def unit_modules(blocks: Sequence[Block], shapes: Mapping[str, Shape], layout: ParallelLayout) -> list[str]:
+def fsdp_unit_modules(blocks: Sequence[Block], shapes: Mapping[str, Shape], layout: ParallelLayout) -> list[str]:
     """Return the modules that are FSDP units of their own, in order. All other parameters form the root unit.
 
     A unit has no tied parameters, and either has its own plan or is large enough to be worth its own collectives.

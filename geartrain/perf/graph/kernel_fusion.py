@@ -20,7 +20,7 @@ from itertools import groupby
 
 from geartrain.perf.compute.matmul_dims import op_base_name
 from geartrain.perf.graph.framework_profiles import FusedKernel
-from geartrain.perf.graph.kernel_sharding import find_matmul, is_batched, is_matmul, numel_per_sample
+from geartrain.perf.graph.kernel_sharding import find_matmul, has_batch_dim, is_matmul, numel_per_sample
 from geartrain.perf.graph.model_structure import TracedLayer
 from geartrain.perf.workload.low_precision import MATMUL_FORMATS
 from geartrain.perf.workload.spec import BatchDependentDim, Kernel, Layer
@@ -54,17 +54,17 @@ def _with_fp16_kernels(layer: Layer) -> Layer:
 def _fuse_into_bf16_kernels(layers: Sequence[TracedLayer], fused: Collection[FusedKernel]) -> Iterator[TracedLayer]:
     pair = list[TracedLayer]()
     for traced in layers:
-        item = traced._replace(layer=_drop_absorbed_kernels(traced.layer, fused))
+        item = traced._replace(layer=_drop_kernels_replaced_by_fusion(traced.layer, fused))
         if item.role in ("columns", "between"):
             pair.append(item)
             continue
-        yield from _fuse_tp_pair(pair, item.layer, fused) if pair and item.role == "rows" else pair
+        yield from _fuse_colwise_rowwise_pair(pair, item.layer, fused) if pair and item.role == "rows" else pair
         pair = []
         yield item._replace(layer=_fuse_layer(item, fused))
     yield from pair
 
 
-def _drop_absorbed_kernels(layer: Layer, fused: Collection[FusedKernel]) -> Layer:
+def _drop_kernels_replaced_by_fusion(layer: Layer, fused: Collection[FusedKernel]) -> Layer:
     """Remove the traced kernels whose work a fused softmax or dropout kernel does in the same pass over memory."""
     absorbed = set[str]()
     if "softmax" in fused and contains_op([layer], "._softmax"):
@@ -80,9 +80,9 @@ def _drop_absorbed_kernels(layer: Layer, fused: Collection[FusedKernel]) -> Laye
 
 def _fuse_layer(item: TracedLayer, fused: Collection[FusedKernel]) -> Layer:
     layer = item.layer
-    batched = [shape for kernel in layer.forward_kernels for shape in kernel.shapes if is_batched(shape)]
+    batched = [shape for kernel in layer.forward_kernels for shape in kernel.shapes if has_batch_dim(shape)]
     x = max(batched, key=numel_per_sample, default=())
-    if "linear" in fused and item.role in ("rows", "head") and _trains_full_weight(layer):
+    if "linear" in fused and item.role in ("rows", "head") and _is_plain_trainable_linear(layer):
         return _fuse_linear_layers([layer], fused)
     if "loss" in fused and item.role == "loss" and contains_op([layer], "softmax"):
         return _layer_with_fused_kernels(
@@ -100,9 +100,11 @@ def _is_norm(layer: Layer) -> bool:
     return contains_op([layer], "rsqrt", "layer_norm", "rms_norm") and not contains_op([layer], "mm.", "attention")
 
 
-def _trains_full_weight(linear: Layer) -> bool:
+def _is_plain_trainable_linear(linear: Layer) -> bool:
     """Return whether a linear layer is one matmul with a weight gradient, unlike a frozen or LoRA layer."""
-    has_weight_grad = any(is_matmul(kernel) and not is_batched(kernel.shapes[-1]) for kernel in linear.backward_kernels)
+    has_weight_grad = any(
+        is_matmul(kernel) and not has_batch_dim(kernel.shapes[-1]) for kernel in linear.backward_kernels
+    )
     return has_weight_grad and sum(map(is_matmul, linear.forward_kernels)) == 1
 
 
@@ -118,15 +120,17 @@ def _fuse_experts(layer: Layer, fused: Collection[FusedKernel]) -> Layer:
     permute = replace(_make_kernel("index_select", routed, routed), count=2)  # by rank, and then by local expert
     gradients = [kernel for kernel in layer.backward_kernels if "_grouped_mm" in kernel.op]
     if "grad_accumulation" in fused:
-        gradients = [kernel if is_batched(kernel.shapes[-1]) else _accumulate_in_fp32(kernel) for kernel in gradients]
+        gradients = [
+            kernel if has_batch_dim(kernel.shapes[-1]) else _with_fp32_grad_accumulation(kernel) for kernel in gradients
+        ]
     forward = [permute, matmuls[0], _make_kernel("silu", projected, hidden), matmuls[1], permute]
     backward = [permute, *gradients, _make_kernel("silu_backward", hidden, projected, projected), permute]
     experts = _layer_with_fused_kernels(layer, forward, backward, [routed, projected, hidden], [routed, routed])
     return _save_quantized_inputs(experts, [routed, hidden])
 
 
-def drop_permutation_by_rank(experts: Layer) -> Layer:
-    """Return MoE experts that sort tokens only by local expert, for dispatch kernels that read tokens in place."""
+def drop_moe_token_sort_by_rank(experts: Layer) -> Layer:
+    """Remove from an MoE layer's cost the sorting of tokens by rank, which fused dispatch kernels do not need."""
     forward, backward = (
         [replace(kernel, count=1) if op_base_name(kernel.op) == "index_select" else kernel for kernel in kernels]
         for kernels in (experts.forward_kernels, experts.backward_kernels)
@@ -134,34 +138,36 @@ def drop_permutation_by_rank(experts: Layer) -> Layer:
     return with_kernels(experts, forward, backward)
 
 
-def _accumulate_in_fp32(weight_grad: Kernel) -> Kernel:
+def _with_fp32_grad_accumulation(weight_grad: Kernel) -> Kernel:
     """Return a weight-gradient matmul that reads and writes an fp32 buffer instead of writing a new tensor."""
     nbytes = 8.0 * numel_per_sample(weight_grad.shapes[-1]), weight_grad.nbytes[1]
     return replace(weight_grad, dtypes=(*weight_grad.dtypes[:-1], "float32"), nbytes=nbytes)
 
 
-def _fuse_tp_pair(pair: Sequence[TracedLayer], row: Layer, fused: Collection[FusedKernel]) -> Iterator[TracedLayer]:
+def _fuse_colwise_rowwise_pair(
+    pair: Sequence[TracedLayer], row: Layer, fused: Collection[FusedKernel]
+) -> Iterator[TracedLayer]:
     """Yield fused versions of the column-parallel linears and the attention or activation before a row-parallel
     linear.
     """
     columns = [item.layer for item in pair if item.role == "columns"]
     between = [item.layer for item in pair if item.role == "between"]
-    outputs = [_require_matmul(layer).shapes[-1] for layer in columns]
+    outputs = [_linear_layer_matmul(layer).shapes[-1] for layer in columns]
     inner = [item for item in pair if item.role == "between" and not contains_op([item.layer], "attention")]
     with_parameters = [_fuse_layer(item, fused) for item in inner if item.layer.parameters or _is_norm(item.layer)]
-    fuses_linears = "linear" in fused and all(map(_trains_full_weight, columns))
+    fuses_linears = "linear" in fused and all(map(_is_plain_trainable_linear, columns))
     if contains_op(between, "attention", "softmax"):
         if "attention" in fused and contains_op(between, "attention"):
             kv_features = outputs[1][1][0] if len(columns) == 3 else 0
-            row_saves_input = fuses_linears or row.activation >= _nbytes([_require_matmul(row).shapes[-3]])
+            row_saves_input = fuses_linears or row.activation >= _nbytes([_linear_layer_matmul(row).shapes[-3]])
             saves_output = not row_saves_input or (fuses_linears and row.matmul_format is not None)
             between = [*with_parameters, _fuse_attention(between, kv_features, saves_output)]
     elif "activation" in fused and between:
-        x, y = (outputs[0][0], (sum(shape[1][0] for shape in outputs), 0)), _require_matmul(row).shapes[-3]
+        x, y = (outputs[0][0], (sum(shape[1][0] for shape in outputs), 0)), _linear_layer_matmul(row).shapes[-3]
         kernels = [_make_kernel("silu", x, y)], [_make_kernel("silu_backward", y, x, x)]
         between = [*with_parameters, _layer_with_fused_kernels(Layer(name=between[0].name), *kernels, [x], [x, y])]
     if fuses_linears:  # Latent attention has column-parallel layers with different inputs.
-        by_input = groupby(columns, lambda layer: _require_matmul(layer).shapes[-3])
+        by_input = groupby(columns, lambda layer: _linear_layer_matmul(layer).shapes[-3])
         columns = [_fuse_linear_layers(list(layers), fused) for _, layers in by_input]
     yield from (pair[0]._replace(layer=layer) for layer in columns)
     yield from (pair[0]._replace(layer=layer, role="between") for layer in between)
@@ -172,7 +178,7 @@ def contains_op(layers: Sequence[Layer], *names: str) -> bool:
     return any(name in kernel.op for layer in layers for kernel in layer.forward_kernels for name in names)
 
 
-def _require_matmul(layer: Layer) -> Kernel:
+def _linear_layer_matmul(layer: Layer) -> Kernel:
     matmul = find_matmul(layer)
     assert matmul is not None, "only linear layers have this role"
     return matmul
@@ -180,14 +186,14 @@ def _require_matmul(layer: Layer) -> Kernel:
 
 def _fuse_linear_layers(layers: Sequence[Layer], fused: Collection[FusedKernel]) -> Layer:
     """Return one linear layer that computes the outputs of several with the same input."""
-    x = tokens, inputs = _require_matmul(layers[0]).shapes[-3]
-    outputs = sum(_require_matmul(layer).shapes[-1][1][0] for layer in layers), 0
+    x = tokens, inputs = _linear_layer_matmul(layers[0]).shapes[-3]
+    outputs = sum(_linear_layer_matmul(layer).shapes[-1][1][0] for layer in layers), 0
     weight, y, flop = (outputs, inputs), (tokens, outputs), 2.0 * numel_per_sample((*x, outputs))
     weight_grad = _make_kernel("mm", (outputs, tokens), x, weight, flop=flop)
     merged = replace(layers[0], parameters=tuple(parameter for layer in layers for parameter in layer.parameters))
     backward = [
         _make_kernel("mm", y, weight, x, flop=flop),
-        _accumulate_in_fp32(weight_grad) if "grad_accumulation" in fused else weight_grad,
+        _with_fp32_grad_accumulation(weight_grad) if "grad_accumulation" in fused else weight_grad,
     ]
     linear = _layer_with_fused_kernels(merged, [_make_kernel("linear", x, weight, y, flop=flop)], backward, [x], [x, y])
     return _save_quantized_inputs(linear, [x])
@@ -200,7 +206,7 @@ def _save_quantized_inputs(layer: Layer, inputs: Sequence[_Shape]) -> Layer:
 
 
 def _fuse_attention(traced: Sequence[Layer], kv_features: int, saves_output: bool) -> Layer:
-    """Return flash attention with fused RoPE.
+    """Return the layer costs of attention computed by a flash attention kernel, with fused RoPE.
 
     Args:
         traced: The layers between the input and output projections.
@@ -243,6 +249,6 @@ def _nbytes(shapes: Sequence[_Shape]) -> float:
 
 
 def _make_kernel(op: str, *shapes: _Shape, flop: float = 0.0) -> Kernel:
-    per_sample = _nbytes([shape for shape in shapes if is_batched(shape)])
+    per_sample = _nbytes([shape for shape in shapes if has_batch_dim(shape)])
     nbytes = _nbytes(shapes) - per_sample, per_sample
     return Kernel(f"aten.{op}.default", shapes, ("bfloat16",) * len(shapes), (0.0, flop), nbytes, "bf16")

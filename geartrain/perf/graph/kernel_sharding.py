@@ -36,7 +36,7 @@ def numel_per_sample(shape: Sequence[BatchDependentDim]) -> int:
     return prod(fixed + per_sample for fixed, per_sample in shape)
 
 
-def is_batched(shape: Sequence[BatchDependentDim]) -> bool:
+def has_batch_dim(shape: Sequence[BatchDependentDim]) -> bool:
     """Return whether a tensor grows with the batch size."""
     return any(per_sample for _, per_sample in shape)
 
@@ -59,7 +59,7 @@ def shard_layer(layer: Layer, style: ShardStyle, degree: float, seq_len: int = 0
         return layer
     forward = [_shard_kernel(kernel, style, degree, False, seq_len) for kernel in layer.forward_kernels]
     backward = [_shard_kernel(kernel, style, degree, True, seq_len) for kernel in layer.backward_kernels]
-    scale = 1 if style == "sequence" else 1 / degree, _activation_fraction(layer, style, degree)
+    scale = 1 if style == "sequence" else 1 / degree, _activation_fraction_per_rank(layer, style, degree)
     return replace(
         with_kernels(layer, forward, backward) if forward or backward else layer,
         parameters=tuple(shard_parameter(parameter, style, degree) for parameter in layer.parameters),
@@ -74,7 +74,7 @@ def _scale_peak_memory(peak: PeakMemory, factors: LinearInBatchSize) -> PeakMemo
     return tuple((fixed * factors[0], per_sample * factors[1]) for fixed, per_sample in peak)
 
 
-def _activation_fraction(layer: Layer, style: ShardStyle, degree: float) -> float:
+def _activation_fraction_per_rank(layer: Layer, style: ShardStyle, degree: float) -> float:
     """Return the fraction of a layer's inputs and outputs that one rank holds."""
     matmul = find_matmul(layer)
     if style not in ("columns", "rows") or matmul is None:
@@ -96,8 +96,8 @@ def _shard_kernel(kernel: Kernel, style: ShardStyle, degree: float, backward: bo
         for shape, dim in zip(kernel.shapes, _shard_dims(kernel, style, backward, seq_len), strict=True)
     )
     fixed, per_sample = (
-        sum(numel_per_sample(shape) for shape in shapes if is_batched(shape) == batched)
-        / max(1, sum(numel_per_sample(shape) for shape in kernel.shapes if is_batched(shape) == batched))
+        sum(numel_per_sample(shape) for shape in shapes if has_batch_dim(shape) == batched)
+        / max(1, sum(numel_per_sample(shape) for shape in kernel.shapes if has_batch_dim(shape) == batched))
         for batched in (False, True)
     )
     flop = 1 / degree if is_matmul(kernel) or style == "sequence" else per_sample
@@ -116,12 +116,12 @@ def _shard_dims(kernel: Kernel, style: ShardStyle, backward: bool, seq_len: int)
         for index, shape in enumerate(kernel.shapes):
             yield None if index in keys_and_values else _sequence_dim(shape, seq_len)
     elif style == "weights":
-        yield from (None if is_batched(shape) else 0 for shape in kernel.shapes)
+        yield from (None if has_batch_dim(shape) else 0 for shape in kernel.shapes)
     elif style == "between":
         yield from map(_feature_dim, kernel.shapes)
     elif is_matmul(kernel):
         yield from (0 if style == "columns" else None for _ in kernel.shapes[:-3])  # the bias
-        if backward and not is_batched(kernel.shapes[-1]):  # the weight gradient
+        if backward and not has_batch_dim(kernel.shapes[-1]):  # the weight gradient
             yield from (0, None, 0) if style == "columns" else (None, 1, 1)
         else:
             yield from (1, 0, None) if (style == "rows") != backward else (None, 1, 1)
@@ -135,7 +135,7 @@ def _feature_dim(shape: Sequence[BatchDependentDim]) -> int | None:
 
     This is dim 0 of `(batch * heads, *, *)`, dim 1 of a tensor with four or more dimensions, and otherwise the last.
     """
-    if not is_batched(shape):
+    if not has_batch_dim(shape):
         return None
     if len(shape) >= 4:
         return 1 if shape[1][0] > 1 else 2
@@ -144,7 +144,7 @@ def _feature_dim(shape: Sequence[BatchDependentDim]) -> int | None:
 
 def _sequence_dim(shape: Sequence[BatchDependentDim], seq_len: int) -> int | None:
     """Return the sequence dimension, which may be merged with the batch dimension."""
-    if not is_batched(shape):
+    if not has_batch_dim(shape):
         return None
     merged = (dim for dim, (_, per_sample) in enumerate(shape) if per_sample > 1)
     return next(merged, shape.index((seq_len, 0)) if (seq_len, 0) in shape else None)

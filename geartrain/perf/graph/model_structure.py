@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from geartrain.perf.compute.matmul_dims import op_base_name
 from geartrain.perf.graph.fsdp_units import enclosing_module
-from geartrain.perf.graph.kernel_sharding import find_matmul, is_batched
+from geartrain.perf.graph.kernel_sharding import find_matmul, has_batch_dim
 from geartrain.perf.workload.low_precision import remove_quantization_kernels
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Block, Layer, ParameterSpec, PeakMemory, Workload
 from geartrain.perf.workload.transforms import with_kernels
@@ -80,7 +80,7 @@ def analyze_structure(workload: Workload) -> ModelStructure:
     """Group a workload's layers and parameters by block. A workload without blocks becomes a single block."""
     blocks = workload.blocks or (Block(modules=("",), shape=()),)
     index_of = {module: index for index, block in enumerate(blocks) for module in block.modules}
-    traced = list(_assign_parallel_roles(workload, list(_strip_checkpointing_and_casts(workload))))
+    traced = list(_assign_layer_sharding_roles(workload, list(_strip_checkpointing_and_casts(workload))))
     layers: list[list[TracedLayer]] = [[] for _ in blocks]
     current, first_use = 0, dict[str, int]()
     for item in traced:
@@ -91,11 +91,12 @@ def analyze_structure(workload: Workload) -> ModelStructure:
     parameters = [{name: known[name] for name in block.tied_parameters if name in known} for block in blocks]
     for name, parameter in known.items():
         parameters[index_of.get(enclosing_module(name, index_of), first_use.get(name, 0))][name] = parameter
-    _exclude_tied_gradients(workload, layers)
+    _subtract_tied_gradient_memory(workload, layers)
     seq_len = next((block.shape[0] for block in blocks[1:] if len(block.shape) == 2), 0)
     templates = dict[Hashable, BlockLayerCosts]()
     shared = [
-        templates.setdefault(tuple(map(_layer_signature, row)), BlockLayerCosts(tuple(row), seq_len)) for row in layers
+        templates.setdefault(tuple(map(_layer_cost_cache_key, row)), BlockLayerCosts(tuple(row), seq_len))
+        for row in layers
     ]
     by_module = {item.layer.name: item for item in traced}
     owners = {name: by_module[module] for name in known if (module := name.rpartition(".")[0]) in by_module}
@@ -103,7 +104,7 @@ def analyze_structure(workload: Workload) -> ModelStructure:
     return ModelStructure(tuple(map(ModelBlock, blocks, shared, (tuple(row.values()) for row in parameters))), owners)
 
 
-def _layer_signature(item: TracedLayer) -> Hashable:
+def _layer_cost_cache_key(item: TracedLayer) -> Hashable:
     layer = item.layer
     totals = layer.forward_flop, layer.backward_flop, layer.forward_bytes, layer.backward_bytes, layer.activation
     fixed = layer.forward_fixed_flop, layer.backward_fixed_flop, layer.forward_fixed_bytes, layer.backward_fixed_bytes
@@ -164,7 +165,7 @@ def _without_weight_casts(layer: Layer) -> Layer:
     return with_kernels(layer, layer.forward_kernels[count:], layer.backward_kernels[:-count])
 
 
-def _exclude_tied_gradients(workload: Workload, layers: Sequence[list[TracedLayer]]) -> None:
+def _subtract_tied_gradient_memory(workload: Workload, layers: Sequence[list[TracedLayer]]) -> None:
     """Subtract the gradients of tied weights from each layer's traced peak memory, to avoid counting them twice."""
     tied = {name for block in workload.blocks for name in block.tied_parameters}
     for parameter in (parameter for parameter in workload.parameters if parameter.name in tied):
@@ -181,7 +182,7 @@ def _exclude_tied_gradients(workload: Workload, layers: Sequence[list[TracedLaye
             ]
 
 
-def _assign_parallel_roles(workload: Workload, traced: Sequence[TracedLayer]) -> Iterator[TracedLayer]:
+def _assign_layer_sharding_roles(workload: Workload, traced: Sequence[TracedLayer]) -> Iterator[TracedLayer]:
     layers = {item.layer.name: item.layer for item in traced}
     members = dict[str, TracedLayer]()
     for pair in workload.tp_pairs:
@@ -192,7 +193,7 @@ def _assign_parallel_roles(workload: Workload, traced: Sequence[TracedLayer]) ->
             fused = len(pair.columns) == 1 and column.shapes[-1][-1] != row.shapes[-3][-1]
             member = TracedLayer(layers[pair.rows[0]], "rows", pair.num_slices, has_fused_projection=fused)
             members |= dict.fromkeys(pair.columns, member._replace(role="columns")) | dict.fromkeys(pair.rows, member)
-    special, inside = _vocabulary_and_expert_roles([item.layer for item in traced]), None
+    special, inside = _find_vocab_and_expert_layers([item.layer for item in traced]), None
     for index, item in enumerate(traced):
         if like := members.get(item.layer.name.partition("#")[0], inside):
             inside = None if like.role == "rows" else like._replace(role="between")
@@ -202,7 +203,7 @@ def _assign_parallel_roles(workload: Workload, traced: Sequence[TracedLayer]) ->
             yield item._replace(role=role, num_slices=num_slices)
 
 
-def _vocabulary_and_expert_roles(layers: Sequence[Layer]) -> dict[int, tuple[LayerRole, int]]:
+def _find_vocab_and_expert_layers(layers: Sequence[Layer]) -> dict[int, tuple[LayerRole, int]]:
     """Find embeddings, the LM head, the loss and MoE experts: layer index to role and shardable row or expert count."""
     roles = dict[int, tuple[LayerRole, int]]()
     for index, layer in enumerate(layers):
@@ -212,7 +213,7 @@ def _vocabulary_and_expert_roles(layers: Sequence[Layer]) -> dict[int, tuple[Lay
                 roles[index] = "table", kernel.lookup.rows
             elif op_base_name(kernel.op) == "_grouped_mm":
                 roles[index] = "experts", kernel.shapes[1][0][0]
-            elif stacked and op_base_name(kernel.op) == "bmm" and not all(map(is_batched, kernel.shapes)):
+            elif stacked and op_base_name(kernel.op) == "bmm" and not all(map(has_batch_dim, kernel.shapes)):
                 roles[index] = "experts", stacked[0]
     head = next((index for index in reversed(range(len(layers))) if find_matmul(layers[index])), None)
     if head is not None and (matmul := find_matmul(layers[head])):

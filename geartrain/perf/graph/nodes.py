@@ -129,12 +129,12 @@ class Subgraph:
         return MemoryUse(peak, live)
 
     @cached_property
-    def category_peaks(self) -> Mapping[str, int]:
+    def peak_bytes_by_category(self) -> Mapping[str, int]:
         """The most bytes that each memory category holds at any time. The categories may peak at different times."""
         live, peaks = Counter[str](), Counter[str]()
         for node in self.nodes:
             if isinstance(node, Subgraph):
-                for category, nbytes in node.category_peaks.items():
+                for category, nbytes in node.peak_bytes_by_category.items():
                     peaks[category] = max(peaks[category], live[category] + nbytes)
                 live.update(node.memory.end)
             elif isinstance(node, Allocate):
@@ -143,7 +143,7 @@ class Subgraph:
         return peaks
 
     @cached_property
-    def communication(self) -> Counter[MeshCollective | StageSend]:
+    def comm_call_counts(self) -> Counter[MeshCollective | StageSend]:
         """The number of calls of each collective and send. Sends are counted regardless of their tags."""
         counts, nested = Counter[MeshCollective | StageSend](), Counter[Subgraph]()
         for node in self.nodes:
@@ -156,7 +156,7 @@ class Subgraph:
             elif isinstance(node, StageSend):
                 counts[StageSend(node.stage, node.nbytes, 0)] += 1
         for subgraph, repeats in nested.items():
-            counts.update({node: repeats * count for node, count in subgraph.communication.items()})
+            counts.update({node: repeats * count for node, count in subgraph.comm_call_counts.items()})
         return counts
 
 

@@ -8,9 +8,14 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import islice
 
-from geartrain.perf.compute.compute_models import OpCost, update_op_cost
-from geartrain.perf.compute.offload import disk_transfer_cost, host_copy_cost, host_gather_cost, host_update_cost
-from geartrain.perf.graph.block_forward_backward import BlockSharding, local_layers
+from geartrain.perf.compute.compute_models import OpCost, optimizer_step_op_cost
+from geartrain.perf.compute.host_work_cost import (
+    disk_transfer_cost,
+    host_device_copy_cost,
+    host_memory_copy_cost,
+    host_optimizer_step_cost,
+)
+from geartrain.perf.graph.block_forward_backward import BlockSharding, shard_and_fuse_layers
 from geartrain.perf.graph.kernel_sharding import find_matmul, numel_per_sample
 from geartrain.perf.graph.nodes import (
     Allocate,
@@ -21,7 +26,7 @@ from geartrain.perf.graph.nodes import (
     MeshCollective,
     WaitEvent,
 )
-from geartrain.perf.graph.partitioned_model import ParameterUnit, PartitionedModel, RankLocalModelBlock
+from geartrain.perf.graph.partitioned_model import FSDPUnitSpec, PartitionedModel, RankLocalModelBlock
 from geartrain.perf.graph.two_level_collectives import expand_two_level_collective
 from geartrain.perf.layout import MeshAxes, exclude_axes
 
@@ -50,7 +55,7 @@ class GraphNodeRecorder:
                 self.nodes.append(Allocate(buffer.category, -buffer.nbytes))
 
 
-class ModelState:
+class ParameterSyncModel:
     """Base class for cost models of how parameters, gradients and optimizer state are stored and communicated.
 
     Attributes:
@@ -69,20 +74,20 @@ class ModelState:
     def begin_step(self) -> None:
         """Record the memory that persists between training steps, such as parameters and optimizer state."""
 
-    def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
+    def unshard(self, unit: FSDPUnitSpec, upcoming: Sequence[FSDPUnitSpec]) -> None:
         """Record the all-gather of an FSDP unit's parameters, and the prefetch of the next `upcoming` units."""
 
-    def after_forward(self, unit: ParameterUnit) -> None:
+    def after_forward(self, unit: FSDPUnitSpec) -> None:
         """Reshard an FSDP unit after forward, unless backward needs it at once."""
 
-    def allocates_gradients(self, unit: ParameterUnit) -> bool:
+    def allocates_gradients(self, unit: FSDPUnitSpec) -> bool:
         """Return whether the next backward pass creates new gradients, rather than adding to existing ones."""
         return False
 
-    def keep_gradients(self, block: RankLocalModelBlock, root: ParameterUnit) -> None:
+    def record_gradient_memory(self, block: RankLocalModelBlock, root: FSDPUnitSpec) -> None:
         """Record the memory of the gradients that a block's backward pass has produced."""
 
-    def after_backward(self, unit: ParameterUnit, last: bool) -> None:
+    def after_backward(self, unit: FSDPUnitSpec, last: bool) -> None:
         """Reshard an FSDP unit and reduce its gradients. `last` marks the step's last micro-batch."""
 
     def end_step(self) -> None:
@@ -122,7 +127,7 @@ class ModelState:
             passes = 4 + 2 * workload.optimizer_state  # the fourth reads the new weights to cast them
             self._add_memory_bound_op(numel * (passes * self._stored_size + self._param_size), "update")
         elif numel:
-            self._out.nodes.append(update_op_cost(workload, numel, tensors))
+            self._out.nodes.append(optimizer_step_op_cost(workload, numel, tensors))
             self._out.allocate("update", "temporaries", self._optimizer_temporary_bytes(numel))
 
     def _optimizer_temporary_bytes(self, numel: int) -> int:
@@ -130,7 +135,7 @@ class ModelState:
         return round(memory.update * numel / self._workload.num_parameters) if memory else 0
 
 
-class FlatBufferState(ModelState):
+class DistributedOptimizerSyncModel(ParameterSyncModel):
     """Megatron-LM's distributed optimizer: full 16-bit parameters and gradients, and sharded master weights."""
 
     def begin_step(self) -> None:
@@ -138,7 +143,7 @@ class FlatBufferState(ModelState):
         hold("parameters", "parameters", sum(u.shard_bytes(self._param_size) * u.num_shards for u in self._units))
         hold("gradients", "gradients", self._reduce_size * sum(u.grad_numel * u.num_shards for u in self._units))
         hold("optimizer", "optimizer", round(trained * self._stored_size * (1 + self._workload.optimizer_state)))
-        for unit in self._overlapped_units:
+        for unit in self._units_with_comm_overlap:
             nbytes = unit.grad_numel * unit.num_shards * self._param_size
             if unit.plan.optim_shard:
                 gather = MeshCollective("all_gather", unit.plan.optim_shard, nbytes, self._param_size)
@@ -148,24 +153,24 @@ class FlatBufferState(ModelState):
         splits = {
             block.sharding for chunk in self._model.chunks[self._stage :: self._layout.pp] for block in chunk.blocks
         }
-        matmuls = (find_matmul(item.layer) for split in splits for item in local_layers(split))
+        matmuls = (find_matmul(item.layer) for split in splits for item in shard_and_fuse_layers(split))
         shapes = {matmul.shapes[-2] for matmul in matmuls if matmul}
         hold("placeholders", "temporaries", self._param_size * sum(map(numel_per_sample, shapes)))
 
     @cached_property
-    def _overlapped_units(self) -> list[ParameterUnit]:
+    def _units_with_comm_overlap(self) -> list[FSDPUnitSpec]:
         """The parameter groups whose collectives overlap with compute: those of the model's blocks, if enabled."""
         root = self._model.chunks[self._stage].root_unit
         return [
             unit for unit in self._units if self._model.framework.dp_overlap and unit.grad_numel and unit is not root
         ]
 
-    def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
+    def unshard(self, unit: FSDPUnitSpec, upcoming: Sequence[FSDPUnitSpec]) -> None:
         if ("gather", unit) in self._out.live_buffers:
             self._out.nodes.append(WaitEvent(("gather", unit)))
             self._out.free(("gather", unit))
 
-    def keep_gradients(self, block: RankLocalModelBlock, root: ParameterUnit) -> None:
+    def record_gradient_memory(self, block: RankLocalModelBlock, root: FSDPUnitSpec) -> None:
         numel, tensors = _count_separately_accumulated_gradients(block.sharding)
         self._add_memory_bound_op(numel * (self._param_size + 2 * self._reduce_size), "add", tensors)
         if self._model.framework.keeps_microbatch_gradients:
@@ -173,8 +178,8 @@ class FlatBufferState(ModelState):
             if chunk := next((chunk for chunk in self._model.chunks if chunk.blocks[0] is block), None):
                 self._out.free(*(("new", finished) for finished in chunk.blocks))
 
-    def after_backward(self, unit: ParameterUnit, last: bool) -> None:
-        if last and unit in self._overlapped_units:
+    def after_backward(self, unit: FSDPUnitSpec, last: bool) -> None:
+        if last and unit in self._units_with_comm_overlap:
             previous: Hashable = None
             for collective in self._gradient_collectives(unit.plan.optim_shard, unit.replica_axes, unit.grad_numel):
                 self._out.nodes.append(AsyncCollective(collective, ("reduction", unit), previous))
@@ -193,7 +198,7 @@ class FlatBufferState(ModelState):
         for unit in self._units:
             reduced = unit.plan.optim_shard or unit.replica_axes
             touched += unit.grad_numel * unit.num_shards * (3 if reduced else 1)  # zeroing and scaling
-            if unit not in self._overlapped_units:
+            if unit not in self._units_with_comm_overlap:
                 buffers[unit.plan.optim_shard, unit.replica_axes] += unit.grad_numel
             elif reduced:
                 self._out.nodes.append(WaitEvent(("reduction", unit)))
@@ -213,14 +218,14 @@ def _count_separately_accumulated_gradients(split: BlockSharding) -> tuple[int, 
     in_matmul = "grad_accumulation" in split.framework.fused
     layers = [
         item.layer
-        for item in local_layers(split)
+        for item in shard_and_fuse_layers(split)
         if not (in_matmul and (item.role == "experts" or find_matmul(item.layer)))
     ]
     numels = [parameter.numel for layer in layers for parameter in layer.parameters]
     return sum(numels), len(numels)
 
 
-class FullyShardState(ModelState):
+class FSDPSyncModel(ParameterSyncModel):
     """Cost model of FSDP2 (`fully_shard`), with master weights sharded like the optimizer state.
 
     In a pipeline, PyTorch keeps units unsharded throughout the schedule and reduces gradients after it.
@@ -248,15 +253,15 @@ class FullyShardState(ModelState):
             self.host["optimizer"] = round(largest * self._stored_size * self._workload.optimizer_state)
             self.host["temporaries"] = self._optimizer_temporary_bytes(largest)
         if self._layout.delayed_update:  # the previous step's update, with its own weights and gradients
-            self._out.nodes += [AsyncHostOp(op, "optimizer", "update") for op in self._host_update_ops()]
+            self._out.nodes += [AsyncHostOp(op, "optimizer", "update") for op in self._host_optimizer_step_ops()]
             self.host["delayed update"] = 2 * self.host["gradients"]
 
-    def _host_update_ops(self) -> list[OpCost]:
+    def _host_optimizer_step_ops(self) -> list[OpCost]:
         nbytes, state = self.host["gradients"], self._workload.optimizer_state
         disk = [disk_transfer_cost(round(2 * state * nbytes))] if self._layout.nvme_path else []
-        return [host_update_cost(nbytes, state), *disk]
+        return [host_optimizer_step_cost(nbytes, state), *disk]
 
-    def unshard(self, unit: ParameterUnit, upcoming: Sequence[ParameterUnit]) -> None:
+    def unshard(self, unit: FSDPUnitSpec, upcoming: Sequence[FSDPUnitSpec]) -> None:
         out = self._out
         if ("parameters", unit) not in out.live_buffers:
             self._start_param_all_gather(unit)
@@ -273,20 +278,20 @@ class FullyShardState(ModelState):
             out.free(("gather", unit))
         # Without an all-gather, `fully_shard` does not prefetch offloaded parameters. geartrain's worker adds that.
         if unit.plan.optim_shard or (unit.plan.cpu_offload and self._model.framework.is_eager):
-            for other in islice((other for other in upcoming if other.is_gathered), self._layout.overlap.prefetch):
+            for other in islice((other for other in upcoming if other.needs_all_gather), self._layout.overlap.prefetch):
                 self._start_param_all_gather(other)
 
     def _start_collective(self, collective: MeshCollective, event: Hashable, after: Hashable = None) -> None:
         self._out.nodes += expand_two_level_collective(AsyncCollective(collective, event, after), self._layout)
 
-    def _start_param_all_gather(self, unit: ParameterUnit) -> None:
+    def _start_param_all_gather(self, unit: FSDPUnitSpec) -> None:
         out, plan, size = self._out, unit.plan, self._param_size
         if ("parameters", unit) in out.live_buffers or ("gather", unit) in out.live_buffers:
             return
         axes = plan.optim_shard if self._pipelined else plan.param_shard or plan.optim_shard
         copied, copied_bytes = (("copy", unit), unit.shard_bytes(self._stored_size)) if plan.cpu_offload else (None, 0)
         if copied:
-            out.nodes.append(AsyncHostOp(host_copy_cost(copied_bytes), "copy to device", copied))
+            out.nodes.append(AsyncHostOp(host_device_copy_cost(copied_bytes), "copy to device", copied))
         self._add_memory_bound_op(unit.grad_numel * (self._stored_size + size) if size != self._stored_size else 0)
         if (outer := exclude_axes(plan.optim_shard, axes)) and ("group shard", unit) not in out.live_buffers:
             out.allocate(("group shard", unit), "parameters", unit.numel * self._layout.size(outer) * size)
@@ -298,24 +303,24 @@ class FullyShardState(ModelState):
             out.allocate(("staging", unit), _UNSHARDED_MEMORY_CATEGORY, nbytes * self._staging_copy)
             self._start_collective(MeshCollective("all_gather", axes, nbytes, size), ("gather", unit), copied)
 
-    def after_forward(self, unit: ParameterUnit) -> None:
+    def after_forward(self, unit: FSDPUnitSpec) -> None:
         if self._should_reshard(unit) and unit.plan.reshard_after_forward:
             self._out.free(("parameters", unit))
 
-    def _should_reshard(self, unit: ParameterUnit) -> bool:
+    def _should_reshard(self, unit: FSDPUnitSpec) -> bool:
         return not self._pipelined and bool(unit.plan.param_shard or (unit.plan.cpu_offload and unit.num_shards == 1))
 
-    def allocates_gradients(self, unit: ParameterUnit) -> bool:
+    def allocates_gradients(self, unit: FSDPUnitSpec) -> bool:
         return ("accumulated", unit) not in self._out.live_buffers or self._param_size != self._reduce_size
 
-    def keep_gradients(self, block: RankLocalModelBlock, root: ParameterUnit) -> None:
+    def record_gradient_memory(self, block: RankLocalModelBlock, root: FSDPUnitSpec) -> None:
         for unit in filter(self.allocates_gradients, block.units):
             self._out.allocate(("new", unit), "gradients", unit.grad_numel * unit.num_shards * self._param_size)
         for parameter in block.root_parameters if self.allocates_gradients(root) else ():
             if parameter.index >= 0:
                 self._out.allocate(parameter.name, "gradients", parameter.numel * self._param_size)
 
-    def after_backward(self, unit: ParameterUnit, last: bool) -> None:
+    def after_backward(self, unit: FSDPUnitSpec, last: bool) -> None:
         out, numel = self._out, unit.grad_numel * unit.num_shards
         if self._should_reshard(unit) or (last and not self._pipelined):
             out.free(("parameters", unit))
@@ -327,7 +332,7 @@ class FullyShardState(ModelState):
             out.free(("new", unit), *(parameter.name for parameter in unit.trainable))
             out.allocate(("accumulated", unit), "gradients", numel * self._reduce_size)
 
-    def _reduce_gradients(self, unit: ParameterUnit, last: bool) -> None:
+    def _reduce_gradients(self, unit: FSDPUnitSpec, last: bool) -> None:
         out, plan, size = self._out, unit.plan, self._reduce_size
         axes = plan.optim_shard if self._pipelined else plan.grad_shard or plan.optim_shard
         full, shard = unit.grad_numel * unit.num_shards * size, unit.grad_numel * size
@@ -352,18 +357,18 @@ class FullyShardState(ModelState):
                 previous = "reduction", unit
                 out.allocate(previous, "gradients", 0)
         if plan.cpu_offload:
-            self._start_gradient_copy(unit, after="reduce-scatter" if axes else None)
+            self._start_gradient_offload(unit, after="reduce-scatter" if axes else None)
 
-    def _start_gradient_copy(self, unit: ParameterUnit, after: Hashable) -> None:
+    def _start_gradient_offload(self, unit: FSDPUnitSpec, after: Hashable) -> None:
         """Copy a unit's gradients to the host during the next unit's backward, unless the host accumulates them."""
-        self._wait_for_gradient_copy()
+        self._wait_for_gradient_offload()
         nbytes = unit.grad_numel * self._stored_size
         self._out.allocate("gradient copy", _UNSHARDED_MEMORY_CATEGORY, nbytes)
-        self._out.nodes.append(AsyncHostOp(host_copy_cost(nbytes), "copy to host", "gradient copy", after))
+        self._out.nodes.append(AsyncHostOp(host_device_copy_cost(nbytes), "copy to host", "gradient copy", after))
         if unit.plan.grad_shard and self._layout.num_microbatches > 1 and not self._pipelined:
-            self._wait_for_gradient_copy()
+            self._wait_for_gradient_offload()
 
-    def _wait_for_gradient_copy(self) -> None:
+    def _wait_for_gradient_offload(self) -> None:
         if "gradient copy" in self._out.live_buffers:
             self._out.nodes.append(WaitEvent("gradient copy"))
             self._out.free("gradient copy")
@@ -379,7 +384,7 @@ class FullyShardState(ModelState):
         for unit in self._units if self._pipelined else ():
             out.free(("parameters", unit))
             self._reduce_gradients(unit, last=True)
-        self._wait_for_gradient_copy()
+        self._wait_for_gradient_offload()
         self._wait_for_reduce_scatter()
         for unit in self._units:
             if ("reduction", unit) in out.live_buffers:
@@ -392,6 +397,6 @@ class FullyShardState(ModelState):
         self._all_reduce_step_scalars(_NUM_ALL_REDUCED_SCALARS + len(self._workload.parameters))
         self._add_optimizer_step(numel, sum(len(unit.trainable) for unit in on_device))
         if self._layout.delayed_update:
-            out.nodes += [WaitEvent("update"), host_gather_cost(self.host["gradients"])]
+            out.nodes += [WaitEvent("update"), host_memory_copy_cost(self.host["gradients"])]
         elif self.host:
-            out.nodes += self._host_update_ops()
+            out.nodes += self._host_optimizer_step_ops()

@@ -9,11 +9,11 @@ from itertools import accumulate, pairwise
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.block_forward_backward import BlockSharding
-from geartrain.perf.graph.framework_profiles import FrameworkProfile, select_framework
-from geartrain.perf.graph.fsdp_units import enclosing_module, padded_shard_numel, unit_modules
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework_for_workload
+from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules, padded_shard_numel
 from geartrain.perf.graph.kernel_sharding import find_matmul, shard_parameter
 from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
-from geartrain.perf.graph.sharded_classifier import split_off_head
+from geartrain.perf.graph.sharded_classifier import separate_classifier_head_costs
 from geartrain.perf.graph.weight_slicing import WeightSlicing
 from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
@@ -21,7 +21,7 @@ from geartrain.perf.workload.transforms import with_param_dtype
 
 
 @dataclass(frozen=True, eq=False)
-class ParameterUnit:
+class FSDPUnitSpec:
     """An FSDP unit: parameters that are all-gathered together and whose gradients are reduced together.
 
     Attributes:
@@ -39,7 +39,7 @@ class ParameterUnit:
     even_shards: bool = False
 
     @property
-    def is_gathered(self) -> bool:
+    def needs_all_gather(self) -> bool:
         """Whether the parameters must be fetched from other ranks or from the host before use."""
         return bool(self.plan.optim_shard or self.plan.cpu_offload)
 
@@ -76,7 +76,7 @@ class RankLocalModelBlock:
 
     unsharded: ModelBlock
     sharding: BlockSharding
-    units: tuple[ParameterUnit, ...]
+    units: tuple[FSDPUnitSpec, ...]
     root_parameters: tuple[ParameterSpec, ...]
 
 
@@ -85,10 +85,10 @@ class LocalModelChunk:
     """Consecutive model blocks on one pipeline stage, with a root FSDP unit for their other parameters."""
 
     blocks: tuple[RankLocalModelBlock, ...]
-    root_unit: ParameterUnit
+    root_unit: FSDPUnitSpec
 
     @cached_property
-    def units(self) -> tuple[ParameterUnit, ...]:
+    def units(self) -> tuple[FSDPUnitSpec, ...]:
         """The non-empty FSDP units in forward order, starting with the root."""
         return tuple(
             unit for unit in (self.root_unit, *(u for block in self.blocks for u in block.units)) if unit.numel
@@ -126,7 +126,7 @@ class PartitionedModel:
         roots = [self._build_root_fsdp_unit([block for run in runs[stage::pp] for block in run]) for stage in range(pp)]
         return tuple(LocalModelChunk(run, roots[index % pp]) for index, run in enumerate(runs))
 
-    def stage_fsdp_units(self, stage: int) -> list[ParameterUnit]:
+    def stage_fsdp_units(self, stage: int) -> list[FSDPUnitSpec]:
         """Return the FSDP units of all model chunks that run on a pipeline stage."""
         return list(dict.fromkeys(unit for chunk in self.chunks[stage :: self.layout.pp] for unit in chunk.units))
 
@@ -144,9 +144,9 @@ class PartitionedModel:
         for block in blocks:
             key = block.template, self.layout.plan_for(block.name), block in numbered
             splits.append(cache.get(key) or cache.setdefault(key, self._resolve_block_sharding(*key)))
-        return list(map(self._with_sliced_weights, blocks, splits))
+        return list(map(self._apply_weight_slicing, blocks, splits))
 
-    def _with_sliced_weights(self, block: ModelBlock, split: BlockSharding) -> BlockSharding:
+    def _apply_weight_slicing(self, block: ModelBlock, split: BlockSharding) -> BlockSharding:
         plan = self.layout.plan_for(block.name)
         if plan.weight_slices == 1:
             return split
@@ -169,7 +169,7 @@ class PartitionedModel:
     def _per_rank_block_shards(self) -> Iterator[RankLocalModelBlock]:
         structure = analyze_structure(self.workload)
         shapes = {parameter.name: parameter.shape for block in structure.blocks for parameter in block.parameters}
-        modules = set(unit_modules(self.workload.blocks, shapes, self.layout))
+        modules = set(fsdp_unit_modules(self.workload.blocks, shapes, self.layout))
         for block, split in zip(structure.blocks, self.block_shardings, strict=True):
             groups = dict[tuple[str, MeshAxes], list[ParameterSpec]]()
             for parameter in block.parameters:
@@ -179,7 +179,7 @@ class PartitionedModel:
                 if self.layout.head and self.layout.head.owns_parameter(parameter.name):
                     expert = self.layout.axes  # like an expert's, its gradient is not summed over the ranks
                     local = shard_parameter(parameter, "columns", self.layout.world_size)
-                module = self.layout.submodule_with_own_plan(parameter.name, block.name)
+                module = self.layout.submodule_with_sharding_override(parameter.name, block.name)
                 if sliced := split.slicing and self._weight_slicing_axes(block, parameter):
                     module, local = parameter.name, shard_parameter(parameter, "weights", self.layout.size(sliced))
                 key = module or enclosing_module(parameter.name, modules), sliced or expert
@@ -191,11 +191,11 @@ class PartitionedModel:
             )
             yield RankLocalModelBlock(block, split, tuple(units), root)
 
-    def _build_root_fsdp_unit(self, blocks: Sequence[RankLocalModelBlock]) -> ParameterUnit:
+    def _build_root_fsdp_unit(self, blocks: Sequence[RankLocalModelBlock]) -> FSDPUnitSpec:
         parameters = dict.fromkeys(parameter for block in blocks for parameter in block.root_parameters)
         return self._build_fsdp_unit(self.layout.default, list(parameters), ())
 
-    def _build_fsdp_unit(self, plan: BlockPlan, parameters: Sequence[ParameterSpec], expert: MeshAxes) -> ParameterUnit:
+    def _build_fsdp_unit(self, plan: BlockPlan, parameters: Sequence[ParameterSpec], expert: MeshAxes) -> FSDPUnitSpec:
         if expert:
             params, grads, optim = (
                 exclude_axes(a, expert) for a in (plan.param_shard, plan.grad_shard, plan.optim_shard)
@@ -203,7 +203,7 @@ class PartitionedModel:
             plan = replace(plan, param_shard=params, grad_shard=grads, optim_shard=optim)
         replicas = exclude_axes(self.layout.replica_axes(plan), (*plan.optim_shard, *expert, *self.unreduced_axes))
         even_shards = self.framework.flat_buffers or self.framework.even_shards
-        return ParameterUnit(plan, tuple(parameters), replicas, self.layout.size(plan.optim_shard), even_shards)
+        return FSDPUnitSpec(plan, tuple(parameters), replicas, self.layout.size(plan.optim_shard), even_shards)
 
     def _resolve_block_sharding(self, template: BlockLayerCosts, plan: BlockPlan, repeated: bool) -> BlockSharding:
         """Return a block's sharding without the options that do not apply, e.g. sequence parallelism for an
@@ -252,8 +252,10 @@ def partition_workload(
 ) -> PartitionedModel:
     """Partition a workload according to a parallel layout, as the named training framework would."""
     workload = _drop_cross_stage_tp_pairs(with_param_dtype(workload, layout.precision.param_dtype), layout.split_points)
-    workload, head_layers = split_off_head(workload, layout.head) if layout.head else (workload, ())
-    return _shared_partitioned_model(workload, layout, select_framework(framework, workload), unreduced, head_layers)
+    workload, head_layers = separate_classifier_head_costs(workload, layout.head) if layout.head else (workload, ())
+    return _shared_partitioned_model(
+        workload, layout, load_framework_for_workload(framework, workload), unreduced, head_layers
+    )
 
 
 def _drop_cross_stage_tp_pairs(workload: Workload, split_points: Sequence[str]) -> Workload:

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.graph.pipeline_schedules import gpipe, interleaved, one_f_one_b
+from geartrain.perf.graph.pipeline_schedules import gpipe_schedule, interleaved_1f1b_schedule, one_f_one_b_schedule
 from geartrain.perf.layout import PipelineScheduleName, schedule_accepts_microbatches
 
 ActionKind = Literal["F", "B", "I", "W"]
@@ -33,11 +33,11 @@ def actions_by_stage(
     """Return the forward and backward micro-batch passes of each pipeline stage, in execution order."""
     match schedule:
         case "gpipe":
-            table = gpipe(stages, num_microbatches)
+            table = gpipe_schedule(stages, num_microbatches)
         case "interleaved":
-            table = interleaved(stages, num_chunks // stages, num_microbatches)
+            table = interleaved_1f1b_schedule(stages, num_chunks // stages, num_microbatches)
         case _:
-            table = one_f_one_b(stages, num_microbatches)
+            table = one_f_one_b_schedule(stages, num_microbatches)
     actions = [[PipelineAction(*op) for op in row] for row in table.ops_by_stage]
     return (
         [list(_split_backward(row, stage)) for stage, row in enumerate(actions)]

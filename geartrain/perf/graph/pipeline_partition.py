@@ -47,7 +47,7 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
     return tuple(np.diff([0, *reversed(bounds)]).tolist())
 
 
-def _fill_chunks_in_order(work: Sequence[float], count: int) -> tuple[int, ...]:
+def _split_into_chunks_greedily(work: Sequence[float], count: int) -> tuple[int, ...]:
     """Split blocks greedily into `count` pipeline chunks of about equal `work`, and return the chunks' lengths."""
     cumulative, bounds = np.cumsum(work), [0]
     for chunk in range(1, count):
@@ -56,12 +56,12 @@ def _fill_chunks_in_order(work: Sequence[float], count: int) -> tuple[int, ...]:
     return tuple(np.diff([*bounds, len(work)]).tolist())
 
 
-def _count_as_layer(split: BlockSharding) -> float:
+def _balance_weight_by_layer_count(split: BlockSharding) -> float:
     """Return a block's weight for balancing pipeline stages: 1 for a transformer layer, almost 0 for others."""
     return 1.0 if any(item.role in ("columns", "experts") for item in split.template.layers) else 0.01
 
 
-def _count_linear_weights(split: BlockSharding) -> float:
+def _balance_weight_by_linear_params(split: BlockSharding) -> float:
     matmuls = (find_matmul(item.layer) for item in split.template.layers)
     return sum(numel_per_sample(matmul.shapes[-2]) for matmul in matmuls if matmul)
 
@@ -94,10 +94,15 @@ def balanced_split_points(
         return sum(compute_model.seconds(node, device) for node in nodes if isinstance(node, OpCost))
 
     policy = model.framework.stage_balance if workload.tp_pairs else "time"
-    measures = {"time": seconds, "layers": _count_as_layer, "modules": lambda _: 1.0, "weights": _count_linear_weights}
+    measures = {
+        "time": seconds,
+        "layers": _balance_weight_by_layer_count,
+        "modules": lambda _: 1.0,
+        "weights": _balance_weight_by_linear_params,
+    }
     work = np.add.reduceat(list(map(cache(measures[policy]), model.block_shardings)), starts).tolist()
     if policy == "modules":
         sizes = tuple(even_split_size(len(work), num_chunks, index) for index in range(num_chunks))
     else:
-        sizes = (_fill_chunks_in_order if policy == "weights" else balance_chunks)(work, num_chunks)
+        sizes = (_split_into_chunks_greedily if policy == "weights" else balance_chunks)(work, num_chunks)
     return tuple(blocks[starts[index]].modules[0] for index in accumulate(sizes[:-1]))

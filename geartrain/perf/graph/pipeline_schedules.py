@@ -41,7 +41,7 @@ class ScheduleOp(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ScheduleTable:
+class PipelineScheduleTable:
     """A pipeline schedule, as an ordered list of forward and backward passes per stage.
 
     Attributes:
@@ -50,7 +50,7 @@ class ScheduleTable:
         num_microbatches: Micro-batches per step.
 
     Example:
-        >>> print(gpipe(2, 2))
+        >>> print(gpipe_schedule(2, 2))
         stage 0  F0.0 F0.1 B0.0 B0.1
         stage 1  F1.0 F1.1 B1.0 B1.1
     """
@@ -63,7 +63,7 @@ class ScheduleTable:
         return "\n".join(f"stage {stage}  {' '.join(map(str, row))}" for stage, row in enumerate(self.ops_by_stage))
 
     @property
-    def compact_string(self) -> str:
+    def run_length_notation(self) -> str:
         """The schedule in the run-length notation of `parse_schedule`, such as `F2BFB/F2BFB`.
 
         It applies to tables with one chunk per stage and micro-batches in order.
@@ -116,7 +116,7 @@ class ScheduleTable:
 _OP_KINDS: tuple[Literal["F", "B"], ...] = ("F", "B")
 
 
-def parse_schedule(text: str, num_microbatches: int) -> ScheduleTable:
+def parse_schedule(text: str, num_microbatches: int) -> PipelineScheduleTable:
     """Parse and validate a schedule written as F and B with repeat counts, stages separated by "/".
 
     Example:
@@ -132,7 +132,7 @@ def parse_schedule(text: str, num_microbatches: int) -> ScheduleTable:
         kinds = "".join(kind * int(count or 1) for kind, count in re.findall(r"([FB])([0-9]*)", word))
         counts = {"F": itertools.count(), "B": itertools.count()}
         rows.append(tuple(ScheduleOp("F" if kind == "F" else "B", stage, next(counts[kind])) for kind in kinds))
-    table = ScheduleTable(tuple(rows), len(words), num_microbatches)
+    table = PipelineScheduleTable(tuple(rows), len(words), num_microbatches)
     table.check()
     return table
 
@@ -158,26 +158,26 @@ def _format_ops(ops: Sequence[ScheduleOp]) -> str:
     return " ".join(map(str, ops[:4])) + (" ..." if len(ops) > 4 else "")
 
 
-def gpipe(num_stages: int, num_microbatches: int) -> ScheduleTable:
+def gpipe_schedule(num_stages: int, num_microbatches: int) -> PipelineScheduleTable:
     """Return the GPipe schedule: all forward passes, then all backward passes."""
     rows = tuple(
         tuple(ScheduleOp(kind, stage, m) for kind in _OP_KINDS for m in range(num_microbatches))
         for stage in range(num_stages)
     )
-    return ScheduleTable(rows, num_stages, num_microbatches)
+    return PipelineScheduleTable(rows, num_stages, num_microbatches)
 
 
-def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
+def one_f_one_b_schedule(num_stages: int, num_microbatches: int) -> PipelineScheduleTable:
     """Return the 1F1B schedule, in which stage `s` keeps `num_stages - s` micro-batches in flight."""
     rows = []
     for stage in range(num_stages):
         forward = [ScheduleOp("F", stage, m) for m in range(num_microbatches)]
         backward = [ScheduleOp("B", stage, m) for m in range(num_microbatches)]
         rows.append(_one_f_one_b_order(forward, backward, num_stages - stage - 1))
-    return ScheduleTable(tuple(rows), num_stages, num_microbatches)
+    return PipelineScheduleTable(tuple(rows), num_stages, num_microbatches)
 
 
-def interleaved(num_stages: int, chunks: int, num_microbatches: int) -> ScheduleTable:
+def interleaved_1f1b_schedule(num_stages: int, chunks: int, num_microbatches: int) -> PipelineScheduleTable:
     """Return the interleaved 1F1B schedule, which divides the pipeline bubble by the `chunks` per stage.
 
     With N stages and c chunks per stage:
@@ -196,14 +196,14 @@ def interleaved(num_stages: int, chunks: int, num_microbatches: int) -> Schedule
         )
     rows = []
     for stage in range(num_stages):
-        units = [_chunk_and_microbatch(k, num_stages, chunks) for k in range(num_microbatches * chunks)]
+        units = [_interleaved_chunk_and_microbatch(k, num_stages, chunks) for k in range(num_microbatches * chunks)]
         forward = [ScheduleOp("F", chunk * num_stages + stage, m) for chunk, m in units]
         backward = [ScheduleOp("B", (chunks - 1 - chunk) * num_stages + stage, m) for chunk, m in units]
         rows.append(_one_f_one_b_order(forward, backward, 2 * (num_stages - stage - 1) + (chunks - 1) * num_stages))
-    return ScheduleTable(tuple(rows), num_stages * chunks, num_microbatches)
+    return PipelineScheduleTable(tuple(rows), num_stages * chunks, num_microbatches)
 
 
-def _chunk_and_microbatch(k: int, num_stages: int, chunks: int) -> tuple[int, int]:
+def _interleaved_chunk_and_microbatch(k: int, num_stages: int, chunks: int) -> tuple[int, int]:
     """Return the model chunk and micro-batch of a stage's `k`-th forward pass in interleaved 1F1B."""
     group, within = divmod(k, num_stages * chunks)
     return within // num_stages, group * num_stages + within % num_stages

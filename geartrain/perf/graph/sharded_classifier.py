@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from geartrain.perf.cluster.batch_split import even_split_size
-from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost, update_op_cost
-from geartrain.perf.graph.kernel_sharding import find_matmul, is_batched, is_matmul, numel_per_sample, shard_layer
+from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost, optimizer_step_op_cost
+from geartrain.perf.graph.kernel_sharding import find_matmul, has_batch_dim, is_matmul, numel_per_sample, shard_layer
 from geartrain.perf.graph.nodes import Allocate, AsyncCollective, GraphNode, MeshCollective, WaitEvent
 from geartrain.perf.layout import ParallelLayout, ShardedHead
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Kernel, Layer, Workload
@@ -35,7 +35,7 @@ def has_parameter_heavy_head(workload: Workload) -> bool:
     return workload.num_parameters / 2 < numel < workload.num_parameters
 
 
-def split_off_head(workload: Workload, head: ShardedHead) -> tuple[Workload, tuple[Layer, ...]]:
+def separate_classifier_head_costs(workload: Workload, head: ShardedHead) -> tuple[Workload, tuple[Layer, ...]]:
     """Return the model's costs with those of the classifier head and later layers zeroed, and the original layers."""
     start = [layer.name for layer in workload.layers].index(head.layers[0])
     free_layers = [
@@ -65,7 +65,7 @@ class ShardedClassifierGraphBuilder:
         ]
         self._shard_numel = sum(parameter.numel for layer in self._layers for parameter in layer.parameters)
         self._input_requires_grad = any(
-            is_matmul(kernel) and is_batched(kernel.shapes[-1]) for kernel in layers[0].backward_kernels
+            is_matmul(kernel) and has_batch_dim(kernel.shapes[-1]) for kernel in layers[0].backward_kernels
         )
 
     def build(self, local_batch: int) -> Iterator[GraphNode]:
@@ -87,7 +87,7 @@ class ShardedClassifierGraphBuilder:
             if self._input_requires_grad:
                 yield from [WaitEvent("head gradient")] if index else ()
                 yield AsyncCollective(_backward_collective(exchanges[index]), "head gradient")
-            yield from self._update_or_accumulate_nodes(index, len(rounds))
+            yield from self._optimizer_or_grad_accumulation_nodes(index, len(rounds))
         if self._input_requires_grad:
             yield WaitEvent("head gradient")
         yield from (Allocate("gradients", -gradient_bytes), Allocate("activations", -buffer_bytes))
@@ -118,12 +118,12 @@ class ShardedClassifierGraphBuilder:
             yield backward_op_cost(self._workload, layer, samples)
         yield Allocate("activations", -saved_bytes)
 
-    def _update_or_accumulate_nodes(self, round_index: int, num_rounds: int) -> Iterator[GraphNode]:
+    def _optimizer_or_grad_accumulation_nodes(self, round_index: int, num_rounds: int) -> Iterator[GraphNode]:
         workload = self._workload
         if self._head.update_every_round:
             yield MeshCollective("all_reduce", self._axes, 8, 8)  # the round's loss weight
             if round_index + 1 < num_rounds:  # the step's optimizer node accounts for the last update
-                yield update_op_cost(workload, self._shard_numel)
+                yield optimizer_step_op_cost(workload, self._shard_numel)
         elif round_index:
             num_tensors = sum(len(layer.parameters) for layer in self._layers)
             yield OpCost("add", 0.0, 3 * self._shard_numel * workload.element_size, workload.dtype, num_tensors)

@@ -21,15 +21,15 @@ class WeightSlicing:
     num_shards: int
     num_slices: int
 
-    def find_weight(self, layer: Layer) -> ParameterSpec | None:
+    def find_sliced_weight(self, layer: Layer) -> ParameterSpec | None:
         """Return the unsharded weight of `layer` if it is sliced."""
         return next((weight for weight in self.weights if weight.name == f"{layer.name}.weight"), None)
 
     def layer_cost_with_sliced_weight(self, layer: Layer, weight: ParameterSpec, element_size: int) -> Layer:
         """Return a linear layer's costs with one matmul per slice, and the memory of one unsharded slice."""
         one_slice = shard_layer(layer, "rows", self.num_slices)
-        forward = [self._repeat_matmul(kernel) for kernel in one_slice.forward_kernels]
-        backward = [self._repeat_matmul(kernel) for kernel in one_slice.backward_kernels]
+        forward = [self._repeat_matmul_per_slice(kernel) for kernel in one_slice.forward_kernels]
+        backward = [self._repeat_matmul_per_slice(kernel) for kernel in one_slice.backward_kernels]
         slice_numel = weight.numel / self.num_slices
         gradient_bytes = 2 * slice_numel * max(4, element_size)  # the slice, and the input of its reduce-scatter
         shard = shard_parameter(weight, "weights", self.num_shards)
@@ -40,7 +40,7 @@ class WeightSlicing:
             backward_held=tuple((gradient_bytes, per_sample) for _, per_sample in layer.backward_held),
         )
 
-    def _repeat_matmul(self, kernel: Kernel) -> Kernel:
+    def _repeat_matmul_per_slice(self, kernel: Kernel) -> Kernel:
         return replace(kernel, count=kernel.count * self.num_slices) if is_matmul(kernel) else kernel
 
     def collectives(self, kind: CollectiveKind, weight: ParameterSpec, element_size: int) -> list[MeshCollective]:

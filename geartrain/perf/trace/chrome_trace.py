@@ -74,7 +74,7 @@ def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) 
         count += sum(window[0] <= op.posted < window[1] for op in log.ops)
         count += sum(window[0] <= stall.begin < window[1] for stall in rank.stalls)
         count += sum(window[0] <= span.begin < window[1] for span in log.spans)
-        count += sum(window[0] <= begin < window[1] for begin, *_ in _host_slices(log))
+        count += sum(window[0] <= begin < window[1] for begin, *_ in _host_activity_timeline_slices(log))
     return count
 
 
@@ -82,11 +82,11 @@ def _rank_events(
     log: RankLog, rank: RankBreakdown, window: Interval, faults: Sequence[_TimelineSlice]
 ) -> Iterator[ChromeEvent]:
     task_names = sorted({b.task_name for b in log.blocked} | {span.task_name for span in log.spans} - {""})
-    rows = _pack_transfers_into_rows(_transfers(log, rank, window))
+    rows = _assign_transfers_to_timeline_rows(_comm_ops_in_window(log, rank, window))
     names = ["steps", "compute", "wait", "exposed communication"]
     names += ["communication" if row == 0 else f"communication {row + 1}" for row in range(len(rows))]
     names += [f"background task {name}" for name in task_names if name] + (["faults"] if faults else [])
-    host_slices = list(_host_slices(log))
+    host_slices = list(_host_activity_timeline_slices(log))
     names += ["host"] if host_slices else []
     tids = {name: tid for tid, name in enumerate(names)}
     yield _metadata_event(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
@@ -94,7 +94,7 @@ def _rank_events(
     for name, tid in tids.items():
         yield _metadata_event(rank.rank, "thread_name", {"name": name}, tid)
         yield _metadata_event(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
-    slices = [*_main_thread_slices(log, rank), *_background_task_timeline_slices(log), *faults, *host_slices]
+    slices = [*_main_thread_timeline_slices(log, rank), *_background_task_timeline_slices(log), *faults, *host_slices]
     for begin, end, thread, name, args in slices:
         begin, end = max(begin, window[0]), min(end, window[1])
         if begin < end:
@@ -109,7 +109,7 @@ def _rank_events(
             )
 
 
-def _main_thread_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_TimelineSlice]:
+def _main_thread_timeline_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_TimelineSlice]:
     for step in rank.steps:
         yield step.times.begin, step.times.end, "steps", f"step {step.step}", step.values
     if not rank.steps:
@@ -128,7 +128,7 @@ def _main_thread_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_Timeline
         yield stall.begin, stall.end, thread, _stall_label(stall.reason, stall.peer, stall.kind), {}
 
 
-def _host_slices(log: RankLog) -> Iterator[_TimelineSlice]:
+def _host_activity_timeline_slices(log: RankLog) -> Iterator[_TimelineSlice]:
     for interval in log.activity.host_intervals if log.activity else ():
         args = {"source": f"{interval.line[0]}:{interval.line[1]}"} if interval.line else {}
         yield interval.begin, interval.end, "host", interval.category.value, args
@@ -160,7 +160,7 @@ def _stall_label(what: str, peer: int | None, kind: str) -> str:
 _Transfer = tuple[float, float, CommOp]
 
 
-def _transfers(log: RankLog, rank: RankBreakdown, window: Interval) -> list[_Transfer]:
+def _comm_ops_in_window(log: RankLog, rank: RankBreakdown, window: Interval) -> list[_Transfer]:
     """Return a rank's communication operations within a time range as `(start, end, op)`, sorted by start."""
     transfers = []
     for op in log.ops:
@@ -171,7 +171,7 @@ def _transfers(log: RankLog, rank: RankBreakdown, window: Interval) -> list[_Tra
     return sorted(transfers, key=lambda transfer: (transfer[0], transfer[1]))
 
 
-def _pack_transfers_into_rows(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
+def _assign_transfers_to_timeline_rows(transfers: Iterable[_Transfer]) -> list[list[_Transfer]]:
     """Spread overlapping transfers over separate timeline rows, since Chrome trace events in one row must nest."""
     rows: list[list[_Transfer]] = [[]]
     for transfer in transfers:

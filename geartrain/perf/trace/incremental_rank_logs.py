@@ -120,14 +120,16 @@ def _merge_rank_log(last: RankLog, segments: Sequence[LogSegment], since: float)
             log.blocked += segment.log.blocked
             log.spans += segment.log.spans
             log.steps += segment.log.steps
-        original_times = _original_post_times(
+        original_times = _start_times_of_reissued_comm(
             [*log.ops, *process_segments[-1].pending], process_segments[0].since, pending
         )
         _append_log(merged_log, log, process, process_segments[0].since, original_times)
         pending = tuple(
             replace(op, posted=original_times.get(op.key, op.posted)) for op in process_segments[-1].pending
         )
-    _append_log(merged_log, last, segments[-1].process + 1, since, _original_post_times(last.ops, since, pending))
+    _append_log(
+        merged_log, last, segments[-1].process + 1, since, _start_times_of_reissued_comm(last.ops, since, pending)
+    )
     return merged_log
 
 
@@ -158,7 +160,7 @@ def _append_log(
         merged_log.counts[counter] = merged_log.counts.get(counter, 0.0) + value
 
 
-def _original_post_times(ops: Sequence[CommOp], since: float, pending: Sequence[CommOp]) -> dict[OpKey, float]:
+def _start_times_of_reissued_comm(ops: Sequence[CommOp], since: float, pending: Sequence[CommOp]) -> dict[OpKey, float]:
     """Return the original start times of in-flight communication that was reissued when the run resumed."""
     reposted = sorted((op for op in ops if op.posted >= since), key=attrgetter("posted")) if pending else []
     post_times: dict[OpKey, float] = {}

@@ -48,7 +48,7 @@ def mean_step_statistics(
     strategy, only whole periods count.
     """
     by_step = breakdown.finished_steps()
-    counted = _timed_steps(by_step, warm_up, period)
+    counted = _steps_after_warmup(by_step, warm_up, period)
     if not counted:
         return None
     slowest = []
@@ -78,7 +78,7 @@ def busiest_rank_bytes(
     or a final average that a fast worker starts early. A service has no steps, so everything it sends during the
     workers' steps counts.
     """
-    counted = frozenset(_timed_steps(breakdown.finished_steps(), warm_up, period))
+    counted = frozenset(_steps_after_warmup(breakdown.finished_steps(), warm_up, period))
     if not counted:
         return 0.0
     workers = [rank for rank in breakdown.ranks if rank.role == "worker"]
@@ -91,7 +91,7 @@ def busiest_rank_bytes(
     return max(sent)
 
 
-def _timed_steps(finished: Iterable[int], warm_up: int, period: int) -> list[int]:
+def _steps_after_warmup(finished: Iterable[int], warm_up: int, period: int) -> list[int]:
     """Return the steps to average: those after warmup, minus the first few so that they fill whole `period`-step
     cycles.
     """

@@ -22,7 +22,7 @@ LOST_WORK, RESTART, NODE_ABSENT = "lost work", "restart", "machine away"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Generation:
+class RestartGeneration:
     """A period of a run with a fixed set of workers.
 
     Attributes:
@@ -42,7 +42,7 @@ class Generation:
     steps: tuple[int, float] = (0, inf)
 
 
-def merge_elastic_run_records(generations: Sequence[Generation], num_workers: int) -> RunRecord:
+def merge_elastic_run_records(generations: Sequence[RestartGeneration], num_workers: int) -> RunRecord:
     """Merge the logs of the periods between an elastic run's restarts into one record.
 
     Args:
@@ -70,7 +70,7 @@ def merge_elastic_run_records(generations: Sequence[Generation], num_workers: in
         lost |= {number(rank): cause for rank, cause in generation.record.lost.items()}
         if next_start < inf:
             for rank, merged_log in logs.items():
-                _record_restart_gap(
+                _record_restart_downtime(
                     merged_log, generation, next_start, rank >= num_workers or rank in generation.workers
                 )
     number = _original_rank_mapping(last.workers, num_workers)
@@ -98,7 +98,7 @@ def _original_rank_mapping(workers: Sequence[int], num_workers: int) -> Callable
 
 
 def _append_log(
-    merged_log: RankLog, log: RankLog, generation: Generation, position: int, to_run_rank: Callable[[int], int]
+    merged_log: RankLog, log: RankLog, generation: RestartGeneration, position: int, to_run_rank: Callable[[int], int]
 ) -> None:
     """Append the entries of a rank's log that were not lost to a restart."""
     for op in log.ops:
@@ -124,7 +124,9 @@ def _append_log(
     merged_log.end = max(merged_log.end, min(log.end, generation.work_lost_after))
 
 
-def _record_restart_gap(merged_log: RankLog, generation: Generation, next_start: float, present: bool) -> None:
+def _record_restart_downtime(
+    merged_log: RankLog, generation: RestartGeneration, next_start: float, present: bool
+) -> None:
     """Log a rank's time from the last checkpoint until training resumes: as lost work and restart, or as node
     absence.
     """

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.units import format_time
-from geartrain.perf.trace.findings import Finding
+from geartrain.perf.trace.script_findings import Finding
 from geartrain.perf.trace.script_memory_records import PeakGpuMemory, PlaceholderUse
 from geartrain.perf.trace.script_timing_events import ScriptActivity
 
@@ -105,7 +105,7 @@ class RankLog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Incident:
+class FaultEvent:
     """An injected fault that occurred during a run.
 
     Attributes:
@@ -185,7 +185,7 @@ class RunRecord:
     lost: dict[int, str] = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
     missed: dict[int, list[tuple[int, float]]] = field(default_factory=dict)
-    incidents: list[Incident] = field(default_factory=list)
+    incidents: list[FaultEvent] = field(default_factory=list)
     restarts: list[Restart] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     collective_seconds: Callable[[str, tuple[int, ...], int], float] | None = field(default=None, compare=False)
@@ -195,5 +195,5 @@ class RunRecord:
 
     @property
     def world_size(self) -> int:
-        """The number of ranks, including those that an equivalent rank stood for."""
+        """The number of ranks, including those that were not simulated because an identical rank was."""
         return sum(map(len, self.equivalent_ranks.values())) or len(self.logs)

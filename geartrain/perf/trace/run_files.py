@@ -73,11 +73,13 @@ class RunFolder:
             summary: Results of the run.
             cost: The strategy's analytical cost, if any.
         """
-        lines = "".join(_compact_json(row) + "\n" for rank in breakdown.ranks for row in _step_rows(rank)).encode()
+        lines = "".join(
+            _compact_json(row) + "\n" for rank in breakdown.ranks for row in _step_log_records(rank)
+        ).encode()
         data_files = {STEPS_FILE: lines, TRACE_FILE: gzip_json(chrome_trace(record, breakdown))}
         run = {
             "format": RUN_FORMAT_VERSION,
-            "versions": versions(),
+            "versions": software_versions(),
             "config": config,
             "seed": config.get("seed"),
             "summary": summary,
@@ -108,7 +110,7 @@ def write_trace(
     write_files_atomically({target: content})
 
 
-def versions() -> dict[str, str]:
+def software_versions() -> dict[str, str]:
     """Return the versions of geartrain, Python, PyTorch and NumPy, and the machine architecture."""
     by_component = {"geartrain": __version__, "python": platform.python_version(), "machine": platform.machine()}
     for name in ("torch", "numpy"):
@@ -121,7 +123,10 @@ def sorted_wait_times(breakdown: RunBreakdown) -> list[tuple[tuple[int, int | No
     """Return sorted `((waiting rank, awaited rank), seconds)` pairs. The awaited rank is None, and first, if
     unknown.
     """
-    return sorted(breakdown.waits().items(), key=lambda item: (item[0][0], -1 if item[0][1] is None else item[0][1]))
+    return sorted(
+        breakdown.wait_seconds_by_rank_pair().items(),
+        key=lambda item: (item[0][0], -1 if item[0][1] is None else item[0][1]),
+    )
 
 
 def to_jsonable(value: Any) -> Any:
@@ -195,7 +200,7 @@ def _compact_json(value: Any) -> str:
     return json.dumps(to_jsonable(value), allow_nan=False, separators=(",", ":"))
 
 
-def _step_rows(rank: RankBreakdown) -> Iterator[dict[str, Any]]:
+def _step_log_records(rank: RankBreakdown) -> Iterator[dict[str, Any]]:
     for step in rank.steps:
         times = step.times
         yield {

@@ -12,7 +12,7 @@ PlaceholderEffect = Literal["routing", "branch", "shape", "mask", "read", "pickl
 
 @dataclass(frozen=True)
 class PlaceholderUse:
-    """A source line at which a made-up value of a shapes-only run affected the script.
+    """A source line at which a script simulated without tensor data depended on a placeholder value.
 
     Attributes:
         effect: It was ranked, as by a router; decided a condition; decided a tensor's size; was an attention mask;

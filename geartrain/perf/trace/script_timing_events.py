@@ -43,7 +43,7 @@ EventAction = Literal[
     "wait_mark",  # `stream` waits for mark `ref`, or for all streams if `ref` is None.
     "post",  # Start communication operation `ref` when `stream` reaches this point.
     "wait_comm",  # `stream` waits for communication operation `ref`.
-    "start_epoch",  # A loader's workers start to prefetch. `ref` is (loader ID, *options of `PrefetchQueue`).
+    "start_epoch",  # A loader's workers start to prefetch. `ref` is (loader ID, *options of `DataLoaderPrefetchModel`).
     "batch",  # Wait for a batch that takes a worker `host` seconds. `ref` is (loader ID, worker ID, workers).
     "update",  # An optimizer update has been launched on `stream`.
     "step",  # The last update ended a training step.
@@ -51,7 +51,7 @@ EventAction = Literal[
 
 
 class ActivityEvent(NamedTuple):
-    """One action of a rank. `EventAction` explains the fields of each. A `stream` of None stands for the host."""
+    """One recorded action of a script's rank, on a stream or, if that is None, on the host. See `EventAction`."""
 
     action: EventAction
     category: TimeCategory = TimeCategory.OTHER
@@ -78,7 +78,7 @@ class CommCallSite(NamedTuple):
     backward_pass: int = -1
 
 
-class HostInterval(NamedTuple):
+class HostActivityInterval(NamedTuple):
     """A time range in which the host did something other than launch kernels. The device idled from `idle_from` on."""
 
     begin: float
@@ -104,13 +104,13 @@ class ScriptActivity:
     events: list[ActivityEvent] = field(default_factory=list)
     call_sites: dict[int, CommCallSite] = field(default_factory=dict)
     op_indices: dict[int, int] = field(default_factory=dict)
-    host_intervals: list[HostInterval] = field(default_factory=list)
+    host_intervals: list[HostActivityInterval] = field(default_factory=list)
     high_priority_streams: set[tuple[int, int]] = field(default_factory=set)
     measured: dict[TimeCategory, float] = field(default_factory=dict)
 
 
-class PrefetchQueue:
-    """Timing of one epoch of a `DataLoader` with workers.
+class DataLoaderPrefetchModel:
+    """Models when the prefetching worker processes of a `DataLoader` deliver each batch of one epoch.
 
     The loader requests `depth` batches at time `start`, and one more whenever the script takes a batch. Each worker
     loads its batches one after another.
@@ -124,7 +124,7 @@ class PrefetchQueue:
         self._request_times = deque([start] * depth)
         self._busy_until: dict[int, float] = {}
 
-    def take_batch(self, now: float, worker: int, seconds: float) -> float:
+    def next_batch_ready_time(self, now: float, worker: int, seconds: float) -> float:
         """Return when the script gets the next batch, which it asks for at `now` and `worker` loads in `seconds`."""
         ready = max(self._request_times.popleft(), self._busy_until.get(worker, 0.0)) + seconds
         if self._steady_state and self._busy_until and worker not in self._busy_until:

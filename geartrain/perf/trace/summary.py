@@ -98,7 +98,9 @@ def _stall_reasons(breakdown: RunBreakdown, slowest: RankBreakdown) -> dict[str,
             {"kind": kind, "what": reason, "on": peer, "seconds": duration}
             for (kind, reason, peer), duration in ordered
         ],
-        "waited_for": sum(duration for (_, peer), duration in breakdown.waits().items() if peer == slowest.rank),
+        "waited_for": sum(
+            duration for (_, peer), duration in breakdown.wait_seconds_by_rank_pair().items() if peer == slowest.rank
+        ),
     }
 
 

@@ -78,7 +78,7 @@ def print_table(console: Console, table: Table) -> None:
 
     if table.title:
         print_lines([wrap_text(str(table.title))])
-    for part, columns in enumerate(_fit_columns(table) if table.columns else ()):
+    for part, columns in enumerate(_split_columns_to_fit_width(table) if table.columns else ()):
         if part or table.title:
             console.print()
         print_lines(_format_row(columns, 0), "bold")
@@ -87,8 +87,8 @@ def print_table(console: Console, table: Table) -> None:
             print_lines([*_format_row(columns, index), *[""] * row.end_section])
 
 
-def _fit_columns(table: Table) -> list[list[_TextColumn]]:
-    """Return the columns of each printed part of `table`."""
+def _split_columns_to_fit_width(table: Table) -> list[list[_TextColumn]]:
+    """Split a table that is too wide for the terminal into several, and return the columns of each."""
     for max_width in range(TERMINAL_WIDTH, _MIN_WRAPPED_WIDTH - 1, -1):
         if _total_width(columns := _wrap_columns(table, max_width)) <= TERMINAL_WIDTH:
             return [columns]

@@ -55,7 +55,7 @@ _NON_COMM_STALL_REASONS = frozenset({SLEEP_STALL_REASON, LOST_WORK, RESTART, NOD
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """A classified interval during which a rank's main thread was blocked.
+    """An interval in which a rank's main thread was blocked, classified as waiting or communicating.
 
     Attributes:
         kind: "communication" (data in flight) or "wait".
@@ -123,7 +123,7 @@ class RankBreakdown:
     op_ready_times: dict[OpKey, float]
     missed_steps: tuple[tuple[int, float], ...] = ()
 
-    def participates_in(self, step: int) -> bool:
+    def is_member_at_step(self, step: int) -> bool:
         """Return whether this rank was a member of the run during `step`."""
         return not any(first <= step < end for first, end in self.missed_steps)
 
@@ -140,15 +140,15 @@ class RunBreakdown:
         by_step: dict[int, list[TimeBreakdown]] = defaultdict(list)
         for rank in workers:
             for step in rank.steps:
-                if rank.participates_in(step.step):
+                if rank.is_member_at_step(step.step):
                     by_step[step.step].append(step.times)
         return {
             step: by_step[step]
             for step in sorted(by_step)
-            if len(by_step[step]) == sum(rank.participates_in(step) for rank in workers)
+            if len(by_step[step]) == sum(rank.is_member_at_step(step) for rank in workers)
         }
 
-    def waits(self) -> dict[tuple[int, int | None], float]:
+    def wait_seconds_by_rank_pair(self) -> dict[tuple[int, int | None], float]:
         """Return the total seconds waited, keyed by `(waiting rank, awaited rank or None)`."""
         seconds: dict[tuple[int, int | None], float] = defaultdict(float)
         for rank in self.ranks:
@@ -158,7 +158,7 @@ class RunBreakdown:
         return dict(seconds)
 
 
-def break_down_run(record: RunRecord) -> RunBreakdown:
+def compute_run_time_breakdown(record: RunRecord) -> RunBreakdown:
     """Break down each rank's time into compute, communication and waiting; see the module docstring."""
     posts: _PostTimesByOp = defaultdict(list)
     for log in record.logs:
@@ -169,10 +169,10 @@ def break_down_run(record: RunRecord) -> RunBreakdown:
     ready = [{op.key: _last_participant_arrival(op, posts[op.key]) for op in log.ops} for log in record.logs]
     in_flight = _in_flight_sends(record.logs, ready)
     ranks = (_rank_time_breakdown(log, ready[i], in_flight.get(log.rank, [])) for i, log in enumerate(record.logs))
-    return RunBreakdown(tuple(replace(rank, missed_steps=_missed_steps(record, rank)) for rank in ranks))
+    return RunBreakdown(tuple(replace(rank, missed_steps=_steps_missed_by_worker(record, rank)) for rank in ranks))
 
 
-def _missed_steps(record: RunRecord, rank: RankBreakdown) -> tuple[tuple[int, float], ...]:
+def _steps_missed_by_worker(record: RunRecord, rank: RankBreakdown) -> tuple[tuple[int, float], ...]:
     """Return the ranges of steps that ran without this worker: as recorded, or else all steps after it died."""
     if rank.rank in record.missed or rank.rank not in record.lost:
         return tuple(record.missed.get(rank.rank, ()))

@@ -40,7 +40,7 @@ def _merge_blocks(first: Block, second: Block) -> Block:
     return replace(second, modules=(*first.modules, *second.modules), tied_parameters=shared)
 
 
-def as_block_chain(workload: Workload) -> Workload:
+def with_sequential_blocks(workload: Workload) -> Workload:
     """Return the workload with model blocks merged so that each can be a separate pipeline stage. Cached."""
     cache: list[Workload] = workload.__dict__.setdefault("chain", [])
     if not cache:
@@ -49,7 +49,7 @@ def as_block_chain(workload: Workload) -> Workload:
     return cache[0]
 
 
-def split_blocks(workload: Workload, split_points: Sequence[str]) -> tuple[range, ...]:
+def block_indices_by_chunk(workload: Workload, split_points: Sequence[str]) -> tuple[range, ...]:
     """Return the block indices of each pipeline chunk, given the first module of every chunk but the first.
 
     Raises:
@@ -62,7 +62,7 @@ def split_blocks(workload: Workload, split_points: Sequence[str]) -> tuple[range
     return tuple(range(start, stop) for start, stop in pairwise(bounds))
 
 
-def name_split_points(workload: Workload, chunks: Sequence[range]) -> str:
+def format_split_points(workload: Workload, chunks: Sequence[range]) -> str:
     """Return the first module of every pipeline chunk but the first, joined by "+", given their block indices."""
     return "+".join(workload.blocks[blocks.start].modules[0] for blocks in chunks[1:])
 

@@ -140,7 +140,7 @@ def _layer_to_half_precision(layer: Layer, dtype: str, fp32_loss: bool) -> Layer
         if fp32_loss and "log_softmax" in kernel.op:  # as under autocast
             return kernel
         # Only float traffic is halved. Indices and masks are moved once and keep their size.
-        rest = _sum_linear_costs(
+        rest = _sum_fixed_and_per_sample(
             tensor_bytes(kernel, index) for index, kind in enumerate(kernel.dtypes) if kind != "float32"
         )
         fixed, slope = (total - other for total, other in zip(kernel.nbytes, rest, strict=True))
@@ -152,10 +152,10 @@ def _layer_to_half_precision(layer: Layer, dtype: str, fp32_loss: bool) -> Layer
         )
 
     changed = _map_kernels(layer, halved)
-    forward = _total_memory_traffic(changed.forward_kernels) or _halve_linear_cost(
+    forward = _total_memory_traffic(changed.forward_kernels) or _halve_fixed_and_per_sample(
         layer.forward_fixed_bytes, layer.forward_bytes
     )
-    backward = _total_memory_traffic(changed.backward_kernels) or _halve_linear_cost(
+    backward = _total_memory_traffic(changed.backward_kernels) or _halve_fixed_and_per_sample(
         layer.backward_fixed_bytes, layer.backward_bytes
     )
     return replace(
@@ -173,10 +173,14 @@ def _layer_to_half_precision(layer: Layer, dtype: str, fp32_loss: bool) -> Layer
 
 
 def _total_memory_traffic(kernels: Sequence[Kernel]) -> LinearInBatchSize | None:
-    return _sum_linear_costs(_scale_linear_cost(kernel.nbytes, kernel.count) for kernel in kernels) if kernels else None
+    return (
+        _sum_fixed_and_per_sample(_scale_fixed_and_per_sample(kernel.nbytes, kernel.count) for kernel in kernels)
+        if kernels
+        else None
+    )
 
 
-def _halve_linear_cost(fixed: float, slope: float) -> LinearInBatchSize:
+def _halve_fixed_and_per_sample(fixed: float, slope: float) -> LinearInBatchSize:
     return fixed / 2, slope / 2
 
 
@@ -232,7 +236,7 @@ def _cast_kernel(shape: tuple[int, ...], dtypes: tuple[str, str]) -> Kernel:
     )
 
 
-def with_embedding_skew(workload: Workload, skew: float) -> Workload:
+def with_zipf_embedding_lookups(workload: Workload, skew: float) -> Workload:
     """Return the workload with Zipf-distributed embedding lookups: P(row i) is proportional to i^-skew."""
 
     def skewed(kernel: Kernel) -> Kernel:
@@ -263,7 +267,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
         raise UnknownNameError("checkpointing mode", mode, [*CHECKPOINTING_MODES, "0-11+20"])
     if mode == "none":
         return workload
-    segments = _recompute_segments(workload.layers, everything=mode == "all")
+    segments = _find_recompute_segments(workload.layers, everything=mode == "all")
     if mode not in CHECKPOINTING_MODES:
         segments = _select_recompute_segments(segments, mode, workload.name)
     if not any(_enclosing_block_name(workload.layers[segment[0]].name) for segment in segments):
@@ -274,7 +278,9 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
     layers = list(workload.layers)
     done, freed = 0, 0.0  # bytes per sample that the segments so far no longer hold
     for segment in [*segments, range(len(layers), len(layers))]:
-        layers[done : segment.stop] = [_reduce_peak_memory(layer, freed) for layer in layers[done : segment.stop]]
+        layers[done : segment.stop] = [
+            _lower_peak_memory_per_sample(layer, freed) for layer in layers[done : segment.stop]
+        ]
         if segment_layers := layers[segment.start : segment.stop]:
             layers[segment.start : segment.stop] = _with_recomputation(segment_layers)
             done, freed = (
@@ -291,7 +297,7 @@ def is_checkpointing_mode(text: str) -> bool:
 
 def checkpointable_blocks(workload: Workload) -> list[range]:
     """Return the layer range of each block that can be checkpointed, in forward order."""
-    return _recompute_segments(workload.layers, everything=False)
+    return _find_recompute_segments(workload.layers, everything=False)
 
 
 def _select_recompute_segments(segments: Sequence[range], mode: str, name: str) -> list[range]:
@@ -304,7 +310,7 @@ def _select_recompute_segments(segments: Sequence[range], mode: str, name: str) 
     return [segments[index] for index in sorted(indices)]
 
 
-def _recompute_segments(layers: Sequence[Layer], everything: bool) -> list[range]:
+def _find_recompute_segments(layers: Sequence[Layer], everything: bool) -> list[range]:
     """Return the layer ranges for activation checkpointing: one per block and, with `everything`, those between
     blocks.
     """
@@ -339,7 +345,7 @@ def _enclosing_block_name(name: str) -> str:
     return ".".join(parts[: end + 1]) if end + 1 < len(parts) else ""
 
 
-def _reduce_peak_memory(layer: Layer, per_sample: float) -> Layer:
+def _lower_peak_memory_per_sample(layer: Layer, per_sample: float) -> Layer:
     """Return the layer with its peak memory reduced by `per_sample` bytes per sample."""
     if not per_sample or not layer.forward_held:
         return layer
@@ -453,12 +459,12 @@ def tensor_bytes(kernel: Kernel, index: int) -> LinearInBatchSize:
     return float(size * fixed), float(size * (both - fixed))
 
 
-def _sum_linear_costs(lines: Iterable[LinearInBatchSize]) -> LinearInBatchSize:
+def _sum_fixed_and_per_sample(lines: Iterable[LinearInBatchSize]) -> LinearInBatchSize:
     pairs = list(lines)
     return sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
 
 
-def _scale_linear_cost(line: LinearInBatchSize, factor: float) -> LinearInBatchSize:
+def _scale_fixed_and_per_sample(line: LinearInBatchSize, factor: float) -> LinearInBatchSize:
     return line[0] * factor, line[1] * factor
 
 

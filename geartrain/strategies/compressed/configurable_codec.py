@@ -90,7 +90,7 @@ class Compressed(CompressedStrategy):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._reject_options_of_other_codecs()
-        self.compression.check(self)
+        self.compression.check_compatibility(self)
 
     def _reject_options_of_other_codecs(self) -> None:
         for key, supported_codecs in (("density", ("top_k", "random_k")), ("levels", ("qsgd",))):

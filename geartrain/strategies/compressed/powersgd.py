@@ -16,7 +16,7 @@ from geartrain.common.cache import LRUCache
 from geartrain.distributed.compression.base import at_least_fp32
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.all_reduce import start_all_reduce, sum_traffic_by_rank
-from geartrain.distributed.gradient_exchange.compressed_reduce import BucketCost, shared_generator
+from geartrain.distributed.gradient_exchange.compressed_reduce import BucketCost, same_seed_generator
 from geartrain.distributed.gradient_exchange.cost import bucketed_step_cost
 from geartrain.perf.capture.compute_accounting import cache_op_costs
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
@@ -261,7 +261,7 @@ class LowRankExchange(BucketExchange):
     """Sums gradient buckets across workers in place, by all-reducing their two low-rank factors in turn."""
 
     def __init__(self, strategy: PowerSGD, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
-        self._ctx, self._shared_rng = ctx, shared_generator(ctx)
+        self._ctx, self._shared_rng = ctx, same_seed_generator(ctx)
         self.buckets = [
             LowRankBucket(
                 strategy,

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.gradient_exchange.compressed_reduce import BucketCost
-from geartrain.distributed.gradient_exchange.cost import grouped_step_cost
+from geartrain.distributed.gradient_exchange.cost import step_cost_for_bucket_assignment
 from geartrain.distributed.gradient_exchange.grad_reduce import AsyncGradReducer
 from geartrain.distributed.gradient_exchange.tensor_fusion import fuse_tensors
 from geartrain.perf.capture.op_cost import ComputeTimeFn
@@ -115,7 +115,7 @@ class MGWFBP(Strategy):
         alpha, beta = _fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes)
         groups = [[order[j] for j in group] for group in fuse_tensors(ready, nbytes, alpha, beta)]
         return replace(
-            grouped_step_cost(workload, placement, compute, compute_model, groups, True, bucket_cost),
+            step_cost_for_bucket_assignment(workload, placement, compute, compute_model, groups, True, bucket_cost),
             memory=_peak_memory(workload, compute.max_local_batch_size),
         )
 

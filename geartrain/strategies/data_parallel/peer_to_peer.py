@@ -16,10 +16,10 @@ from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost
 from geartrain.distributed.gradient_exchange.sharded_optimizer import (
     ShardOptimizer,
     merge_shard_states,
-    overlapping_tensors,
     shard_layout,
     shard_sizes,
     sum_in_fixed_order,
+    tensor_indices_per_shard,
 )
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
@@ -148,7 +148,7 @@ class PeerToPeer(Strategy):
         shards = shard_sizes([workload.num_parameters], workers, "even")
         gradients = self._all_to_all_time(placement, lambda source, target: shards[target] * element)
         parameters = self._all_to_all_time(placement, lambda source, target: shards[source] * element)
-        tensors = overlapping_tensors([parameter.numel for parameter in workload.parameters], shards)
+        tensors = tensor_indices_per_shard([parameter.numel for parameter in workload.parameters], shards)
         update_seconds = max(
             (workers - 1) * cost_terms.reduce_time(placement, rank, shard, workload, compute_model)
             + cost_terms.update_time(placement, rank, shard, len(tensors[rank]), workload, compute_model)
@@ -267,7 +267,7 @@ class _ShardedWorker(Stateful, Worker):
         loss = self._backward.backward_into_buckets(self._buckets, batch)
         _exchange(self._strategy, ctx.workers, self._gradients, self._received, _GRADIENT_TAG)
         sum_in_fixed_order(self._received, into=ctx.rank)
-        self._update.apply()
+        self._update.clip_and_step()
         self._update.advance_lr_schedule()
         local_shard = [self._shards[ctx.rank]] * ctx.num_workers
         _exchange(self._strategy, ctx.workers, local_shard, self._shards, _PARAMETER_TAG)

@@ -42,7 +42,7 @@ from geartrain.distributed.averaging.replica_groups import (
     grouped_collective_cost,
     l2_distance,
 )
-from geartrain.distributed.collectives.p2p import post_exchange, wait_all
+from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.synchronous import Synchronous
@@ -196,7 +196,7 @@ class DPSGD(Strategy):
                 post_backward_temporaries=workload.gradient_bytes if self.consensus_every else 0,
                 received=copies * workload.gradient_bytes,
             ),
-            notes=(gossip_graphs.describe_mixing(self.graph, len(leaders)), *self._cost_notes()),
+            notes=(gossip_graphs.describe_consensus_speed(self.graph, len(leaders)), *self._cost_notes()),
         )
 
     def _model_averaging_cost(
@@ -249,7 +249,7 @@ class _NeighbourModelAverager:
             for target in gossip_graphs.out_neighbors(received)[replica_group.index]
             for flat in self._flats
         ]
-        self._works = post_exchange(incoming, outgoing, group)
+        self._works = post_batched_send_recv(incoming, outgoing, group)
 
     def combine(self) -> None:
         wait_all(self._works)

@@ -179,7 +179,7 @@ class Streams(Strategy):
             exposed_communication=self.rounds * cost_terms.transfer_time(place, flows),
             sent=tuple(sent),
             memory={**memory, "received": degree * nbytes},
-            notes=(gossip_graphs.describe_mixing(self.graph, place.num_workers),),
+            notes=(gossip_graphs.describe_consensus_speed(self.graph, place.num_workers),),
         )
 
 

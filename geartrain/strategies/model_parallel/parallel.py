@@ -13,7 +13,7 @@ from typing import Any
 from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.cross_replica_cost import sharded_replicas_step_cost
-from geartrain.distributed.parallel.step_graph_replay import ReplayWorker, ShardedReplicasReplayWorker
+from geartrain.distributed.parallel.step_graph_replay import ShardedReplicasReplayWorker, StepGraphReplayWorker
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.cluster.placement import Placement
@@ -30,7 +30,7 @@ from geartrain.perf.layout import (
     MixedPrecision,
     ParallelLayout,
     PipelineScheduleName,
-    check_degrees,
+    check_parallel_degrees,
 )
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
@@ -203,7 +203,7 @@ class Parallel(Strategy):
         rest = max(1, num_workers // (self.pp * self.cp * self.tp * (self.dp_shard or 1) * (self.dp_replicate or 1)))
         dp = {"dp_replicate": self.dp_replicate or (rest if self.dp_shard else 1), "dp_shard": self.dp_shard or rest}
         degrees = {"pp": self.pp, **dp, **({"cp": self.cp} if self.cp > 1 else {}), "tp": self.tp}
-        check_degrees(degrees, num_workers)
+        check_parallel_degrees(degrees, num_workers)
         return degrees
 
     def layout(self, num_workers: int) -> ParallelLayout:
@@ -249,7 +249,7 @@ class Parallel(Strategy):
         slices = [pair.num_slices for pair in workload.tp_pairs]
         if self.sequence_parallel or all(count % self.tp for count in slices):
             limit = math.gcd(*slices), f"key/value heads or features of {workload.name}"
-            check_degrees(self.degrees(num_workers), num_workers, {"tp": limit})
+            check_parallel_degrees(self.degrees(num_workers), num_workers, {"tp": limit})
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -282,7 +282,7 @@ class Parallel(Strategy):
         if ctx.uses_meta_tensors and self.replicate:
             return ShardedReplicasReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework, self.replicate)
         if ctx.uses_meta_tensors:
-            return ReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
+            return StepGraphReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
         from geartrain.distributed.parallel.apply_layout.worker import ParallelWorker
 
@@ -292,9 +292,9 @@ class Parallel(Strategy):
         if isinstance(task, TimingOnlyTask):
             return
         if (equivalent := self._equivalent_data_parallel_strategy(num_workers)) is None:
-            from geartrain.distributed.parallel.apply_layout.model_analysis import preflight
+            from geartrain.distributed.parallel.apply_layout.model_analysis import validate_layout_before_launch
 
-            preflight(task, self.layout(num_workers), self.pp * self.virtual_stages)
+            validate_layout_before_launch(task, self.layout(num_workers), self.pp * self.virtual_stages)
         elif equivalent.needs_dense_gradients:
             reject_sparse_gradients(build_meta_model(task), self.name)
 

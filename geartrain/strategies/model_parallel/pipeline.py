@@ -11,7 +11,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
 from geartrain.perf.layout import ActivationCheckpoint, PipelineScheduleName
-from geartrain.perf.workload.pipeline_chunks import as_block_chain
+from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
@@ -111,7 +111,7 @@ class Pipeline(ParallelPreset):
         if workers == 1:
             return self
         if workload is not None:
-            limit = len(as_block_chain(workload).blocks) // self.virtual_stages
+            limit = len(with_sequential_blocks(workload).blocks) // self.virtual_stages
         resolved = replace(self, pp=self._num_stages(workers, limit))
         samples = cost_terms.local_batch_sizes(placement, batch, resolved.data_shard)
         count = choose_num_microbatches(self.schedule, resolved.pp, samples, self.num_microbatches)

@@ -1,6 +1,6 @@
 """SPP: plans a pipeline with replicated stages, a bandwidth-aware device order and list scheduling.
 
-    order = RDO(devices)                                        recursive minimum cuts   device_order.py
+    order = RDO(devices)                                        recursive minimum cuts   min_cut_device_order.py
     for N = 1 .. min(devices, blocks):                          unless `pp` is given
         plan_N = PRM(N, order)     least M C + A                dynamic programming      partitioner.py
         T_N    = PE(plan_N)        furthest action first        event loop               list_scheduling.py
@@ -27,26 +27,32 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCosts
-from geartrain.distributed.parallel.uneven_pipeline.device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
-    list_schedule,
+    build_greedy_list_schedule,
 )
+from geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order import min_cut_order
 from geartrain.distributed.parallel.uneven_pipeline.partitioner import partition_stages
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import (
-    ChunkLayout,
+    PipelineChunkPlacement,
     StageAssignment,
     StagePlan,
-    parse_plan,
+    parse_stage_plan,
     split_sample_ranges,
 )
 from geartrain.distributed.parallel.uneven_pipeline.strategy import UnevenPipelineStrategy
 from geartrain.distributed.parallel.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
 from geartrain.distributed.parallel.uneven_pipeline.worker import SynchronousStageWorker
 from geartrain.perf.graph.pipeline_partition import balance_chunks
-from geartrain.perf.graph.pipeline_schedules import ScheduleTable, gpipe, interleaved, one_f_one_b, parse_schedule
-from geartrain.perf.workload.pipeline_chunks import as_block_chain, name_split_points
+from geartrain.perf.graph.pipeline_schedules import (
+    PipelineScheduleTable,
+    gpipe_schedule,
+    interleaved_1f1b_schedule,
+    one_f_one_b_schedule,
+    parse_schedule,
+)
+from geartrain.perf.workload.pipeline_chunks import format_split_points, with_sequential_blocks
 from geartrain.strategies.data_parallel.single_process import Single
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.strategy import Paper
@@ -145,7 +151,7 @@ class SPP(UnevenPipelineStrategy):
         if self.order is not None:
             self._check_order_matches_stage_count(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
         if self.plan is not None:
-            self._check_stage_plan(parse_plan(self.plan))
+            self._check_stage_plan(parse_stage_plan(self.plan))
         elif self.split_points:
             raise StrategyError("spp: split_points follows from the plan; give plan instead, like plan=2@0/1@1+2")
 
@@ -160,7 +166,7 @@ class SPP(UnevenPipelineStrategy):
             raise StrategyError(f"spp: plan={plan} has replicated stages, but replicate=false")
 
     def _check_order_matches_stage_count(self, ordered: int) -> None:
-        planned = self.pp if self.plan is None else len(parse_plan(self.plan).stages)
+        planned = self.pp if self.plan is None else len(parse_stage_plan(self.plan).stages)
         if planned not in (None, ordered):
             raise StrategyError(
                 f"spp: order={self.order} covers {ordered} stage(s), but there are {planned}; give one order per stage"
@@ -179,10 +185,10 @@ class SPP(UnevenPipelineStrategy):
         if workload is None:
             return self
         costs = self._cost_model(workload, placement, batch, compute_model)
-        plan = parse_plan(self.plan) if self.plan else self._search_stage_plan(costs)
+        plan = parse_stage_plan(self.plan) if self.plan else self._search_stage_plan(costs)
         _check_plan_matches_model_and_cluster(plan, costs.num_blocks, placement.num_workers)
         self._check_microbatch_size(plan, batch)
-        split_points = name_split_points(costs.workload, plan.chunks) or None
+        split_points = format_split_points(costs.workload, plan.chunks) or None
         if self.split_points not in (None, split_points):
             raise StrategyError(
                 f"spp: plan={plan} splits at {split_points}; leave out split_points={self.split_points}"
@@ -191,16 +197,18 @@ class SPP(UnevenPipelineStrategy):
         if self.schedule != "list":
             return resolved
         table = self._build_pipeline_schedule(len(plan.stages), SynchronousPipelineCost(costs, plan).times)
-        return replace(resolved, order=table.compact_string)
+        return replace(resolved, order=table.run_length_notation)
 
-    def _cost_model(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> WorkloadStageCosts:
+    def _cost_model(
+        self, workload: Workload, place: Placement, batch: int, model: ComputeModel
+    ) -> WorkloadStageCostModel:
         self._check_splittable(workload, 2)
         if batch < self.num_microbatches:
             raise StrategyError(
                 f"a batch of {batch} cannot be split into {self.num_microbatches} micro-batches; "
                 "use fewer micro-batches or a larger batch"
             )
-        return WorkloadStageCosts(as_block_chain(workload), place, batch, self.num_microbatches, model)
+        return WorkloadStageCostModel(with_sequential_blocks(workload), place, batch, self.num_microbatches, model)
 
     def _check_microbatch_size(self, plan: StagePlan, batch: int) -> None:
         max_replicas, min_samples = max(len(stage.ranks) for stage in plan.stages), batch // self.num_microbatches
@@ -211,7 +219,7 @@ class SPP(UnevenPipelineStrategy):
                 "use fewer micro-batches or workers"
             )
 
-    def _search_stage_plan(self, costs: WorkloadStageCosts) -> StagePlan:
+    def _search_stage_plan(self, costs: WorkloadStageCostModel) -> StagePlan:
         """Partition the model for each number of stages, and return the plan with the shortest step."""
         devices, num_blocks = costs.num_devices, costs.num_blocks
         order: Sequence[int] = range(devices)
@@ -241,7 +249,7 @@ class SPP(UnevenPipelineStrategy):
         return min(plans, key=lambda candidate: candidate[0])[1]
 
     def _refine_split_points(
-        self, costs: WorkloadStageCosts, seconds: float, plan: StagePlan
+        self, costs: WorkloadStageCostModel, seconds: float, plan: StagePlan
     ) -> tuple[float, StagePlan]:
         """Move each stage boundary to the nearby block with the shortest step, and return the step time and the plan.
 
@@ -249,12 +257,14 @@ class SPP(UnevenPipelineStrategy):
         """
         for boundary in range(1, len(plan.stages)):
             for candidate in _plans_with_shifted_split_point(plan, boundary):
-                fits = all(costs.stage_fits(blocks, candidate.ranks_of(i)) for i, blocks in enumerate(candidate.chunks))
+                fits = all(
+                    costs.stage_fits(blocks, candidate.ranks_of_chunk(i)) for i, blocks in enumerate(candidate.chunks)
+                )
                 if fits and (step_time := self._plan_cost(costs, candidate).step_time) < seconds:
                     seconds, plan = step_time, candidate
         return seconds, plan
 
-    def _interleave_stage_plan(self, plan: StagePlan, costs: WorkloadStageCosts) -> StagePlan:
+    def _interleave_stage_plan(self, plan: StagePlan, costs: WorkloadStageCostModel) -> StagePlan:
         """Return a pipeline plan with the same workers and several balanced model chunks per stage."""
         stages = len(plan.stages)
         work = [
@@ -268,31 +278,31 @@ class SPP(UnevenPipelineStrategy):
             )
         )
 
-    def _plan_cost(self, costs: WorkloadStageCosts, plan: StagePlan) -> Cost:
+    def _plan_cost(self, costs: WorkloadStageCostModel, plan: StagePlan) -> Cost:
         model = SynchronousPipelineCost(costs, plan)
         return model.step_cost(self._build_pipeline_schedule(len(plan.stages), model.times))
 
-    def _build_pipeline_schedule(self, stages: int, times: MicrobatchTimes | None = None) -> ScheduleTable:
+    def _build_pipeline_schedule(self, stages: int, times: MicrobatchTimes | None = None) -> PipelineScheduleTable:
         """Return each stage's order of forward and backward passes. Without `times`, list scheduling becomes 1F1B."""
         match self.schedule:
             case "gpipe":
-                return gpipe(stages, self.num_microbatches)
+                return gpipe_schedule(stages, self.num_microbatches)
             case "1f1b":
-                return one_f_one_b(stages, self.num_microbatches)
+                return one_f_one_b_schedule(stages, self.num_microbatches)
             case "interleaved":
-                return interleaved(stages, self.virtual_stages, self.num_microbatches)
+                return interleaved_1f1b_schedule(stages, self.virtual_stages, self.num_microbatches)
         if self.order is not None:
             return parse_schedule(self.order, self.num_microbatches)
         if times is None:
-            return one_f_one_b(stages, self.num_microbatches)
-        return list_schedule(times, self.num_microbatches).schedule_table
+            return one_f_one_b_schedule(stages, self.num_microbatches)
+        return build_greedy_list_schedule(times, self.num_microbatches).schedule_table
 
-    def chunk_layout(self, num_workers: int) -> ChunkLayout:
+    def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
         if self.plan is None:  # the model cannot be traced, so there are no costs to plan with
             num_stages = self._requested_num_stages or min(2, num_workers)
             stages = split_sample_ranges(num_workers if self.replicate else num_stages, num_stages)
-            return ChunkLayout((), tuple(map(tuple, stages)) * self.virtual_stages)
-        layout = parse_plan(self.plan).chunk_layout(self.split_points)
+            return PipelineChunkPlacement((), tuple(map(tuple, stages)) * self.virtual_stages)
+        layout = parse_stage_plan(self.plan).chunk_layout(self.split_points)
         if len(layout.split_points) + 1 != len(layout.ranks):
             raise StrategyError(
                 f"spp: plan={self.plan} counts the blocks of a traced model, but this one was not traced.\n"
@@ -327,7 +337,7 @@ class SPP(UnevenPipelineStrategy):
         costs = self._cost_model(workload, placement, batch, compute_model)
         assert resolved.plan is not None, "it was planned"
         note = f"plan {resolved.plan} (blocks@workers of each stage), {self.num_microbatches} micro-batch(es)"
-        return replace(resolved._plan_cost(costs, parse_plan(resolved.plan)), notes=(note,))
+        return replace(resolved._plan_cost(costs, parse_stage_plan(resolved.plan)), notes=(note,))
 
 
 def _plans_with_shifted_split_point(plan: StagePlan, boundary: int) -> Iterator[StagePlan]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCosts
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout, StageAssignment, StagePlan
+from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCostModel
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement, StageAssignment, StagePlan
 from geartrain.distributed.parallel.uneven_pipeline.strategy import UnevenPipelineStrategy
 from geartrain.distributed.parallel.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
 from geartrain.distributed.parallel.uneven_pipeline.worker import SynchronousStageWorker
-from geartrain.perf.graph.pipeline_schedules import ScheduleTable, parse_schedule
-from geartrain.perf.workload.pipeline_chunks import as_block_chain, split_blocks
+from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, parse_schedule
+from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, with_sequential_blocks
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Context, Count, Equivalence, Roles, StrategyError, Task, Worker
@@ -86,7 +86,7 @@ class Stanza(UnevenPipelineStrategy):
         resolved = replace(self, split_points=self.split_points or find_first_dense_module(workload))
         if self.dense_workers:
             return resolved
-        costs = WorkloadStageCosts(workload, placement, batch, self.num_microbatches, compute_model)
+        costs = WorkloadStageCostModel(workload, placement, batch, self.num_microbatches, compute_model)
         candidates = [
             replace(resolved, dense_workers=count)
             for count in range(1, placement.num_workers // 2 + 1)
@@ -94,16 +94,16 @@ class Stanza(UnevenPipelineStrategy):
         ]
         return min(candidates, key=lambda candidate: candidate._step_cost(costs).step_time)
 
-    def chunk_layout(self, num_workers: int) -> ChunkLayout:
+    def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
         if self.split_points is None:
             raise StrategyError(
                 "stanza cannot find the dense layers of an untraced model; name the first in split_points"
             )
         ranks, num_dense = tuple(range(num_workers)), self.dense_workers or 1
-        return ChunkLayout((self.split_points,), (ranks[:-num_dense], ranks[-num_dense:]))
+        return PipelineChunkPlacement((self.split_points,), (ranks[:-num_dense], ranks[-num_dense:]))
 
     @property
-    def _schedule(self) -> ScheduleTable:
+    def _schedule(self) -> PipelineScheduleTable:
         """Return a pipeline schedule: all forwards first on convolution ranks, an immediate backward on dense ranks."""
         count = self.num_microbatches
         return parse_schedule(f"F{count}B{count}/{'FB' * count}", count)
@@ -119,7 +119,9 @@ class Stanza(UnevenPipelineStrategy):
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         resolved = self.resolve_options(workload, placement, batch, compute_model)
-        cost = resolved._step_cost(WorkloadStageCosts(workload, placement, batch, self.num_microbatches, compute_model))
+        cost = resolved._step_cost(
+            WorkloadStageCostModel(workload, placement, batch, self.num_microbatches, compute_model)
+        )
         note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"
         if batch >= placement.num_workers and cost.step_time:
             speedup = Synchronous().cost(workload, placement, batch, compute_model).step_time / cost.step_time
@@ -129,11 +131,13 @@ class Stanza(UnevenPipelineStrategy):
             )
         return replace(cost, notes=(note,))
 
-    def _step_cost(self, costs: WorkloadStageCosts) -> Cost:
+    def _step_cost(self, costs: WorkloadStageCostModel) -> Cost:
         layout = self.chunk_layout(costs.num_devices)
         stages = tuple(
             StageAssignment(blocks_per_chunk=(len(blocks),), ranks=ranks)
-            for blocks, ranks in zip(split_blocks(costs.workload, layout.split_points), layout.ranks, strict=True)
+            for blocks, ranks in zip(
+                block_indices_by_chunk(costs.workload, layout.split_points), layout.ranks, strict=True
+            )
         )
         return SynchronousPipelineCost(costs, StagePlan(stages)).step_cost(self._schedule)
 
@@ -147,7 +151,7 @@ def find_first_dense_module(workload: Workload) -> str:
     Raises:
         StrategyError: If the model does not end in such blocks.
     """
-    blocks, first_module = as_block_chain(workload).blocks, None
+    blocks, first_module = with_sequential_blocks(workload).blocks, None
     for block in reversed(blocks[1:]):
         shapes = [parameter.shape for parameter in workload.parameters if block.contains(parameter.name)]
         if any(len(shape) > 2 for shape in shapes) or (len(block.shape) > 1 and block is not blocks[-1]):

@@ -140,7 +140,7 @@ class _StalenessScaledUpdate(Stateful):
 
     def apply(self, staleness: Sequence[int]) -> None:
         self._updates += 1
-        self._optimizer.apply(self._lr_factor(max(staleness)))
+        self._optimizer.clip_and_step(self._lr_factor(max(staleness)))
 
     def advance_lr_schedule(self) -> None:
         self._optimizer.advance_lr_schedule()

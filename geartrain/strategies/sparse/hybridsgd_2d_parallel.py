@@ -16,7 +16,7 @@ from geartrain.models.tasks.sparse_linear.task import SparseLinearProblem, Spars
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.offload import host_loop_cost, host_resources_per_rank
+from geartrain.perf.compute.host_work_cost import compiled_cpu_loop_cost, host_resources_per_rank
 from geartrain.strategies.sparse.linear_models.strategy import SparseLinearStrategy
 from geartrain.strategies.sparse.linear_models.worker import (
     SgdHyperparameters,
@@ -108,7 +108,7 @@ class HybridSGD(SparseLinearStrategy):
         exchange = math.ceil(updates / unroll) * _all_reduce_seconds(
             placement, grid, rows * problem.num_outputs + row_pairs
         )
-        weighting = host.seconds(host_loop_cost(0, num_weights if replicas > 1 else 0)) or 0
+        weighting = host.seconds(compiled_cpu_loop_cost(0, num_weights if replicas > 1 else 0)) or 0
         return compute + exchange + weighting + _all_reduce_seconds(placement, grid.T, num_weights)
 
     def num_replicas_and_unroll_steps(self, num_workers: int) -> tuple[int, int]:
@@ -129,7 +129,7 @@ class HybridSGD(SparseLinearStrategy):
 def _unrolled_updates_cost(rows: float, row_pairs: float, nonzeros_per_row: float, outputs: int) -> OpCost:
     """Return the CPU work of SGD on `rows` samples, with `row_pairs` dot products between them."""
     gram_matrix = row_pairs * (nonzeros_per_row + outputs)
-    return host_loop_cost(count_sgd_multiply_adds(rows, rows * nonzeros_per_row, outputs) + gram_matrix)
+    return compiled_cpu_loop_cost(count_sgd_multiply_adds(rows, rows * nonzeros_per_row, outputs) + gram_matrix)
 
 
 def _all_reduce_seconds(placement: Placement, groups: NDArray[np.int64], numel: float) -> float:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from geartrain.models.tasks.sparse_linear.task import SparseLinearProblem, SparseLinearTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.compute.offload import host_loop_cost
+from geartrain.perf.compute.host_work_cost import compiled_cpu_loop_cost
 from geartrain.strategies.sparse.linear_models.strategy import SparseLinearStrategy
 from geartrain.strategies.sparse.linear_models.worker import SgdHyperparameters, SparseBatchShard, SparseLinearWorker
 from geartrain.training.strategy_api import Batches, Context, Count, Paper, Range, StrategyError, Task, Worker
@@ -180,7 +180,7 @@ class SymSGDWorker(SparseLinearWorker):
         initial = self.weights.take(features, axis=1)
         local, projection = initial.copy(), self._choose_random_projection(len(features))
         jacobians = np.repeat(projection[None], self._num_jacobians, axis=0)
-        add_simulated_op_time(host_loop_cost(local.size, jacobians.size))
+        add_simulated_op_time(compiled_cpu_loop_cost(local.size, jacobians.size))
         loss = self._run_per_sample_sgd(
             shard, local, rule, rule.cumulative_weight_decay(shard.positions.start), jacobians
         )
@@ -190,7 +190,7 @@ class SymSGDWorker(SparseLinearWorker):
             shift = self.weights.take(features, axis=1) - initial
             local += estimate_jacobian_product(jacobians, projection, shift) if self._num_jacobians else shift
             changed = np.concatenate([received, features[np.isin(features, received, invert=True, kind="table")]])
-            add_simulated_op_time(host_loop_cost(local.size + len(changed), 3 * jacobians.size))
+            add_simulated_op_time(compiled_cpu_loop_cost(local.size + len(changed), 3 * jacobians.size))
         self._set_weights(features, local)
         self._send_weights_to_next_rank(changed)
         return loss
@@ -207,13 +207,13 @@ class SymSGDWorker(SparseLinearWorker):
     def _set_weights(self, features: NDArray[np.int64], values: NDArray[np.float64]) -> None:
         for output_weights, output_values in zip(self.weights, values, strict=True):  # faster than 2D indexing
             output_weights[features] = output_values
-        add_simulated_op_time(host_loop_cost(values.size))
+        add_simulated_op_time(compiled_cpu_loop_cost(values.size))
 
     def _send_weights_to_next_rank(self, features: NDArray[np.int64]) -> None:
         """Send the weights of `features` to the next rank, and take the final weights from the last rank."""
         ctx, last_rank = self._ctx, self._ctx.num_workers - 1
         payload = np.vstack([features, self.weights.take(features, axis=1)])
-        add_simulated_op_time(host_loop_cost(payload.size))
+        add_simulated_op_time(compiled_cpu_loop_cost(payload.size))
         for array in (np.array([len(features)]), payload):
             message = torch.from_numpy(array).to(ctx.device)
             if ctx.rank == last_rank:

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.torch_compat import has_step_hooks, run_backward
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, cache_op_costs, uncharged
-from geartrain.perf.compute.offload import host_update_cost
+from geartrain.perf.compute.host_work_cost import host_optimizer_step_cost
 from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
@@ -87,7 +87,7 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
             sum(value.nbytes for value in state_values if isinstance(value, Tensor) and value.dim()) / param_bytes
         )
     if param_bytes:
-        add_simulated_op_time(host_update_cost(param_bytes, state_multiplier or 0.0))
+        add_simulated_op_time(host_optimizer_step_cost(param_bytes, state_multiplier or 0.0))
 
 
 def weighted_backward(loss: Tensor, weight: float) -> None:

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from geartrain.common.errors import TaskError
-from geartrain.perf.capture.model_blocks import untraced_blocks
+from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.argument_validation import check_task_arguments
 from geartrain.training.task.batch import Batch, Batches, SplitFn
@@ -313,7 +313,7 @@ class Task(CloudpickleMixin):
 
         They follow `split_points()` if defined, and the module structure otherwise.
         """
-        return untraced_blocks(model, self.split_points())
+        return find_blocks_without_tracing(model, self.split_points())
 
     def check_model(self) -> None:
         """Raise `TaskError` if the model does not fit the data. Called before workers start; the default accepts it."""

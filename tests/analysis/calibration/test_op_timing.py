@@ -7,7 +7,7 @@ from geartrain.common.errors import TaskError
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.compute_models import MeasuredCompute, OpCost
-from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.compute.op_timing_table import TimingTable
 
 
 def test_measured_table_reports_progress_and_round_trips(tmp_path):

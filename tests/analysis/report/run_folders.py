@@ -5,7 +5,7 @@ import json
 from geartrain.perf.trace.mean_step_times import busiest_rank_bytes, mean_step_statistics
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
 from geartrain.perf.trace.run_files import RunFolder
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 
 COMPUTE, TRANSFER = 0.004, 0.002
 
@@ -42,7 +42,7 @@ def make_record(num_ranks, steps=4, *, delay=0.001, background=False, scale=1.0,
 
 def write_run(folder, record, *, strategy="synchronous", cluster="ethernet-1g", analytical_step_time=None, **summary):
     """Write a run folder in the format of `geartrain compare`."""
-    parts = break_down_run(record)
+    parts = compute_run_time_breakdown(record)
     mean = mean_step_statistics(parts)
     workers = sum(log.role == "worker" for log in record.logs)
     config = {"strategy": strategy, "subject": "digits", "cluster": {"name": cluster}, "batch": 8 * workers, "seed": 0}

@@ -5,7 +5,7 @@ from math import inf
 
 from geartrain.analysis.report.fault_timeline import fault_figure
 from geartrain.analysis.report.run_loader import read_run
-from geartrain.perf.trace.rank_log import Incident, Restart
+from geartrain.perf.trace.rank_log import FaultEvent, Restart
 from tests.analysis.report.html_helpers import figure_html
 from tests.analysis.report.run_folders import make_record, write_run
 
@@ -14,8 +14,8 @@ def make_faulty_run(folder):
     record = make_record(2)
     end = record.logs[0].end
     record.incidents = [
-        Incident(begin=end / 4, end=inf, what="dies", where="node-1", ranks=(1,)),
-        Incident(begin=0.0, end=end / 8, what="loses 1 %", where="node-0.up", ranks=(0,)),
+        FaultEvent(begin=end / 4, end=inf, what="dies", where="node-1", ranks=(1,)),
+        FaultEvent(begin=0.0, end=end / 8, what="loses 1 %", where="node-0.up", ranks=(0,)),
     ]
     record.restarts = [
         Restart(time=end / 4, resumed=end / 2, step=1, lost_work=end / 8, workers=1, why="node-1 died"),

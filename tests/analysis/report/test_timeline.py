@@ -4,13 +4,13 @@ from geartrain.analysis.report.template_views import FigureView
 from geartrain.analysis.report.timeline import TimelineInterval, build_timeline, select_ranks_to_display, timeline_view
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.summary import summarise
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from tests.analysis.report.html_helpers import figure_html
 from tests.analysis.report.run_folders import make_record
 
 
 def make_timeline(record, max_intervals=10_000):
-    parts = break_down_run(record)
+    parts = compute_run_time_breakdown(record)
     return build_timeline(chrome_trace(record, parts), summarise(record, parts)["ranks"], max_intervals)
 
 

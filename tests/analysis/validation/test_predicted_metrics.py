@@ -89,7 +89,10 @@ def test_clusters_may_be_tables():
     faster = resolve_cluster({"base": "ethernet-10g", "topology": {"link": {"bandwidth": "25 Gbit/s"}}})
     assert faster.topology.link.bandwidth == 3.125e9 and faster.topology.link.latency == 50e-6
     other = resolve_cluster({"base": "ethernet-10g", "nodes": [{"device": {"flops": {"fp32": "1 TFLOP/s"}}}]})
-    assert other.nodes[0].device.flops_of("fp32") == 1e12 and other.nodes[0].device.flops_of("fp64") == 7.8e12
+    assert (
+        other.nodes[0].device.peak_flops_for_dtype("fp32") == 1e12
+        and other.nodes[0].device.peak_flops_for_dtype("fp64") == 7.8e12
+    )
     assert peak_flops_ratio(a="ethernet-10g", b={"base": "ethernet-10g"}) == 1
     matrix = {
         "kind": "matrix",

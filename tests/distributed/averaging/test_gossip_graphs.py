@@ -39,15 +39,15 @@ def test_matrices_are_doubly_stochastic_and_sends_match_receives(graph, size):
 @pytest.mark.parametrize("graph", ["ring", "random", "exponential"])
 @pytest.mark.parametrize("size", range(1, 12))
 def test_roles_are_bipartite_and_cover_all_workers(graph, size):
-    asked = gossip_graphs.bipartite_partners(graph, size)
+    asked = gossip_graphs.bipartite_gossip_peers(graph, size)
     active, passive = {i for i in range(size) if asked[i]}, {j for those in asked for j in those}
     assert not active & passive
     assert size == 1 or active | passive == set(range(size))
 
 
 def test_exponential_pair_graph_is_sparse_with_gap_near_random_graph():
-    assert gossip_graphs.bipartite_partners("exponential", 32)[4] == (3, 5, 1, 7, 31, 9, 27, 13, 19, 21)
-    assert gossip_graphs.bipartite_partners("exponential", 7) == (
+    assert gossip_graphs.bipartite_gossip_peers("exponential", 32)[4] == (3, 5, 1, 7, 31, 9, 27, 13, 19, 21)
+    assert gossip_graphs.bipartite_gossip_peers("exponential", 7) == (
         (1, 3, 5),
         (),
         (1, 3, 5),

@@ -7,7 +7,7 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import LinkSpec, Star
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute_models import Roofline
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.engines.emulated.support import cluster
@@ -33,7 +33,7 @@ def measure_idle_fractions(text, steps):
     training = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=48, evaluate=False)
     record = EmulatedEngine(Roofline()).run(training, HETEROGENEOUS, workers=3)
     found = []
-    for rank in break_down_run(record).ranks:
+    for rank in compute_run_time_breakdown(record).ranks:
         still = sum(step.times.wait + step.times.exposed_communication for step in rank.steps[2:])
         found.append(still / sum(step.times.time for step in rank.steps[2:]))
     samples = [sum(step.values["samples"] for step in log.steps[2:]) for log in record.logs]

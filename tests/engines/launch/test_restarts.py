@@ -8,7 +8,7 @@ from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
@@ -31,7 +31,7 @@ def test_training_resumes_from_checkpoint_with_identical_losses(tmp_path):
     assert (restart.step, restart.workers) == (10, 2)
     assert restart.why == "rank 1 (worker) was killed by SIGKILL in step 15"
     assert 0 < restart.lost_work < restart.time < restart.resumed
-    assert len(break_down_run(record).finished_steps()) == STEPS and not record.lost
+    assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS and not record.lost
     calm = Trainer(strategy=parse("synchronous"), task=CurveFitTask(), steps=STEPS, batch=12)
     expected = SimulatedEngine().run(calm, CLUSTER, workers=2)
     assert [result["losses"] for result in record.results] == [result["losses"] for result in expected.results]
@@ -43,7 +43,7 @@ def test_replacement_worker_receives_peer_state(tmp_path):
     (restart,) = record.restarts
     assert (restart.workers, restart.lost_work) == (3, 0) and not record.lost
     assert restart.why == "worker 1 was killed by SIGKILL in step 15"
-    assert len(break_down_run(record).finished_steps()) == STEPS and all(record.results)
+    assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS and all(record.results)
 
 
 @pytest.mark.multi

@@ -6,7 +6,7 @@ from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.engines.simulated.user_scripts.run import simulate_script
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.graph.framework_compute import with_framework_timing
+from geartrain.perf.graph.framework_overhead import with_framework_timing
 from geartrain.perf.graph.framework_profiles import load_framework
 
 SCRIPT = """

@@ -46,7 +46,7 @@ class RecordingAccount:
     """A compute account that appends all charged costs to a list."""
 
     def __init__(self, events):
-        self.charge = events.append
+        self.add_op_time = events.append
         self.add_op_times = lambda works: events.extend(works.items)
 
 

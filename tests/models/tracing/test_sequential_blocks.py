@@ -10,7 +10,7 @@ from geartrain.models.tasks import get_task
 from geartrain.models.tracing.meta_device import copy_to_meta
 from geartrain.models.tracing.sequential_blocks import sequential_blocks
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.workload.pipeline_chunks import as_block_chain
+from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask, SequentialIntegerGradTask
 
 
@@ -34,7 +34,7 @@ def test_blocks_record_output_shape_and_dtype():
 
 def test_blocks_record_tied_parameters():
     workload = task_workload(SequentialIntegerGradTask(awkward=True))
-    assert [part.modules for part in as_block_chain(workload).blocks if part.tied_parameters] == [
+    assert [part.modules for part in with_sequential_blocks(workload).blocks if part.tied_parameters] == [
         ("1",),
         ("4",),
     ]

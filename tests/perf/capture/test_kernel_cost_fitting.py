@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.models.tracing.tracer import trace_workload
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
-from geartrain.perf.compute.compute_models import backward_op_cost, forward_op_cost, update_op_cost
+from geartrain.perf.compute.compute_models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.perf.workload.spec import EmbeddingLookup
 
 
@@ -100,11 +100,11 @@ def test_update_kernels_match_optimizer_operators(workload):
         source="chosen",
         optimizer=lambda params: torch.optim.SGD(params, lr=0.1, momentum=0.9, foreach=False),
     )
-    whole = update_op_cost(found)
+    whole = optimizer_step_op_cost(found)
     assert Counter(part.key for part in whole.kernels) == Counter(seen.keys)
     assert sum(part.nbytes for part in whole.kernels) == pytest.approx(whole.nbytes)
-    assert update_op_cost(found, 5).kernels == ()
-    assert update_op_cost(workload).kernels == ()
+    assert optimizer_step_op_cost(found, 5).kernels == ()
+    assert optimizer_step_op_cost(workload).kernels == ()
 
 
 def test_layer_with_batch_dependent_operators_has_no_kernel_list():

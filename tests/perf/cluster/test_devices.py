@@ -59,15 +59,15 @@ def test_fp32_rate_matches_cores_times_clock(name):
     cores, clock = CHIPS[name]
     device = load_device(name)
     assert device.name.lower() == name
-    assert device.flops_of("fp32") == pytest.approx(cores * clock * 2e9, rel=0.01)
+    assert device.peak_flops_for_dtype("fp32") == pytest.approx(cores * clock * 2e9, rel=0.01)
     assert device.power is not None and device.idle_power is None
 
 
 def test_tensor_core_rates_match_specifications():
     """Multiply-adds of a tensor core in a cycle, times cores and clock."""
-    assert load_device("v100-sxm2-16gb").flops_of("fp16") == pytest.approx(640 * 64 * 2 * 1.53e9, rel=0.01)
-    assert load_device("a100-sxm4-80gb").flops_of("bf16") == pytest.approx(432 * 256 * 2 * 1.41e9, rel=0.01)
-    assert load_device("h100-sxm5").flops_of("bf16") == pytest.approx(528 * 512 * 2 * 1.83e9, rel=0.01)
+    assert load_device("v100-sxm2-16gb").peak_flops_for_dtype("fp16") == pytest.approx(640 * 64 * 2 * 1.53e9, rel=0.01)
+    assert load_device("a100-sxm4-80gb").peak_flops_for_dtype("bf16") == pytest.approx(432 * 256 * 2 * 1.41e9, rel=0.01)
+    assert load_device("h100-sxm5").peak_flops_for_dtype("bf16") == pytest.approx(528 * 512 * 2 * 1.83e9, rel=0.01)
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_cluster_file_accepts_device_file_path(tmp_path):
     )
     file.write_text(content + 'power = "9 W"\nidle_power = "2 W"\n', encoding="utf-8")
     device = parse_cluster(CLUSTER.replace("DEVICE", f"'{file}'")).nodes[0].device
-    assert (device.flops_of("fp32"), device.power, device.idle_power) == (1e12, 9, 2)
+    assert (device.peak_flops_for_dtype("fp32"), device.power, device.idle_power) == (1e12, 9, 2)
     file.write_text(content.replace("memory_bandwidth", "memry_bandwidth"), encoding="utf-8")
     with pytest.raises(ClusterError) as caught:
         load_device(file)

@@ -6,8 +6,8 @@ import pytest
 
 from geartrain.common.errors import ClusterError
 from geartrain.perf.cluster import FaultAction, InjectedFault, dump_cluster, load_cluster, parse_cluster
-from geartrain.perf.cluster.fault_targets import resolve_targets
-from geartrain.perf.cluster.injected_faults import parse_action
+from geartrain.perf.cluster.fault_targets import resolve_fault_targets
+from geartrain.perf.cluster.injected_faults import parse_fault_action
 
 FILE = dump_cluster(load_cluster("ethernet-1g"))
 MATRIX = load_cluster("examples/clusters/two-sites.toml")
@@ -33,8 +33,8 @@ def with_event(*lines):
     ],
 )
 def test_action_string_round_trips(text, action):
-    assert parse_action(text) == action
-    assert parse_action(str(action)) == action
+    assert parse_fault_action(text) == action
+    assert parse_fault_action(str(action)) == action
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_action_string_round_trips(text, action):
 )
 def test_invalid_action_raises(text, words):
     with pytest.raises(ValueError) as error:
-        parse_action(text)
+        parse_fault_action(text)
     assert words in str(error.value)
 
 
@@ -106,7 +106,7 @@ def matched_links(cluster, link, links, num_nodes=4):
     event = InjectedFault(at=0.0, link=link, action="loses 1 %")
     return [
         [name for name in links if target.links.fullmatch(name)]
-        for target in resolve_targets(cluster, event, num_nodes)
+        for target in resolve_fault_targets(cluster, event, num_nodes)
     ]
 
 
@@ -127,6 +127,6 @@ def test_link_reference_selects_one_or_both_directions():
 
 def test_faults_skip_unused_nodes():
     event = InjectedFault(at=0.0, node="node-7", action="dies")
-    assert [t.name for t in resolve_targets(load_cluster("ethernet-1g"), event, 8)] == ["node-7"]
-    assert not [*resolve_targets(load_cluster("ethernet-1g"), event, 4)]
+    assert [t.name for t in resolve_fault_targets(load_cluster("ethernet-1g"), event, 8)] == ["node-7"]
+    assert not [*resolve_fault_targets(load_cluster("ethernet-1g"), event, 4)]
     assert math.isinf(event.action.duration)

@@ -38,9 +38,9 @@ def test_values_are_frozen():
 
 
 def test_flops_of_returns_rate_or_raises():
-    assert DEVICE.flops_of("fp32") == 1e12
+    assert DEVICE.peak_flops_for_dtype("fp32") == 1e12
     with pytest.raises(UnknownNameError, match=r"unknown compute rate 'fp16' of d; did you mean 'fp32'"):
-        DEVICE.flops_of("fp16")
+        DEVICE.peak_flops_for_dtype("fp16")
 
 
 def test_nodes_are_numbered_over_all_groups():

@@ -10,12 +10,12 @@ from geartrain.analysis.calibration import calibrate
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Placement, load_cluster
-from geartrain.perf.cluster.measurements import CollectiveCurve, CollectiveTime, HostContention, Measurements
-from geartrain.perf.comm.collective_time_fit import fit_curve
+from geartrain.perf.cluster.measurements import CollectiveTime, CollectiveTimeCurve, HostContention, Measurements
+from geartrain.perf.comm.collective_time_fit import fit_collective_time_curve
 from geartrain.perf.comm.transfer_times import native_collective_cost
 
 SIZES = [1 << power for power in range(6, 27)]
-CURVE = CollectiveCurve(
+CURVE = CollectiveTimeCurve(
     kind="all_reduce",
     ranks=2,
     overhead="100 us",
@@ -51,7 +51,7 @@ def test_curve_is_monotonic_at_segment_boundaries(sigmoid):
 )
 def test_fit_recovers_linear_model(kind, ranks, factor):
     """For alpha + f s / bandwidth, the 10 % flat tolerance is the worst error; large sizes are exact."""
-    curve = fit_curve(kind, ranks, times(lambda size: 8e-5 + factor * size / 2e9, kind))
+    curve = fit_collective_time_curve(kind, ranks, times(lambda size: 8e-5 + factor * size / 2e9, kind))
     errors = [abs(curve.seconds(size) / (8e-5 + factor * size / 2e9) - 1) for size in SIZES]
     assert max(errors) <= 0.12 and errors[-1] < 1e-9
     assert curve.bandwidth == pytest.approx(2e9, rel=1e-2)
@@ -65,14 +65,14 @@ def test_fit_follows_protocol_switch():
     def seconds(size):
         return 1e-4 + size / 1e9 + (1e-4 if size > 1 << 16 else 0.0)
 
-    curve = fit_curve("all_reduce", 2, times(seconds))
+    curve = fit_collective_time_curve("all_reduce", 2, times(seconds))
     errors = [abs(curve.seconds(size) / seconds(size) - 1) for size in SIZES]
     assert max(errors) <= 0.2 and sum(errors) / len(errors) <= 0.06
 
 
 def test_fit_with_too_few_sizes_raises():
     with pytest.raises(ConfigurationError, match=r"all_reduce among 2 rank\(s\).* 3 size\(s\); measure at least 4"):
-        fit_curve("all_reduce", 2, times(lambda size: 1e-4)[:3])
+        fit_collective_time_curve("all_reduce", 2, times(lambda size: 1e-4)[:3])
 
 
 def with_measured(**more):

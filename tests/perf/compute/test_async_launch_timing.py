@@ -5,26 +5,26 @@ import random
 import pytest
 
 from geartrain.perf.compute.async_launch_timing import (
+    HostAndDeviceClocks,
     KernelLaunch,
-    StreamClocks,
 )
 
 
 def run_launches(launches):
-    fronts = StreamClocks()
+    fronts = HostAndDeviceClocks()
     for launch in launches:
-        fronts.run(launch)
+        fronts.advance_by_kernel(launch)
     return fronts
 
 
 def test_host_runs_ahead_until_device_catches_up():
     launches = [KernelLaunch(1.0, 5.0), KernelLaunch(1.0, 5.0), KernelLaunch(20.0, 2.0)]
-    assert run_launches(launches[:2]) == StreamClocks(host=2.0, device=11.0)
-    assert run_launches(launches) == StreamClocks(host=22.0, device=24.0)
+    assert run_launches(launches[:2]) == HostAndDeviceClocks(host=2.0, device=11.0)
+    assert run_launches(launches) == HostAndDeviceClocks(host=22.0, device=24.0)
 
 
 def test_blocking_launch_stalls_host():
-    assert run_launches([KernelLaunch(1.0, 5.0, blocking=True), KernelLaunch(1.0, 1.0)]) == StreamClocks(
+    assert run_launches([KernelLaunch(1.0, 5.0, blocking=True), KernelLaunch(1.0, 1.0)]) == HostAndDeviceClocks(
         host=7.0, device=8.0
     )
 

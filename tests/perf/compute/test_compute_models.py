@@ -4,16 +4,16 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, UnitError, UnknownNameError
 from geartrain.perf.cluster.device import Device
+from geartrain.perf.compute.compute_model_parser import parse_compute
 from geartrain.perf.compute.compute_models import (
     ConstantCompute,
     MeasuredCompute,
     OpCost,
     Roofline,
+    optimizer_step_op_cost,
     step_times,
-    update_op_cost,
 )
-from geartrain.perf.compute.parsing import parse_compute
-from geartrain.perf.compute.timing_table import TimingEntry, TimingTable
+from geartrain.perf.compute.op_timing_table import OpTimingEntry, TimingTable
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 
 DEVICE = Device(
@@ -30,10 +30,10 @@ TABLE = TimingTable(
     num_threads=1,
     description="by hand",
     entries={
-        ("aten.mm.default", ((2, 3), (3, 4), (2, 4)), ("float32",) * 3): TimingEntry(
+        ("aten.mm.default", ((2, 3), (3, 4), (2, 4)), ("float32",) * 3): OpTimingEntry(
             seconds=2.0, flop=48.0, nbytes=104.0
         ),
-        ("aten.relu.default", ((4,), (4,)), ("float32",) * 2): TimingEntry(seconds=1.0, flop=4.0, nbytes=32.0),
+        ("aten.relu.default", ((4,), (4,)), ("float32",) * 2): OpTimingEntry(seconds=1.0, flop=4.0, nbytes=32.0),
     },
 )
 
@@ -138,4 +138,4 @@ def test_step_times_match_hand_calculation():
     assert times.backward == (1.0 + 100.0,)
     assert times.update == 1.5 + 8 * 40 / 10
     assert times.total == 3.0 + 101.0 + 33.5
-    assert update_op_cost(workload, 5).nbytes == update_op_cost(workload).nbytes / 2
+    assert optimizer_step_op_cost(workload, 5).nbytes == optimizer_step_op_cost(workload).nbytes / 2

@@ -7,7 +7,7 @@ from geartrain.perf.compute.compute_models import MeasuredCompute, OpCost, forwa
 from geartrain.perf.compute.kernel_classification import kernel_class
 from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.perf.compute.matmul_dims import MatmulDims, attention_qk_matmul_dims, convolution_dims, matmul_dims
-from geartrain.perf.compute.timing_table import TimingEntry, TimingTable
+from geartrain.perf.compute.op_timing_table import OpTimingEntry, TimingTable
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 from tests.perf.compute.test_compute_models import DEVICE
 
@@ -37,7 +37,7 @@ def test_timing_table_times_each_kernel_of_a_layer():
     work = forward_op_cost(workload, layer, 2)
     assert [part.name for part in work.kernels] == ["aten.mm.default", "aten.relu.default", "aten.relu.default"]
     times = {
-        part.key: TimingEntry(seconds, part.flop, part.nbytes)
+        part.key: OpTimingEntry(seconds, part.flop, part.nbytes)
         for part, seconds in zip(work.kernels, (7, 1, 1), strict=True)
     }
     table = TimingTable(host="here", date="2030-01-02", num_threads=1, description="by hand", entries=times)

@@ -9,7 +9,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.perf.cluster import list_devices, load_device
-from geartrain.perf.cluster.field_types import MeasuredGpu
+from geartrain.perf.cluster.pydantic_field_types import MeasuredGpu
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, OpCost, Roofline
 from geartrain.perf.compute.kernel_efficiency import load_kernel_efficiencies
 from geartrain.perf.compute.matmul_dims import MatmulDims, matmul_dims

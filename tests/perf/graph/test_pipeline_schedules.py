@@ -6,19 +6,25 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
     StageTransferTimes,
-    list_schedule,
-    time_schedule,
+    build_greedy_list_schedule,
+    simulate_schedule_timeline,
 )
 from geartrain.perf.graph.pipeline_schedules import (
+    PipelineScheduleTable,
     ScheduleOp,
-    ScheduleTable,
-    gpipe,
-    interleaved,
-    one_f_one_b,
+    gpipe_schedule,
+    interleaved_1f1b_schedule,
+    one_f_one_b_schedule,
     parse_schedule,
 )
 
-TABLES = [gpipe(3, 5), one_f_one_b(4, 3), one_f_one_b(3, 8), interleaved(2, 3, 4), interleaved(4, 2, 8)]
+TABLES = [
+    gpipe_schedule(3, 5),
+    one_f_one_b_schedule(4, 3),
+    one_f_one_b_schedule(3, 8),
+    interleaved_1f1b_schedule(2, 3, 4),
+    interleaved_1f1b_schedule(4, 2, 8),
+]
 
 
 @pytest.mark.parametrize("table", TABLES, ids=lambda table: f"{len(table.ops_by_stage)}-{table.num_chunks}")
@@ -28,7 +34,7 @@ def test_built_in_schedules_are_complete_and_deadlock_free(table):
 
 
 def test_1f1b_in_flight_microbatches_equal_remaining_stages():
-    for stage, row in enumerate(one_f_one_b(4, 8).ops_by_stage):
+    for stage, row in enumerate(one_f_one_b_schedule(4, 8).ops_by_stage):
         held = most = 0
         for block in row:
             held += 1 if block.kind == "F" else -1
@@ -51,43 +57,46 @@ def uniform_times(stages, chunks=1):
 def test_pipeline_bubbles_match_formulas():
     """M + N - 1 times a micro-batch; interleaving divides the N - 1 by the number of chunks."""
     assert (
-        time_schedule(gpipe(4, 8), uniform_times(4)).total
-        == time_schedule(one_f_one_b(4, 8), uniform_times(4)).total
+        simulate_schedule_timeline(gpipe_schedule(4, 8), uniform_times(4)).total
+        == simulate_schedule_timeline(one_f_one_b_schedule(4, 8), uniform_times(4)).total
         == (8 + 3) * 3
     )
-    assert time_schedule(interleaved(4, 2, 8), uniform_times(4, chunks=2)).total == 8 * 3 + 3 * 3 / 2
+    assert (
+        simulate_schedule_timeline(interleaved_1f1b_schedule(4, 2, 8), uniform_times(4, chunks=2)).total
+        == 8 * 3 + 3 * 3 / 2
+    )
 
 
 def test_missing_or_misplaced_op_raises():
-    rows = gpipe(2, 2).ops_by_stage
+    rows = gpipe_schedule(2, 2).ops_by_stage
     with pytest.raises(
         StrategyError, match=r"stage 1 must run each of its forward and backward passes once; check B1\.1"
     ):
-        ScheduleTable((rows[0], rows[1][:-1]), 2, 2).check()
+        PipelineScheduleTable((rows[0], rows[1][:-1]), 2, 2).check()
     with pytest.raises(StrategyError, match="stage 0 runs a pass twice"):
-        ScheduleTable((rows[0] + rows[0][:1], rows[1]), 2, 2).check()
+        PipelineScheduleTable((rows[0] + rows[0][:1], rows[1]), 2, 2).check()
     with pytest.raises(StrategyError, match=r"check F1\.0"):
-        ScheduleTable(((*rows[0], ScheduleOp("F", 1, 0)), rows[1]), 2, 2).check()
+        PipelineScheduleTable(((*rows[0], ScheduleOp("F", 1, 0)), rows[1]), 2, 2).check()
 
 
 def test_deadlocking_schedule_raises():
     forward = [ScheduleOp("F", 0, 0), ScheduleOp("B", 0, 0), ScheduleOp("F", 0, 1), ScheduleOp("B", 0, 1)]
     last = [ScheduleOp("F", 1, 1), ScheduleOp("B", 1, 1), ScheduleOp("F", 1, 0), ScheduleOp("B", 1, 0)]
-    stuck = ScheduleTable((tuple(forward), tuple(last)), 2, 2)
+    stuck = PipelineScheduleTable((tuple(forward), tuple(last)), 2, 2)
     with pytest.raises(StrategyError, match=r"at B0\.0, which needs B1\.0; stage 1 at F1\.1, which needs F0\.1"):
         stuck.check()
     with pytest.raises(StrategyError, match="schedule deadlocks"):
-        time_schedule(stuck, uniform_times(2))
+        simulate_schedule_timeline(stuck, uniform_times(2))
 
 
 def test_interleaved_requires_microbatches_divisible_by_stages():
     with pytest.raises(StrategyError, match="give num_microbatches=6"):
-        interleaved(3, 2, 4)
+        interleaved_1f1b_schedule(3, 2, 4)
 
 
 @pytest.mark.parametrize("stages", [1, 2, 4])
 def test_compact_string_round_trips(stages):
-    table = list_schedule(uniform_times(stages), 5).schedule_table
-    assert parse_schedule(table.compact_string, 5) == table
+    table = build_greedy_list_schedule(uniform_times(stages), 5).schedule_table
+    assert parse_schedule(table.run_length_notation, 5) == table
     with pytest.raises(StrategyError, match="is not a valid schedule order"):
         parse_schedule("F2X", 2)

@@ -8,8 +8,8 @@ import pytest
 from geartrain.common.errors import StrategyError
 from geartrain.models import get_workload
 from geartrain.perf.cluster import Placement, load_cluster, parse_cluster
+from geartrain.perf.compute.compute_model_parser import parse_compute
 from geartrain.perf.compute.compute_models import step_times
-from geartrain.perf.compute.parsing import parse_compute
 from geartrain.perf.graph.cost import layout_cost
 from geartrain.perf.layout import BlockPlan, CommOverlap, ParallelLayout
 from geartrain.perf.memory import total_bytes, worker_memory

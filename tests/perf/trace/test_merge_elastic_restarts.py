@@ -7,10 +7,10 @@ from geartrain.perf.trace.merge_elastic_restarts import (
     LOST_WORK,
     NODE_ABSENT,
     RESTART,
-    Generation,
+    RestartGeneration,
     merge_elastic_run_records,
 )
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from tests.perf.trace.logs import op, rank, record
 
 
@@ -28,10 +28,10 @@ def merged_record():
     after = record(*(log(r, 2, 6.0, 7.0, ops=[op(("g", 0), 6.5, 6.75)]) for r in range(2)), results=["a", "b"])
     return merge_elastic_run_records(
         [
-            Generation(
+            RestartGeneration(
                 record=before, workers=(0, 1, 2), start_time=0.0, work_lost_after=2.0, interrupted_at=4.5, steps=(0, 2)
             ),
-            Generation(record=after, workers=(0, 2), start_time=6.0, steps=(2, inf)),
+            RestartGeneration(record=after, workers=(0, 2), start_time=6.0, steps=(2, inf)),
         ],
         3,
     )
@@ -51,12 +51,12 @@ def test_gap_between_generations_is_lost_work_and_restart():
     gaps = [(one.begin, one.end, one.reason) for one in whole.logs[0].blocked]
     assert gaps == [(2.0, 4.5, LOST_WORK), (4.5, 6.0, RESTART)]
     assert whole.logs[1].blocked[-1].reason == NODE_ABSENT and whole.logs[1].end == 8.0
-    total = break_down_run(whole).ranks[0].total
+    total = compute_run_time_breakdown(whole).ranks[0].total
     assert (total.time, total.wait) == (8.0, 4.0)
 
 
 def test_step_finishes_when_present_workers_finish():
-    parts = break_down_run(merged_record())
+    parts = compute_run_time_breakdown(merged_record())
     assert {step: len(shares) for step, shares in parts.finished_steps().items()} == {0: 3, 1: 3, 2: 2, 3: 2}
     assert mean_step_statistics(parts).step_time == 1.0
 
@@ -64,4 +64,8 @@ def test_step_finishes_when_present_workers_finish():
 def test_lost_worker_is_excluded_after_its_last_step():
     lost = record(log(0, 0, 0.0, 1.0, 2.0), log(1, 0, 0.0))
     lost.lost = {1: "was killed"}
-    assert {step: len(shares) for step, shares in break_down_run(lost).finished_steps().items()} == {0: 2, 1: 1, 2: 1}
+    assert {step: len(shares) for step, shares in compute_run_time_breakdown(lost).finished_steps().items()} == {
+        0: 2,
+        1: 1,
+        2: 1,
+    }

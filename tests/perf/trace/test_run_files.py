@@ -8,13 +8,13 @@ from geartrain.common.errors import TaskError
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.rank_log import BlockedInterval, Span
 from geartrain.perf.trace.run_files import RunFolder, to_jsonable, write_trace
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from tests.perf.trace.logs import op, rank, record, straggler_run
 
 
 def write_and_load(folder, run, **values):
     values = {"config": {"seed": 3}, "summary": {"step_time": 10.0}, **values}
-    RunFolder(folder).write(run, break_down_run(run), **values)
+    RunFolder(folder).write(run, compute_run_time_breakdown(run), **values)
     return json.loads((folder / "run.json").read_text())
 
 
@@ -72,9 +72,9 @@ def test_output_path_blocked_by_file_raises(tmp_path):
 
 def test_trace_file_is_deterministic(tmp_path):
     for name in ("a.gz", "b.gz"):
-        write_trace(tmp_path / name, straggler_run(), break_down_run(straggler_run()))
+        write_trace(tmp_path / name, straggler_run(), compute_run_time_breakdown(straggler_run()))
     assert (tmp_path / "a.gz").read_bytes() == (tmp_path / "b.gz").read_bytes()
-    write_trace(tmp_path / "c.json", straggler_run(), break_down_run(straggler_run()))
+    write_trace(tmp_path / "c.json", straggler_run(), compute_run_time_breakdown(straggler_run()))
     assert json.loads((tmp_path / "c.json").read_text()) == json.loads(
         gzip.decompress((tmp_path / "a.gz").read_bytes())
     )
@@ -95,7 +95,7 @@ def slices(trace, pid):
 
 def test_trace_has_a_thread_per_kind_of_time():
     run = straggler_run()
-    assert slices(chrome_trace(run, break_down_run(run)), 0) == [
+    assert slices(chrome_trace(run, compute_run_time_breakdown(run)), 0) == [
         ("steps", "step 0", 0.0, 1e7),
         ("compute", "compute", 0.0, 2e6),
         ("compute", "compute", 8e6, 2e6),
@@ -109,7 +109,7 @@ def test_trace_shows_recorded_compute_spans():
     run = record(
         rank(0, spans=[Span(0.0, 1.0, "mm", "", "compute"), Span(0.0, 4.0, "epoch", ""), Span(1.0, 2.0, "x", "side")])
     )
-    assert slices(chrome_trace(run, break_down_run(run)), 0) == [
+    assert slices(chrome_trace(run, compute_run_time_breakdown(run)), 0) == [
         ("compute", "mm", 0.0, 1e6),
         ("steps", "epoch", 0.0, 4e6),
         ("background task side", "x", 1e6, 1e6),
@@ -118,7 +118,7 @@ def test_trace_shows_recorded_compute_spans():
 
 def test_overlapping_transfers_get_separate_rows():
     ops = [op(("g", n), float(n), n + 1.5, peers=(0,)) for n in range(4)]
-    trace = chrome_trace(record(rank(0, ops=ops)), break_down_run(record(rank(0, ops=ops))))
+    trace = chrome_trace(record(rank(0, ops=ops)), compute_run_time_breakdown(record(rank(0, ops=ops))))
     rows = [row for row, name, *_ in slices(trace, 0) if name == "all_reduce"]
     assert sorted(rows) == ["communication", "communication", "communication 2", "communication 2"]
 
@@ -132,13 +132,13 @@ def test_trace_shows_background_task_stalls():
         )
     )
     assert ("background task side", "waits in all_reduce", 0.0, 2e6) in slices(
-        chrome_trace(run, break_down_run(run)), 0
+        chrome_trace(run, compute_run_time_breakdown(run)), 0
     )
 
 
 def test_trace_keeps_the_first_steps_only():
     run = record(rank(0, steps=[(float(n), n + 1.0) for n in range(30)], end=30.0))
-    trace = chrome_trace(run, break_down_run(run))
+    trace = chrome_trace(run, compute_run_time_breakdown(run))
     assert (trace["otherData"]["begin"], trace["otherData"]["end"]) == (0.0, 10.0)
     assert max(e["ts"] + e["dur"] for e in trace["traceEvents"] if e["ph"] == "X") == 1e7
 
@@ -148,5 +148,5 @@ def test_trace_window_shrinks_to_event_limit(monkeypatch):
     ops = [op(("g", n), n / 2, n / 2 + 0.25, peers=(0,)) for n in range(40)]
     stepped = record(rank(0, ops=ops, steps=[(float(n), n + 1.0) for n in range(20)], end=20.0))
     script = record(rank(0, ops=ops, end=20.0))
-    assert chrome_trace(stepped, break_down_run(stepped))["otherData"]["end"] == 2.0
-    assert chrome_trace(script, break_down_run(script))["otherData"]["end"] == 2.5
+    assert chrome_trace(stepped, compute_run_time_breakdown(stepped))["otherData"]["end"] == 2.0
+    assert chrome_trace(script, compute_run_time_breakdown(script))["otherData"]["end"] == 2.5

@@ -4,13 +4,13 @@ from rich.console import Console
 
 from geartrain.perf.trace.rank_log import BlockedInterval
 from geartrain.perf.trace.summary import summarise, summary_table
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from tests.perf.trace.logs import rank, record, straggler_run
 
 
 def render_table(run, width=90):
     console = Console(file=io.StringIO(), width=width, color_system=None)
-    console.print(summary_table(summarise(run, break_down_run(run))))
+    console.print(summary_table(summarise(run, compute_run_time_breakdown(run))))
     return [line.rstrip() for line in console.file.getvalue().splitlines()]
 
 
@@ -36,7 +36,7 @@ def test_table_of_many_ranks_shows_extremes_and_median():
 
 def test_summary_names_slowest_rank_and_longest_stall():
     run = straggler_run()
-    assert summarise(run, break_down_run(run))["sentence"] == (
+    assert summarise(run, compute_run_time_breakdown(run))["sentence"] == (
         "Slowest is rank 1: 10 s, 70% of it computing; longest stall 3 s, in all_reduce "
         "with rank 0; others waited 3 s in total for it."
     )
@@ -45,7 +45,7 @@ def test_summary_names_slowest_rank_and_longest_stall():
 def test_summary_names_awaited_rank():
     run = straggler_run()
     run.logs[0].end = 20.0
-    assert summarise(run, break_down_run(run))["sentence"] == (
+    assert summarise(run, compute_run_time_breakdown(run))["sentence"] == (
         "Slowest is rank 0: 20 s, 70% of it computing; longest wait 3 s, in all_reduce for rank 1."
     )
 
@@ -56,10 +56,12 @@ def test_summary_explains_tie_between_ranks():
     waited.end, other = 10.05, rank(1)
     run = record(waited, other)
     begin = "Slowest is rank 1 (it waited least of those that ended within 1%): 10 s, "
-    assert summarise(run, break_down_run(run))["sentence"].startswith(begin)
+    assert summarise(run, compute_run_time_breakdown(run))["sentence"].startswith(begin)
 
 
 def test_summary_without_stalls_says_never_waited():
     run = record(rank(0))
-    assert summarise(run, break_down_run(run))["sentence"].endswith("100% of it computing; it never waited.")
-    assert summarise(record(), break_down_run(record()))["sentence"] == "No rank has run."
+    assert summarise(run, compute_run_time_breakdown(run))["sentence"].endswith(
+        "100% of it computing; it never waited."
+    )
+    assert summarise(record(), compute_run_time_breakdown(record()))["sentence"] == "No rank has run."

@@ -3,7 +3,7 @@ import time
 import numpy as np
 
 from geartrain.perf.trace.rank_log import BlockedInterval
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from tests.perf.trace.logs import KEY, op, rank, record, straggler_run
 
 
@@ -12,7 +12,7 @@ def time_components(one):
 
 
 def test_stall_is_split_when_last_rank_arrives():
-    fast, slow = break_down_run(straggler_run()).ranks
+    fast, slow = compute_run_time_breakdown(straggler_run()).ranks
     assert time_components(fast.total) == (4.0, 3.0, 3.0, 0.0, 3.0)
     assert time_components(slow.total) == (7.0, 0.0, 3.0, 0.0, 3.0)
     assert [(s.kind, s.begin, s.end, s.peer) for s in fast.stalls] == [
@@ -23,27 +23,27 @@ def test_stall_is_split_when_last_rank_arrives():
 
 
 def test_waits_identify_awaited_rank():
-    assert break_down_run(straggler_run()).waits() == {(0, 1): 3.0}
+    assert compute_run_time_breakdown(straggler_run()).wait_seconds_by_rank_pair() == {(0, 1): 3.0}
 
 
 def test_transfer_overlapped_with_compute_is_hidden():
     log = rank(0, ops=[op(KEY, 1.0, 6.0)], blocked=[BlockedInterval(5.0, 6.0, KEY, "")], steps=[(0.0, 4.0), (4.0, 8.0)])
     other = rank(1, ops=[op(KEY, 1.0, 6.0)])
-    one = break_down_run(record(log, other)).ranks[0]
+    one = compute_run_time_breakdown(record(log, other)).ranks[0]
     assert time_components(one.total) == (9.0, 0.0, 1.0, 4.0, 5.0)
     assert [time_components(step.times) for step in one.steps] == [(4.0, 0.0, 0.0, 3.0, 3.0), (3.0, 0.0, 1.0, 1.0, 2.0)]
 
 
 def test_overlapping_transfers_count_once():
     ops = [op(("g", n), 1.0 + n, 5.0 + n, peers=(0,)) for n in range(3)]
-    assert break_down_run(record(rank(0, ops=ops))).ranks[0].total.wire == 6.0
+    assert compute_run_time_breakdown(record(rank(0, ops=ops))).ranks[0].total.wire == 6.0
 
 
 def test_stall_without_operation_is_unattributed_wait():
     log = rank(0, blocked=[BlockedInterval(1.0, 3.0, None, "", "queue")])
-    one = break_down_run(record(log)).ranks[0]
+    one = compute_run_time_breakdown(record(log)).ranks[0]
     assert (one.total.wait, one.stalls[0].reason, one.stalls[0].peer) == (2.0, "queue", None)
-    assert break_down_run(record(log)).waits() == {(0, None): 2.0}
+    assert compute_run_time_breakdown(record(log)).wait_seconds_by_rank_pair() == {(0, None): 2.0}
 
 
 def background_ring_run():
@@ -54,7 +54,7 @@ def background_ring_run():
 
 
 def test_wait_for_background_task_is_attributed_to_its_operations():
-    one = break_down_run(background_ring_run()).ranks[0]
+    one = compute_run_time_breakdown(background_ring_run()).ranks[0]
     assert [(s.kind, s.begin, s.end, s.reason, s.peer) for s in one.stalls] == [
         ("wait", 4.0, 6.0, "all_reduce", 1),
         ("communication", 6.0, 8.0, "all_reduce", 1),
@@ -66,20 +66,20 @@ def test_wait_for_background_task_is_attributed_to_its_operations():
 def test_sleep_is_a_wait_despite_background_communication():
     run = background_ring_run()
     run.logs[0].blocked[0].reason = "sleep"
-    assert [(s.kind, s.begin, s.end) for s in break_down_run(run).ranks[0].stalls] == [("wait", 4.0, 9.0)]
+    assert [(s.kind, s.begin, s.end) for s in compute_run_time_breakdown(run).ranks[0].stalls] == [("wait", 4.0, 9.0)]
 
 
 def test_background_stalls_do_not_count():
     log = rank(0, ops=[op(KEY, 0.0, 9.0, task_name="side", nbytes=7)], blocked=[BlockedInterval(0.0, 9.0, KEY, "side")])
-    total = break_down_run(record(log)).ranks[0].total
+    total = compute_run_time_breakdown(record(log)).ranks[0].total
     assert (total.wait, total.hidden_communication, total.bytes_sent) == (0.0, 9.0, 7)
 
 
 def test_wait_is_attributed_to_rank_that_never_posted():
     log = rank(0, ops=[op(KEY, 2.0, -1.0, peers=(0, 1, 2))], blocked=[BlockedInterval(2.0, 10.0, KEY, "")])
     other = rank(2, ops=[op(KEY, 1.0, -1.0, peers=(0, 1, 2))])
-    result = break_down_run(record(log, rank(1), other))
-    assert result.waits() == {(0, 1): 8.0}
+    result = compute_run_time_breakdown(record(log, rank(1), other))
+    assert result.wait_seconds_by_rank_pair() == {(0, 1): 8.0}
     assert result.ranks[0].total.wire == 0.0
 
 
@@ -88,13 +88,13 @@ def test_rank_posting_after_completion_causes_no_wait():
     root = rank(0, ops=[op(KEY, 3.0, 4.0, peers=peers)])
     early = rank(1, ops=[op(KEY, 1.0, 4.0, peers=peers)], blocked=[BlockedInterval(1.0, 4.0, KEY, "")])
     tardy = rank(2, ops=[op(KEY, 9.0, 9.5, peers=peers)])
-    total = break_down_run(record(root, early, tardy)).ranks[1].total
+    total = compute_run_time_breakdown(record(root, early, tardy)).ranks[1].total
     assert (total.wait, total.exposed_communication) == (2.0, 1.0)
 
 
 def test_last_rank_to_post_does_not_wait():
     log = rank(0, ops=[op(KEY, 2.0, 4.0)], blocked=[BlockedInterval(1.5, 4.0, KEY, "")])
-    total = break_down_run(record(log, rank(1, ops=[op(KEY, 1.0, 4.0)]))).ranks[0].total
+    total = compute_run_time_breakdown(record(log, rank(1, ops=[op(KEY, 1.0, 4.0)]))).ranks[0].total
     assert (total.wait, total.exposed_communication) == (0.0, 2.5)
 
 
@@ -103,7 +103,7 @@ def test_traffic_belongs_to_step_in_which_it_was_posted():
         op(("g", n), posted, posted + 0.1, nbytes=10**n, messages=1) for n, posted in enumerate((0.5, 1.0, 2.5, 3.0))
     ]
     log = rank(0, ops=ops, steps=[(0.0, 1.0), (1.0, 2.0), (2.0, 3.0)])
-    one = break_down_run(record(log)).ranks[0]
+    one = compute_run_time_breakdown(record(log)).ranks[0]
     assert [(s.times.bytes_sent, s.times.messages) for s in one.steps] == [(1, 1), (10, 1), (100, 1)]
     assert one.total.bytes_sent == 1111
 
@@ -111,16 +111,16 @@ def test_traffic_belongs_to_step_in_which_it_was_posted():
 def test_an_unfinished_step_is_left_out():
     log = rank(0, steps=[(0.0, 1.0)])
     log.steps[0].end = -1.0
-    assert break_down_run(record(log)).ranks[0].steps == ()
+    assert compute_run_time_breakdown(record(log)).ranks[0].steps == ()
 
 
 def test_unterminated_log_ends_at_last_timestamp():
     log = rank(0, ops=[op(KEY, 2.0, -1.0, peers=(0,))], steps=[(0.0, 3.0)], end=0.0)
-    assert break_down_run(record(log)).ranks[0].total.end == 3.0
+    assert compute_run_time_breakdown(record(log)).ranks[0].total.end == 3.0
 
 
 def test_components_sum_to_total_time():
-    for one in break_down_run(straggler_run()).ranks:
+    for one in compute_run_time_breakdown(straggler_run()).ranks:
         total = one.total
         assert total.compute + total.wait + total.exposed_communication == total.time
 
@@ -136,7 +136,7 @@ def breakdown_cpu_seconds(num_ranks):
         blocked = [BlockedInterval(one.posted, one.done, one.key, "") for one in ops]
         logs.append(rank(number, ops=ops, blocked=blocked, steps=[(float(n), n + 1.0) for n in range(20)], end=20.0))
     begin = time.process_time()
-    assert len(break_down_run(record(*logs)).ranks) == num_ranks
+    assert len(compute_run_time_breakdown(record(*logs)).ranks) == num_ranks
     return time.process_time() - begin
 
 
@@ -174,7 +174,7 @@ def buffered_push(*, straggler: float):
 
 
 def test_buffered_send_is_in_flight_until_received():
-    one = break_down_run(buffered_push(straggler=1.0)).ranks[0]
+    one = compute_run_time_breakdown(buffered_push(straggler=1.0)).ranks[0]
     assert [(s.kind, s.begin, s.end, s.reason, s.peer) for s in one.stalls] == [
         ("communication", 1.0, 1.1, "send", 2),
         ("communication", 1.1, 5.0, "send", 2),
@@ -185,7 +185,7 @@ def test_buffered_send_is_in_flight_until_received():
 
 
 def test_wait_for_receiver_blocked_on_straggler_stays_a_wait():
-    one = break_down_run(buffered_push(straggler=6.0)).ranks[0]
+    one = compute_run_time_breakdown(buffered_push(straggler=6.0)).ranks[0]
     assert [(s.kind, s.begin, s.end, s.peer) for s in one.stalls][2:] == [
         ("wait", 5.0, 7.0, 2),
         ("communication", 7.0, 8.0, 2),

@@ -20,8 +20,8 @@ from geartrain.perf.memory import peak_bytes_at_batch_size
 from geartrain.perf.workload.transforms import (
     with_activation_checkpointing,
     with_dtype,
-    with_embedding_skew,
     with_master_weights,
+    with_zipf_embedding_lookups,
 )
 
 TOKENS = torch.empty(1, 12, dtype=torch.long)
@@ -224,7 +224,7 @@ def test_skew_changes_only_embedding_lookups():
         name="clicks",
         source="chosen",
     )
-    skewed = with_embedding_skew(workload, 1.1)
+    skewed = with_zipf_embedding_lookups(workload, 1.1)
     lookups = [kernel.lookup for layer in skewed.layers for kernel in layer.forward_kernels if kernel.lookup]
     assert [(one.rows, one.width, one.per_sample, one.skew) for one in lookups] == [(50, 4, 7, 1.1), (60, 4, 7, 1.1)]
     assert math.isclose(skewed.model_flop, workload.model_flop)

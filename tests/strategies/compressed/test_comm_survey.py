@@ -31,7 +31,7 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.configurable_codec import Compressed
 from geartrain.strategies.compressed.powersgd import LowRankExchange, PowerSGD
@@ -387,7 +387,7 @@ def test_cost_model_matches_simulation_without_contention(text):
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, cluster, workers=4)
     cost = strategy.cost(task_workload(Digits()), Placement(cluster, 4), 64)
     # The cost model omits the few kernels that propagate the non-finite flag.
-    assert mean_step_statistics(break_down_run(record)).step_time == pytest.approx(cost.step_time, rel=0.02)
+    assert mean_step_statistics(compute_run_time_breakdown(record)).step_time == pytest.approx(cost.step_time, rel=0.02)
     assert cost.codec > 0
     assert {span.name for span in record.logs[0].spans} >= {"compress", "decompress"}
 

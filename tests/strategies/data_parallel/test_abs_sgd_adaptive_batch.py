@@ -14,7 +14,7 @@ from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.abs_sgd_adaptive_batch import ABSSGD
 from geartrain.training.task.batch import Batch
@@ -167,7 +167,7 @@ def test_unequal_workers_hardly_wait():
         record, _ = count_samples(
             ABSSGD(microbatch_size=micro_batch, max_microbatches=512), cluster(speeds=(0.5,)), workers=3
         )
-        for rank in break_down_run(record).ranks:
+        for rank in compute_run_time_breakdown(record).ranks:
             idle = sum(step.times.wait + step.times.exposed_communication for step in rank.steps[2:])
             assert idle <= most * sum(step.times.time for step in rank.steps[2:])
 

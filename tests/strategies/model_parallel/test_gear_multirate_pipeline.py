@@ -17,7 +17,7 @@ from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import ConstantCompute, Roofline
 from geartrain.perf.step_cost import Traffic
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
 from geartrain.training.task.batch import Batch
@@ -225,7 +225,7 @@ def timed(text, workers, cluster):
 
 def test_balanced_speeds_with_replay_keep_both_gears_busy():
     ratio, _, record = timed("gear:speeds=1-4,replay=3", 2, fast_cluster())
-    for rank, log in zip(break_down_run(record).ranks, record.logs, strict=True):
+    for rank, log in zip(compute_run_time_breakdown(record).ranks, record.logs, strict=True):
         span = log.steps[-1].end - log.steps[-4].begin
         assert sum(step.times.compute for step in rank.steps[-4:]) >= 0.9 * span
     lock_step, _, _ = timed("gear:speeds=1-1", 2, fast_cluster())
@@ -256,7 +256,7 @@ def test_step_time_is_within_two_gear_bound():
     work = task_workload(DEEP)
     layers = [sum(getattr(layer, name) for layer in work.layers[:16]) for name in ("forward_flop", "backward_flop")]
     assert two_gear_cycle_time(forward=1, backward=2, top=0.75, ratio=4) == 1 + 12 + 2
-    rate = 64 / (SLOW.efficiency * Placement(fast_cluster(), 2).device(0).flops_of("fp32"))
+    rate = 64 / (SLOW.efficiency * Placement(fast_cluster(), 2).device(0).peak_flops_for_dtype("fp32"))
     forward, backward = (flop * rate for flop in layers)
     top = (forward + backward) / 4
     assert seconds <= two_gear_cycle_time(forward=forward, backward=backward, top=top, ratio=4) * 1.01

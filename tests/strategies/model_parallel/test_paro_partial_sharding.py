@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
-from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import AxisCollective
+from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import MeshAxisCollective
+from geartrain.distributed.parallel.apply_layout.mesh_process_groups import MeshProcessGroups
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.layout import CommOverlap, ParallelLayout
@@ -97,7 +97,7 @@ def test_memory_per_parameter_follows_the_formula(sharding):
 
 def two_level_mesh(ctx, groups, group_size, chunks, min_size=1):
     overlap = CommOverlap(two_level_chunks=chunks, two_level_min_size=min_size)
-    return LayoutMesh(ctx, ParallelLayout(mesh=(("across", groups), ("within", group_size)), overlap=overlap))
+    return MeshProcessGroups(ctx, ParallelLayout(mesh=(("across", groups), ("within", group_size)), overlap=overlap))
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_two_level_collectives_equal_flat_ones(groups, group_size, chunks, min_s
             ("reduce_scatter", torch.empty(7), own, inputs.sum(0).view(size, 7)[ctx.rank]),
             ("all_reduce", uneven, uneven, inputs.sum(0)[:13]),
         ]:
-            AxisCollective(mesh, kind, ("across", "within")).start(output, given).wait()
+            MeshAxisCollective(mesh, kind, ("across", "within")).start(output, given).wait()
             assert torch.equal(output, expected), kind
         mesh.close()
 
@@ -127,7 +127,7 @@ def test_two_level_collectives_equal_flat_ones(groups, group_size, chunks, min_s
 def test_overlapped_levels_take_between_their_maximum_and_their_sum(chunks):
     def main(ctx):
         mesh = two_level_mesh(ctx, 2, 2, chunks)
-        AxisCollective(mesh, "all_gather", ("across", "within")).start(torch.empty(4000), torch.ones(1000)).wait()
+        MeshAxisCollective(mesh, "all_gather", ("across", "within")).start(torch.empty(4000), torch.ones(1000)).wait()
         mesh.close()
 
     log = SIMULATED.run(main, nodes_of(2, across=1e3, within=2e3).cluster, workers=4).logs[0]

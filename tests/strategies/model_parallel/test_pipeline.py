@@ -9,7 +9,7 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.graph.pipeline_actions import actions_by_stage, choose_num_microbatches
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
@@ -81,7 +81,7 @@ def test_meta_run_matches_pytorch_schedule_time_and_traffic(schedule):
     found = []
     for meta in (False, True):
         main = StepRunner(parse(SCHEDULES[schedule]), DeepMLPTask(depth=8), steps=3, batch=16)
-        step = mean_step_statistics(break_down_run(run(SimulatedEngine(), main, 2, meta=meta)))
+        step = mean_step_statistics(compute_run_time_breakdown(run(SimulatedEngine(), main, 2, meta=meta)))
         found.append((step.step_time, step.bytes_sent, step.messages))
     (real, sent, messages), (shapes, also_sent, also_messages) = found
     assert (sent, messages) == (also_sent, also_messages)

@@ -13,16 +13,16 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 
 import geartrain as gt
 from geartrain.common.errors import GeartrainError, NonFiniteLossError, StrategyError, TaskError
-from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCosts
-from geartrain.distributed.parallel.uneven_pipeline.device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCostModel
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
     StageTransferTimes,
-    list_schedule,
-    time_schedule,
+    build_greedy_list_schedule,
+    simulate_schedule_timeline,
 )
-from geartrain.distributed.parallel.uneven_pipeline.partitioner import UniformStageCosts, partition_stages
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import parse_plan
+from geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.partitioner import HomogeneousStageCostModel, partition_stages
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import parse_stage_plan
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models import get_workload
 from geartrain.models.tasks.character_lm import CharacterLMTask
@@ -32,9 +32,9 @@ from geartrain.perf.cluster import Placement
 from geartrain.perf.cluster.load import load_cluster, parse_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.graph.pipeline_schedules import ScheduleOp, ScheduleTable
+from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.spp_pipeline_planner import SPP
 from geartrain.training.early_stopping import StoppingTargets
@@ -69,9 +69,9 @@ def times(forward, backward, channel=0.0, *, sums=None, duplex=False):
 
 
 def test_list_scheduling_matches_worked_examples():
-    assert list_schedule(times([1] * 4, [2] * 4), 8).total == 33
-    assert list_schedule(times([1] * 2, [2] * 2, 0.5), 4).total == 16
-    assert list_schedule(times([1, 2, 1], [2, 4, 2], 0.5), 6).total == 40
+    assert build_greedy_list_schedule(times([1] * 4, [2] * 4), 8).total == 33
+    assert build_greedy_list_schedule(times([1] * 2, [2] * 2, 0.5), 4).total == 16
+    assert build_greedy_list_schedule(times([1, 2, 1], [2, 4, 2], 0.5), 6).total == 40
 
 
 def random_times(draw, stages, *, duplex):
@@ -86,7 +86,7 @@ def test_list_ordering_is_within_its_bounds(duplex):
     for _ in range(300):
         stages, count = draw.randint(2, 6), draw.randint(1, 16)
         given = random_times(draw, stages, duplex=duplex)
-        total = list_schedule(given, count).total
+        total = build_greedy_list_schedule(given, count).total
         assert count * given.bottleneck <= total + 1e-9
         assert total <= given.makespan_bound(count) + 1e-9
 
@@ -117,7 +117,7 @@ def best_total(given, count):
     least = float("inf")
     for chosen in itertools.product(*(list(rows(stage, count)) for stage in range(stages))):
         try:
-            least = min(least, time_schedule(ScheduleTable(chosen, stages, count), given).total)
+            least = min(least, simulate_schedule_timeline(PipelineScheduleTable(chosen, stages, count), given).total)
         except StrategyError:  # deadlock
             continue
     return least
@@ -127,7 +127,7 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
     draw = random.Random(7)
     for stages, count in [(2, 2), (2, 3), (3, 2), (3, 3)] * 3:
         given = random_times(draw, stages, duplex=True)
-        best, total = best_total(given, count), list_schedule(given, count).total
+        best, total = best_total(given, count), build_greedy_list_schedule(given, count).total
         assert best <= total + 1e-9 and total <= given.makespan_bound(count) + 1e-9
 
 
@@ -136,7 +136,7 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
 def test_list_ordering_is_the_best_order_for_equal_stages(stages, count):
     for channel in (0.0, 0.5):
         given = times([1.0] * stages, [2.0] * stages, channel, duplex=True)
-        assert list_schedule(given, count).total == pytest.approx(best_total(given, count))
+        assert build_greedy_list_schedule(given, count).total == pytest.approx(best_total(given, count))
 
 
 # Partitioning
@@ -148,7 +148,7 @@ def random_costs(draw):
     for a, b in itertools.combinations(range(devices), 2):
         rates[a][b] = rates[b][a] = draw.choice([1.0, 3.0, 10.0])
     numbers = ([float(draw.randint(1, 9)) for _ in range(parts)] for _ in range(5))
-    return UniformStageCosts(*numbers, rates)
+    return HomogeneousStageCostModel(*numbers, rates)
 
 
 def compositions(total, count):
@@ -193,7 +193,7 @@ def test_dynamic_programming_equals_exhaustive_search():
 
 
 def test_without_replicas_every_stage_has_one_device():
-    prices = UniformStageCosts([1.0] * 4, [2.0] * 4, [0.0] * 4, [0.0] * 4, [1.0] * 4, equal_bandwidths(4))
+    prices = HomogeneousStageCostModel([1.0] * 4, [2.0] * 4, [0.0] * 4, [0.0] * 4, [1.0] * 4, equal_bandwidths(4))
     plan, _ = partition_stages(prices, range(4), 2, 8, replicate=False)
     assert str(plan) == "2@0/2@1"
     plan, _ = partition_stages(prices, range(4), 2, 8, allow_idle=False)
@@ -215,7 +215,7 @@ def island_bandwidths(islands, fast=10.0, slow=1.0):
 
 def test_homogeneous_device_order_is_unchanged_and_irrelevant():
     assert min_cut_order(equal_bandwidths(6)) == tuple(range(6))
-    prices = UniformStageCosts(
+    prices = HomogeneousStageCostModel(
         [1.0, 2.0, 3.0, 1.0], [2.0, 3.0, 5.0, 2.0], [4.0] * 4, [4.0] * 4, [6.0] * 4, equal_bandwidths(4)
     )
     found = {partition_stages(prices, order, 3, 6)[1] for order in itertools.permutations(range(4))}
@@ -241,13 +241,13 @@ def test_islands_are_joined_at_fastest_link():
 
 
 def test_one_device_computes_all_micro_batches_one_after_another():
-    assert list_schedule(times([3.0], [5.0]), 7).total == 7 * 8
-    prices = UniformStageCosts([1.0, 2.0], [2.0, 3.0], [1.0] * 2, [1.0] * 2, [1.0] * 2, [[0.0]])
+    assert build_greedy_list_schedule(times([3.0], [5.0]), 7).total == 7 * 8
+    prices = HomogeneousStageCostModel([1.0, 2.0], [2.0, 3.0], [1.0] * 2, [1.0] * 2, [1.0] * 2, [[0.0]])
     assert partition_stages(prices, (0,), 1, 7)[1] == 7 * 8
 
 
 def test_one_stage_on_all_devices_is_data_parallelism():
-    prices = UniformStageCosts([4.0, 4.0], [8.0, 8.0], [1.0] * 2, [1.0] * 2, [10.0] * 2, equal_bandwidths(4))
+    prices = HomogeneousStageCostModel([4.0, 4.0], [8.0, 8.0], [1.0] * 2, [1.0] * 2, [10.0] * 2, equal_bandwidths(4))
     plan, found = partition_stages(prices, range(4), 1, 2, allow_idle=False)
     assert str(plan) == "2@0+1+2+3"
     assert found == 2 * 24 / 4 + 2 * 3 / 4 * 20 / 5
@@ -256,7 +256,7 @@ def test_one_stage_on_all_devices_is_data_parallelism():
 def test_partition_places_thirty_layers_on_four_stages():
     draw = random.Random(3)
     numbers = [[draw.uniform(1, 2) for _ in range(30)] for _ in range(5)]
-    plan, _ = partition_stages(UniformStageCosts(*numbers, equal_bandwidths(4, 50.0)), range(4), 4, 8)
+    plan, _ = partition_stages(HomogeneousStageCostModel(*numbers, equal_bandwidths(4, 50.0)), range(4), 4, 8)
     placed = [part for span in plan.chunks for part in span]
     assert placed == list(range(30)) and len(plan.stages) == 4
 
@@ -354,7 +354,7 @@ def test_schedules_match_pytorch_pipeline_weights(schedule):
 def advantage(slow):
     """Return the speedup of SPP's device order over rank order, for two interleaved islands."""
     numbers = ([4.0] * 8, [8.0] * 8, [6.0] * 8, [6.0] * 8, [6.0] * 8)
-    prices = UniformStageCosts(*numbers, island_bandwidths("abab", slow=slow))
+    prices = HomogeneousStageCostModel(*numbers, island_bandwidths("abab", slow=slow))
     return best(prices, range(4)) / best(prices, min_cut_order(prices.bandwidths))
 
 
@@ -370,7 +370,9 @@ def test_a_slower_link_makes_the_order_of_devices_matter_more():
 
 def test_many_microbatches_amortize_fill_and_drain():
     given = times([1.0, 2.0, 1.5], [2.0, 4.0, 3.0], 0.7, sums=[3.0, 1.0, 0.0])
-    ratios = [list_schedule(given, count).total / (count * given.bottleneck) for count in (1, 4, 16, 64, 256)]
+    ratios = [
+        build_greedy_list_schedule(given, count).total / (count * given.bottleneck) for count in (1, 4, 16, 64, 256)
+    ]
     assert ratios == sorted(ratios, reverse=True) and ratios[-1] < 1.02
 
 
@@ -420,7 +422,7 @@ def simulated_time(strategy, place):
     main = Trainer(strategy=strategy, task=Digits(hidden_size=256), steps=4, batch=128, evaluate=False)
     workers, cluster = place.num_workers, place.cluster
     return mean_step_statistics(
-        break_down_run(ENGINE.run(with_resolved_strategy(main, cluster, workers), cluster, workers=workers))
+        compute_run_time_breakdown(ENGINE.run(with_resolved_strategy(main, cluster, workers), cluster, workers=workers))
     ).step_time
 
 
@@ -433,15 +435,15 @@ def test_explicit_order_determines_stage_count():
     strategy = parse("spp:order=F2B2/FBFB,num_microbatches=2").resolve_options(
         task_workload(DeepMLPTask()), Placement(CLUSTER, 3), 8
     )
-    assert len(parse_plan(strategy.plan).stages) == 2 and strategy.order == "F2B2/FBFB"
+    assert len(parse_stage_plan(strategy.plan).stages) == 2 and strategy.order == "F2B2/FBFB"
 
 
 def test_slowest_replica_determines_stage_time():
     slow = CLUSTER.model_copy(update={"overrides": Overrides(nodes=(NodeOverride(node=1, speed=0.5),))})
-    prices = WorkloadStageCosts(task_workload(DeepMLPTask()), Placement(slow, 4), 16, 4, DEFAULT_COMPUTE)
+    prices = WorkloadStageCostModel(task_workload(DeepMLPTask()), Placement(slow, 4), 16, 4, DEFAULT_COMPUTE)
     quick, half, both = (prices.compute_times(range(2), ranks) for ranks in ((0,), (1,), (2, 1)))
     assert prices.compute_times(range(2), (3,)) == quick and half == (2 * quick[0], 2 * quick[1])
-    assert both == WorkloadStageCosts(
+    assert both == WorkloadStageCostModel(
         task_workload(DeepMLPTask()), Placement(slow, 4), 8, 4, DEFAULT_COMPUTE
     ).compute_times(range(2), (1,))
 
@@ -465,7 +467,7 @@ def test_planned_pipeline_crosses_slow_links_once():
     """Ranks alternate between two sites, so stages in rank order would cross at every boundary."""
     place, workload = Placement(sites(*"abab"), 4), traced()
     strategy, blind = SPP(pp=4, num_microbatches=8), SPP(pp=4, num_microbatches=8, device_order="given")
-    stages = parse_plan(strategy.resolve_options(workload, place, 128).plan).stages
+    stages = parse_stage_plan(strategy.resolve_options(workload, place, 128).plan).stages
     assert sum(a.ranks[0] % 2 != b.ranks[0] % 2 for a, b in itertools.pairwise(stages)) == 1
     assert blind.resolve_options(workload, place, 128).plan == "1@0/1@1/1@2/1@3"
     form, simulated = (
@@ -576,7 +578,7 @@ def test_non_sequential_models_raise():
 def test_two_stage_plan_for_resnet50_is_the_fastest_of_all_split_points():
     arguments = (get_workload("resnet50"), Placement(load_cluster("ethernet-10g"), 2), 64)
     planned = parse("spp:pp=2").resolve_options(*arguments)
-    num_blocks = parse_plan(planned.plan).num_blocks
+    num_blocks = parse_stage_plan(planned.plan).num_blocks
     splits = [parse(f"spp:plan={cut}@0/{num_blocks - cut}@1") for cut in range(1, num_blocks)]
     assert planned.cost(*arguments).step_time <= 1.02 * min(split.cost(*arguments).step_time for split in splits)
 

@@ -20,7 +20,7 @@ from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, Roofline
 from geartrain.perf.trace.mean_step_times import mean_step_statistics
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
@@ -355,7 +355,9 @@ def test_cost_model_matches_simulation(text, workload, workers, bound):
     strategy, batch = parse(text), 32 * workers
     form = strategy.cost(get_workload(workload), Placement(cluster, workers, strategy.roles(workers).services), batch)
     record = run(text, task, workers, 8, batch=batch, cluster=cluster, compute=DEFAULT_COMPUTE, meta=True)
-    found = [step.times.time for rank in break_down_run(record).ranks[:workers] for step in rank.steps[2:-1]]
+    found = [
+        step.times.time for rank in compute_run_time_breakdown(record).ranks[:workers] for step in rank.steps[2:-1]
+    ]
     assert statistics.fmean(found) == pytest.approx(form.step_time, rel=0.03)
     alone = form.compute + 2 * 102.2e6 / 1.2e9
     assert (form.step_time > 1.5 * alone) == (bound == "the link")
@@ -424,5 +426,5 @@ def test_training_continues_when_worker_dies(text, number, how):
     assert record.results[1] is None and record.interrupted is None
     assert [len(record.results[rank]["losses"]) for rank in (0, 2)] == [12, 12]
     assert record.results[0]["metric"]
-    steps = mean_step_statistics(break_down_run(record))
+    steps = mean_step_statistics(compute_run_time_breakdown(record))
     assert steps is not None and steps.steps == 11

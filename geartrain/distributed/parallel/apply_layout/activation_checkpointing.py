@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_conte
 
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost
 from geartrain.perf.layout import ParallelLayout
 
 _SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
@@ -44,13 +44,13 @@ def _with_inputs_saved_on_host(checkpointed: Callable[..., Any]) -> Callable[...
 
     def pack(tensor: Tensor) -> Any:
         if tensor.is_cpu:  # a simulated device
-            add_simulated_op_time(host_copy_cost(tensor.nbytes))
+            add_simulated_op_time(host_device_copy_cost(tensor.nbytes))
         return hooks.pack_hook(tensor)
 
     def unpack(packed: Any) -> Tensor:
         tensor = hooks.unpack_hook(packed)
         if tensor.is_cpu:
-            add_simulated_op_time(host_copy_cost(tensor.nbytes))
+            add_simulated_op_time(host_device_copy_cost(tensor.nbytes))
         return tensor
 
     @functools.wraps(checkpointed)

@@ -99,7 +99,7 @@ def intercept_blocks(model: nn.Module, names: Sequence[str], handler: Callable[.
 
 
 @contextmanager
-def preserved_module_counters(model: nn.Module) -> Iterator[None]:
+def preserve_numeric_attributes(model: nn.Module) -> Iterator[None]:
     """Undo changes to the modules' numeric Python attributes, such as step counters, on exit.
 
     A module in which anything else was reassigned too, such as a cache along with its length, is left as it is.
@@ -123,12 +123,12 @@ def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Te
     tracker = _DependencyTracker(model)
     originals = {name: parameter.detach() for name, parameter in model.named_parameters()}
     with (
-        preserved_module_counters(model),
+        preserve_numeric_attributes(model),
         preserved_buffers(model) as changed,
         intercept_blocks(model, blocks, tracker.call_block),
         tracker,
     ):
-        tracker.trace.loss_dependencies = tracker.dependencies(loss())
+        tracker.trace.loss_dependencies = tracker.dependencies_of_tensors(loss())
     tracker.trace.changed_buffers = changed
     for name, parameter in model.named_parameters():  # assigning to `parameter.data` runs no operator
         original, current = originals.get(name), parameter.detach()
@@ -151,7 +151,7 @@ class _DependencyTracker(DispatchMode):
         self._call: BlockCall | None = None
         self._inputs: list[UntypedStorage] = []
 
-    def dependencies(self, value: Any) -> frozenset[Dependency]:
+    def dependencies_of_tensors(self, value: Any) -> frozenset[Dependency]:
         return frozenset[Dependency]().union(*(self._origins.get(storage, ()) for storage in tensor_storages_in(value)))
 
     def call_block(self, name: str, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -179,7 +179,7 @@ class _DependencyTracker(DispatchMode):
         self.trace.changed_parameters.update(filter(None, map(self._parameters.get, mutated)))
         result = func(*args, **kwargs)
         reads_only_shape = func.__name__.startswith("new_") or "_like" in func.__name__
-        reads = frozenset() if reads_only_shape else self.dependencies((args, kwargs))
+        reads = frozenset() if reads_only_shape else self.dependencies_of_tensors((args, kwargs))
         if call is not None and reads:
             call.dependencies |= reads
             call.mutates_input |= any(storage in self._inputs for storage in mutated)

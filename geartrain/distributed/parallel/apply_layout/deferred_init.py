@@ -37,8 +37,8 @@ _MAX_REPLAYED_OP_CHAIN_LENGTH = 48
 """Longest operator chain replayed to recompute an initial weight. Tensors with longer ones stay in memory."""
 
 
-class DeferredModel:
-    """A model with meta parameters and real buffers, and the means to load each parameter.
+class DeferredInitModel:
+    """A model built with meta parameters and real buffers, whose parameters can be materialized one at a time.
 
     Args:
         build: Returns a new model with the same weights on every call.
@@ -52,15 +52,15 @@ class DeferredModel:
     def __init__(self, build: Callable[[], nn.Module]) -> None:
         self._build = build
         self._eager_weights: dict[str, nn.Parameter] | None = None
-        recorder = _InitRecorder()
+        recorder = _InitOpRecorder()
         with _single_threaded_pretrained_loading(), recorder.active():
-            self._extract_parameters(build(), recorder)
+            self._replace_parameters_with_loaders(build(), recorder)
         if recorder.mismatches:
-            recorder = _InitRecorder()
-            self._extract_parameters(self._build_eagerly(), recorder)
+            recorder = _InitOpRecorder()
+            self._replace_parameters_with_loaders(self._build_eagerly(), recorder)
         self._mismatches = recorder.mismatches
 
-    def _extract_parameters(self, model: nn.Module, recorder: _InitRecorder) -> None:
+    def _replace_parameters_with_loaders(self, model: nn.Module, recorder: _InitOpRecorder) -> None:
         self.model, slots = model, ParameterReplacer(model)
         self.loaders: dict[str, WeightLoader] = {}
         with recorder.paused():
@@ -68,14 +68,14 @@ class DeferredModel:
             for name in slots.aliases:
                 _check_parameter_shardable(name, slots[name])
                 value = recorder.lazy_tensor_reference(slots[name])
-                if isinstance(value, _RecordedView):
+                if isinstance(value, _LazyTensorReference):
                     recorder.record_checksum(slots[name].untyped_storage())
                 checksums.append(_tensor_checksum(value) if isinstance(value, Tensor) else value.source.checksum or 0)
                 self.loaders[name] = partial(self._load_parameter, name, value)
                 slots[name] = torch.empty(slots[name].shape, dtype=slots[name].dtype, device="meta")
         self.checksum = zlib.crc32(repr(checksums).encode())
 
-    def _load_parameter(self, name: str, value: Tensor | _RecordedView) -> Tensor:
+    def _load_parameter(self, name: str, value: Tensor | _LazyTensorReference) -> Tensor:
         if self._eager_weights is None:
             tensor = value if isinstance(value, Tensor) else value.view_of_storage(value.source())
             if not self._mismatches:
@@ -91,7 +91,7 @@ class DeferredModel:
         )
         return self._build()
 
-    def release(self) -> None:
+    def free_recorded_init(self) -> None:
         """Free the recorded initialization and cached weights once no more parameters need to be loaded."""
         self.loaders, self._eager_weights = {}, None
 
@@ -134,10 +134,10 @@ def _tensor_checksum(tensor: Tensor) -> int:
 
 
 @dataclass(frozen=True)
-class _RecordedView:
+class _LazyTensorReference:
     """Describes a tensor without holding its memory: its dtype, geometry and the op that recomputes its storage."""
 
-    source: _RecordedOp
+    source: _RecordedInitOp
     dtype: torch.dtype
     geometry: tuple[Any, ...]
 
@@ -153,11 +153,11 @@ def _map_arguments(value: Any, kind: type, function: Callable[[Any], Any]) -> An
     return function(value) if isinstance(value, kind) else value
 
 
-class _RecordedOp:
+class _RecordedInitOp:
     """A recorded operator call that initialized a tensor storage. Calling it recomputes the contents.
 
     Args:
-        arguments: `(args, kwargs)`, with a `_RecordedView` for each paged tensor.
+        arguments: `(args, kwargs)`, with a `_LazyTensorReference` for each paged tensor.
         mismatches: Receives the operator's name if a recomputed value is wrong.
         in_place: Whether the operator writes to its first argument.
     """
@@ -170,8 +170,8 @@ class _RecordedOp:
             generators = [torch.default_generator]
             _map_arguments(arguments, torch.Generator, generators.append)
             self._rng = generators[-1], generators[-1].get_state()
-        inputs = list[_RecordedView]()
-        _map_arguments(arguments, _RecordedView, inputs.append)
+        inputs = list[_LazyTensorReference]()
+        _map_arguments(arguments, _LazyTensorReference, inputs.append)
         self.depth: int = 1 + max((view.source.depth for view in inputs), default=0)
         self.checksum: int | None = None
         self.nbytes = 0
@@ -182,10 +182,10 @@ class _RecordedOp:
             self._mismatches.append(str(self._func))
         return storage
 
-    def _replay(self, done: dict[_RecordedOp, UntypedStorage]) -> UntypedStorage:
+    def _replay(self, done: dict[_RecordedInitOp, UntypedStorage]) -> UntypedStorage:
         if self not in done:
             args, kwargs = _map_arguments(
-                self._arguments, _RecordedView, lambda view: view.view_of_storage(view.source._replay(done))
+                self._arguments, _LazyTensorReference, lambda view: view.view_of_storage(view.source._replay(done))
             )
             if self._in_place:
                 args[0] = self._arguments[0][0].view_of_storage(args[0].untyped_storage().clone())
@@ -206,7 +206,7 @@ def _run_op_zeroing_uninitialized_memory(func: Any, args: Any, kwargs: Any) -> A
     return result.zero_() if "empty" in func.__name__ and not result.is_meta else result
 
 
-class _InitRecorder(LazyStorageManager):
+class _InitOpRecorder(LazyStorageManager):
     """Records the operators that initialize a model, so that large CPU tensors can be freed and later recomputed."""
 
     def __init__(self) -> None:
@@ -225,11 +225,11 @@ class _InitRecorder(LazyStorageManager):
         if self._recording or escapes:
             super().before_raw_memory_access(value, escapes=escapes)
 
-    def lazy_tensor_reference(self, tensor: Tensor) -> Tensor | _RecordedView:
+    def lazy_tensor_reference(self, tensor: Tensor) -> Tensor | _LazyTensorReference:
         """Return a recipe for recomputing `tensor`, so that its memory can be freed, or its value if there is none."""
         source = self.sources.get(tensor.untyped_storage())
-        if isinstance(source, _RecordedOp):
-            return _RecordedView(source, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
+        if isinstance(source, _RecordedInitOp):
+            return _LazyTensorReference(source, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
         return tensor.detach().clone() if tensor.nbytes < MIN_PAGED_BYTES else tensor.detach()
 
     def run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -241,13 +241,13 @@ class _InitRecorder(LazyStorageManager):
             self._drop_recorded_ops_before_overwrite(args[0])
         self.page_in(inputs)
         arguments = _map_arguments((args, kwargs), Tensor, self.lazy_tensor_reference)
-        op = _RecordedOp(func, arguments, self.mismatches, in_place=bool(mutated))
+        op = _RecordedInitOp(func, arguments, self.mismatches, in_place=bool(mutated))
         result = _run_op_zeroing_uninitialized_memory(func, args, kwargs)
         if (
             not (isinstance(result, Tensor) and result.is_cpu and is_plain_tensor(result))
             or op.depth > _MAX_REPLAYED_OP_CHAIN_LENGTH
         ):
-            self.pin(tensor_storages_in(mutated))
+            self.keep_resident(tensor_storages_in(mutated))
             return result
         storage = result.untyped_storage()
         if mutated or (storage not in inputs and storage.nbytes() >= MIN_PAGED_BYTES and storage.resizable()):
@@ -269,16 +269,16 @@ class _InitRecorder(LazyStorageManager):
         """
         storage = tensor.untyped_storage()
         source = self.sources[storage]
-        if isinstance(source, _RecordedOp) and tensor.is_contiguous() and tensor.nbytes == source.nbytes:
+        if isinstance(source, _RecordedInitOp) and tensor.is_contiguous() and tensor.nbytes == source.nbytes:
             arguments = [[tensor.nbytes]], {"dtype": torch.uint8, "device": tensor.device}
-            self.sources[storage] = _RecordedOp(torch.ops.aten.zeros.default, arguments, self.mismatches)
+            self.sources[storage] = _RecordedInitOp(torch.ops.aten.zeros.default, arguments, self.mismatches)
             if not storage.nbytes():
                 storage.resize_(tensor.nbytes)
 
     def record_checksum(self, storage: UntypedStorage) -> None:
         """Save the checksum of a storage that is still in memory, to verify its recomputed contents later."""
         source = self.sources[storage]
-        if isinstance(source, _RecordedOp) and storage.nbytes():
+        if isinstance(source, _RecordedInitOp) and storage.nbytes():
             source.checksum = _checksum(storage.data_ptr(), storage.nbytes())
 
     def evict(self, storage: UntypedStorage) -> None:

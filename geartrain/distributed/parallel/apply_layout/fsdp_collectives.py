@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.distributed.collectives.background import BackgroundCollectives
-from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
-from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import AxisCollective, CallbackWork
+from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import CallbackWork, MeshAxisCollective
+from geartrain.distributed.parallel.apply_layout.mesh_process_groups import MeshProcessGroups
 from geartrain.perf.graph.nodes import CollectiveKind
 from geartrain.perf.layout import BlockPlan, MeshAxes, exclude_axes
 from geartrain.training.core.context import Queue
@@ -38,7 +38,7 @@ class GradientReductionQueue:
         dtype: Dtype in which gradients are sent, or None for their own.
     """
 
-    def __init__(self, mesh: LayoutMesh, dtype: torch.dtype | None) -> None:
+    def __init__(self, mesh: MeshProcessGroups, dtype: torch.dtype | None) -> None:
         self.is_last_backward, self.dtype, self._ctx = True, dtype, mesh.ctx
         self._in_flight = deque[Callable[[], object]]()
         self._background: dict[str, BackgroundCollectives] = {}
@@ -55,16 +55,12 @@ class GradientReductionQueue:
             for task in () if self._background else ("reduce-scatter", "replicas"):
                 self._background[task] = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, task)
             works, arrived = [work], self._ctx.queue()
-            self._run_in_background(
-                "reduce-scatter", partial(self._await_reduce_scatter_and_enqueue_finish, works, finish, arrived)
-            )
+            self._run_in_background("reduce-scatter", partial(self._wait_then_enqueue_callback, works, finish, arrived))
             self._in_flight.append(arrived.get)
         else:
             self._in_flight.extend((work.wait, finish))
 
-    def _await_reduce_scatter_and_enqueue_finish(
-        self, works: list[Any], finish: Callable[[], None], arrived: Queue
-    ) -> None:
+    def _wait_then_enqueue_callback(self, works: list[Any], finish: Callable[[], None], arrived: Queue) -> None:
         works.pop().wait()  # popped, because it keeps the unsharded gradients alive
         self._run_in_background("replicas", finish)
         arrived.put(None)
@@ -96,14 +92,14 @@ class _TwoLevelCollective:
     """
 
     def __init__(
-        self, mesh: LayoutMesh, plan: BlockPlan, kind: CollectiveKind, inner: MeshAxes, outer_purpose: str
+        self, mesh: MeshProcessGroups, plan: BlockPlan, kind: CollectiveKind, inner: MeshAxes, outer_purpose: str
     ) -> None:
         self._axes, self._offload, self._sizes = plan.optim_shard, plan.cpu_offload, dict(mesh.layout.mesh)
         inner = inner or self._axes
         outer = exclude_axes(self._axes, inner)
         self._by_level = (*inner, *outer)
-        self._inner = AxisCollective(mesh, kind, inner)
-        self._outer = AxisCollective(mesh, kind, outer, outer_purpose) if outer else None
+        self._inner = MeshAxisCollective(mesh, kind, inner)
+        self._outer = MeshAxisCollective(mesh, kind, outer, outer_purpose) if outer else None
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
@@ -118,7 +114,7 @@ class _TwoLevelCollective:
 class FSDPUnitAllGather(_TwoLevelCollective):
     """Asynchronous, optionally two-level replacement for the parameter all-gather of one `fully_shard` module."""
 
-    def __init__(self, mesh: LayoutMesh, plan: BlockPlan) -> None:
+    def __init__(self, mesh: MeshProcessGroups, plan: BlockPlan) -> None:
         super().__init__(mesh, plan, "all_gather", plan.param_shard, "")
         self._param_shard: Tensor | None = None
 
@@ -147,9 +143,11 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
         parameters: The unit's sharded parameters.
     """
 
-    def __init__(self, mesh: LayoutMesh, plan: BlockPlan, replicas: MeshAxes, queue: GradientReductionQueue) -> None:
+    def __init__(
+        self, mesh: MeshProcessGroups, plan: BlockPlan, replicas: MeshAxes, queue: GradientReductionQueue
+    ) -> None:
         super().__init__(mesh, plan, "reduce_scatter", plan.grad_shard, "reduce")
-        self._replicas = AxisCollective(mesh, "all_reduce", replicas, "reduce") if replicas else None
+        self._replicas = MeshAxisCollective(mesh, "all_reduce", replicas, "reduce") if replicas else None
         self._queue = queue
         self.parameters: Sequence[nn.Parameter] = ()
         self._sum: Tensor | None = None
@@ -170,10 +168,10 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
         received = output_tensor if is_direct else sent.new_empty(sent.numel() // self._inner.group.size())
         work = self._inner.start(received, sent)
         is_last = self._queue.is_last_backward
-        finish = partial(self._finish, received, output_tensor, is_last)
+        finish = partial(self._accumulate_and_reduce_replicas, received, output_tensor, is_last)
         self._queue.submit(work, finish, communicates=is_last and (self._outer, self._replicas) != (None, None))
 
-    def _finish(self, received: Tensor, output: Tensor, is_last: bool) -> None:
+    def _accumulate_and_reduce_replicas(self, received: Tensor, output: Tensor, is_last: bool) -> None:
         total = received.to(output.dtype)
         if self._sum is not None:
             total += self._sum.to(total.device)
@@ -191,22 +189,22 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
             output.copy_(total)
 
 
-class ReplicatedGradients:
+class ReplicatedGradReducer:
     """All-reduces gradients that are not sharded, one bucket per group of layers, during the last backward pass."""
 
     def __init__(self, queue: GradientReductionQueue) -> None:
         self._queue = queue
-        self._buckets: list[tuple[Sequence[nn.Parameter], AxisCollective, bool]] = []
+        self._buckets: list[tuple[Sequence[nn.Parameter], MeshAxisCollective, bool]] = []
         self._started: list[Callable[[], None]] = []
         self._ready = set[Tensor]()
 
-    def add(self, parameters: Sequence[nn.Parameter], group: AxisCollective, *, overlap: bool) -> None:
+    def add_bucket(self, parameters: Sequence[nn.Parameter], group: MeshAxisCollective, *, overlap: bool) -> None:
         """Register `parameters` as one gradient bucket. Buckets are all-reduced in reverse order of registration."""
         self._buckets.insert(0, (parameters, group, overlap))
         for parameter in parameters if overlap else ():
-            parameter.register_post_accumulate_grad_hook(self._on_gradient)
+            parameter.register_post_accumulate_grad_hook(self._all_reduce_ready_buckets)
 
-    def _on_gradient(self, parameter: Tensor) -> None:
+    def _all_reduce_ready_buckets(self, parameter: Tensor) -> None:
         if not self._queue.is_last_backward:
             return
         if parameter in self._ready:
@@ -227,7 +225,7 @@ class ReplicatedGradients:
 
 
 def start_all_reduce(
-    parameters: Sequence[nn.Parameter], group: dist.ProcessGroup | AxisCollective, dtype: torch.dtype | None
+    parameters: Sequence[nn.Parameter], group: dist.ProcessGroup | MeshAxisCollective, dtype: torch.dtype | None
 ) -> Callable[[], None]:
     """Start summing local gradient shards in one buffer, with zeros for missing ones. Returns a function that waits."""
     shards = [local_tensor(parameter) for parameter in parameters]
@@ -240,7 +238,7 @@ def start_all_reduce(
     flat = flat.to(dtype or flat.dtype)
     for parameter in parameters:
         parameter.grad = None
-    if isinstance(group, AxisCollective):
+    if isinstance(group, MeshAxisCollective):
         work = group.start(flat, flat)
     else:
         work = dist.all_reduce(flat, group=group, async_op=True)

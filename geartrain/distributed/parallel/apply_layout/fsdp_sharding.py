@@ -25,16 +25,16 @@ from geartrain.distributed.parallel.apply_layout.fsdp_collectives import (
     FSDPUnitAllGather,
     FSDPUnitReduceScatter,
     GradientReductionQueue,
-    ReplicatedGradients,
+    ReplicatedGradReducer,
 )
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer, WeightLoader
-from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
-from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import AxisCollective
-from geartrain.distributed.parallel.apply_layout.offloading import OffloadTransfers
+from geartrain.distributed.parallel.apply_layout.mesh_axis_collective import MeshAxisCollective
+from geartrain.distributed.parallel.apply_layout.mesh_process_groups import MeshProcessGroups
+from geartrain.distributed.parallel.apply_layout.offloading import OffloadCopyScheduler
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import uneven_chunk
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.perf.capture.model_blocks import untraced_blocks
-from geartrain.perf.graph.fsdp_units import enclosing_module, unit_modules
+from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
+from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules
 from geartrain.perf.layout import BlockPlan, FloatDtype, MeshAxes, ParallelLayout, exclude_axes
 
 TORCH_DTYPES: Mapping[FloatDtype | None, torch.dtype | None] = {
@@ -57,7 +57,7 @@ class ModelWithLoss(nn.Module):
 
 
 @dataclass
-class ShardingUnit:
+class FSDPUnit:
     """An FSDP unit: parameters that are all-gathered together, and whose gradients are reduced together.
 
     Attributes:
@@ -93,7 +93,7 @@ def compute_dtypes(model: nn.Module, layout: ParallelLayout) -> dict[str, torch.
 
 def assign_fsdp_units(
     model: nn.Module, trace: ForwardTrace, layout: ParallelLayout, experts: Mapping[str, MeshAxes], unsynced: MeshAxes
-) -> list[ShardingUnit]:
+) -> list[FSDPUnit]:
     """Group all parameters into FSDP units: first those outside any block, then the others in execution order.
 
     Args:
@@ -102,9 +102,9 @@ def assign_fsdp_units(
     """
     calls, cast = _blocks_usable_as_fsdp_units(model, trace, layout), compute_dtypes(model, layout)
     blocks = {call.name for call in trace.calls}
-    units, kinds = dict[object, ShardingUnit](), dict[tuple[str | None, str], object]()
+    units, kinds = dict[object, FSDPUnit](), dict[tuple[str | None, str], object]()
     for name, parameter in model.named_parameters():
-        submodule = layout.submodule_with_own_plan(name, enclosing_module(name, blocks))
+        submodule = layout.submodule_with_sharding_override(name, enclosing_module(name, blocks))
         module: str | None = name.rpartition(".")[0] if name in experts else submodule or enclosing_module(name, calls)
         plan, expert_axes = layout.plan_for(name), experts.get(name, ())
         split = expert_axes or plan.tensor
@@ -119,7 +119,7 @@ def assign_fsdp_units(
         ):
             module, plan = None, BlockPlan()
         plan = _restrict_sharding_to_axes(plan, summed, pipelined=layout.pp > 1)
-        unit = ShardingUnit(module, plan, split, exclude_axes(summed, plan.optim_shard), calls.get(module or ""))
+        unit = FSDPUnit(module, plan, split, exclude_axes(summed, plan.optim_shard), calls.get(module or ""))
         units.setdefault((module, split, summed), unit).parameter_names.append(name)
     order = {name: position for position, name in enumerate(calls)}
     return sorted(units.values(), key=lambda unit: order.get(enclosing_module(unit.module or "", calls), -1))
@@ -129,7 +129,7 @@ def _blocks_usable_as_fsdp_units(model: nn.Module, trace: ForwardTrace, layout: 
     """Return the blocks that can be FSDP units: they run once, and their parameters are used nowhere else."""
     counts = Counter(call.name for call in trace.calls)
     shapes = {name: parameter.shape for name, parameter in model.named_parameters()}
-    large = set(unit_modules(untraced_blocks(model, list(counts)), shapes, layout))
+    large = set(fsdp_unit_modules(find_blocks_without_tracing(model, list(counts)), shapes, layout))
     large -= {enclosing_module(name, counts) for name in trace.params_used_outside_block}
     return {c.name: c for c in trace.calls if c.name in large and counts[c.name] == 1 and not c.mutates_input}
 
@@ -166,19 +166,19 @@ class ShardedModel:
         self,
         root: ModelWithLoss,
         slots: ParameterReplacer,
-        mesh: LayoutMesh,
-        units: Sequence[ShardingUnit],
+        mesh: MeshProcessGroups,
+        units: Sequence[FSDPUnit],
         loaders: Mapping[str, WeightLoader],
     ) -> None:
         self._root: Any = root
         self._slots, self._mesh = slots, mesh
         self._param_dtype = TORCH_DTYPES[mesh.layout.precision.param_dtype]
         self._queue = GradientReductionQueue(mesh, TORCH_DTYPES[mesh.layout.precision.reduce_dtype])
-        self._replicated = ReplicatedGradients(self._queue)
-        self._sharded: list[tuple[Any, ShardingUnit]] = []
+        self._replicated = ReplicatedGradReducer(self._queue)
+        self._sharded: list[tuple[Any, FSDPUnit]] = []
         self._gathers: list[FSDPUnitAllGather] = []
         self._used = set[Tensor]()
-        self._transfers = OffloadTransfers(mesh.ctx) if any(unit.plan.cpu_offload for unit in units) else None
+        self._transfers = OffloadCopyScheduler(mesh.ctx) if any(unit.plan.cpu_offload for unit in units) else None
         self.order_checksum = 0
         self.split_names = {name for name in loaders if isinstance(slots[name], DTensor)}
         for unit in sorted(units, key=lambda unit: -len(unit.module or "")):  # `fully_shard` goes bottom-up
@@ -201,16 +201,18 @@ class ShardedModel:
         self._set_prefetch([module for module, _ in blocks if module in gathered])
         self._call_order = _BlockOrderEnforcer(blocks, mesh)
 
-    def _uses_fsdp(self, unit: ShardingUnit) -> bool:
+    def _uses_fsdp(self, unit: FSDPUnit) -> bool:
         return unit.module is not None and bool(unit.plan.optim_shard or unit.plan.cpu_offload or self._param_dtype)
 
-    def _load_and_shard_unit(self, unit: ShardingUnit, loaders: Mapping[str, WeightLoader]) -> None:
+    def _load_and_shard_unit(self, unit: FSDPUnit, loaders: Mapping[str, WeightLoader]) -> None:
         if not self._uses_fsdp(unit):
             for name in unit.parameter_names:
                 self._load_parameter_shard(name, loaders[name](), None)
             return
         # These create process groups, so every stage gets here for every unit.
-        shard_mesh, split_mesh = self._mesh.nested_meshes(unit.plan.optim_shard, unit.model_parallel_axes)
+        shard_mesh, split_mesh = self._mesh.fsdp_and_model_parallel_meshes(
+            unit.plan.optim_shard, unit.model_parallel_axes
+        )
         gather = FSDPUnitAllGather(self._mesh, unit.plan)
         reduce = FSDPUnitReduceScatter(self._mesh, unit.plan, unit.replica_axes, self._queue)
         if not unit.parameter_names:
@@ -221,7 +223,7 @@ class ShardedModel:
         reduce.parameters = [self._slots[name] for name in unit.parameter_names]
         module.set_custom_all_gather(gather)
         module.set_custom_reduce_scatter(reduce)
-        reduce_missing_grads_as_zeros(module, partial(self._record_unit_reduction, unit))
+        reduce_missing_grads_as_zeros(module, partial(self._on_unit_gradients_reduced, unit))
         if self._transfers and unit.plan.cpu_offload:
             self._transfers.prefetch_parameters(module, is_sharded=bool(unit.plan.optim_shard))
         self._sharded.append((module, unit))
@@ -239,7 +241,7 @@ class ShardedModel:
             )
         self._slots[name] = value
 
-    def _fully_shard(self, unit: ShardingUnit, mesh: Any) -> Any:
+    def _fully_shard(self, unit: FSDPUnit, mesh: Any) -> Any:
         module = self._root.model.get_submodule(unit.module) if unit.module else self._root
         own, plan = {self._slots[name] for name in unit.parameter_names}, unit.plan
         master_dtype = next((parameter.dtype for parameter in own if parameter.requires_grad), None)
@@ -267,26 +269,26 @@ class ShardedModel:
         """Return whether an FSDP unit's gathered parameters are freed between uses within a step."""
         return bool(plan.param_shard) or (plan.cpu_offload and not plan.optim_shard and self._mesh.layout.pp == 1)
 
-    def _add_replicated_grad_bucket(self, unit: ShardingUnit) -> None:
+    def _add_replicated_grad_bucket(self, unit: FSDPUnit) -> None:
         trained = [
             p for name in unit.parameter_names if (p := self.parameters.get(name)) is not None and p.requires_grad
         ]
         for parameter in () if self._uses_fsdp(unit) else trained:
-            parameter.register_hook(partial(self._on_gradient, parameter))
+            parameter.register_hook(partial(self._mark_parameter_used, parameter))
         if unit.replica_axes and not unit.plan.optim_shard:
-            group = AxisCollective(self._mesh, "all_reduce", unit.replica_axes, "buckets")
+            group = MeshAxisCollective(self._mesh, "all_reduce", unit.replica_axes, "buckets")
             if trained:
-                self._replicated.add(trained, group, overlap=bool(unit.module))
+                self._replicated.add_bucket(trained, group, overlap=bool(unit.module))
 
-    def _on_gradient(self, parameter: Tensor, gradient: Tensor | None) -> None:
+    def _mark_parameter_used(self, parameter: Tensor, gradient: Tensor | None) -> None:
         if gradient is not None:
             self._used.add(parameter)
 
-    def _record_unit_reduction(self, unit: ShardingUnit, used: Sequence[Tensor]) -> None:
+    def _on_unit_gradients_reduced(self, unit: FSDPUnit, used: Sequence[Tensor]) -> None:
         self._used.update(used)
         if self._transfers and unit.plan.cpu_offload:
             accumulates = bool(unit.plan.grad_shard) and self._mesh.layout.num_microbatches > 1
-            self._transfers.time_gradient_copy(used, accumulates=accumulates)
+            self._transfers.simulate_gradient_copy_time(used, accumulates=accumulates)
         self.order_checksum = zlib.crc32(str(unit.module).encode(), self.order_checksum)
 
     def _set_prefetch(self, blocks: list[Any]) -> None:
@@ -313,7 +315,7 @@ class ShardedModel:
         result: Tensor = self._root(partial(self._call_order.run, loss))
         return result
 
-    def finish_gradients(self) -> set[Tensor]:
+    def finish_gradient_reduction(self) -> set[Tensor]:
         """Complete this pipeline stage's gradient reductions, and return the parameters that got a local gradient."""
         if not self._queue.is_last_backward:
             self.prepare_backward(is_last=True)
@@ -349,7 +351,7 @@ class _BlockOrderEnforcer:
     A skipped block is still gathered and reduced in its turn, around a stand-in that adds zero to the loss.
     """
 
-    def __init__(self, blocks: Sequence[tuple[Any, BlockCall]], mesh: LayoutMesh) -> None:
+    def __init__(self, blocks: Sequence[tuple[Any, BlockCall]], mesh: MeshProcessGroups) -> None:
         self._blocks, self._device, self._layout = blocks, mesh.ctx.device, mesh.layout
         self._remaining: deque[tuple[Any, BlockCall]] | None = None
         self._zeros: list[Tensor] = []

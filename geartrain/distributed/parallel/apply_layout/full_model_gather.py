@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import WeightLoader, lazily_loaded_parameters
-from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
+from geartrain.distributed.parallel.apply_layout.mesh_process_groups import MeshProcessGroups
 from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.context import Context
@@ -39,7 +39,7 @@ def gather_full_tensor(tensor: Any, device: torch.device) -> Tensor:
     return value.contiguous()
 
 
-def gather_mesh_tensors(analysis: ModelAnalysis, mesh: LayoutMesh) -> Iterator[tuple[str, Tensor]]:
+def gather_full_state_tensors(analysis: ModelAnalysis, mesh: MeshProcessGroups) -> Iterator[tuple[str, Tensor]]:
     """Yield the name and unsharded value of each parameter and buffer. All ranks of the mesh must call this."""
     device = mesh.ctx.device
     for name, tensor in analysis.named_state_tensors():
@@ -53,7 +53,7 @@ def gather_mesh_tensors(analysis: ModelAnalysis, mesh: LayoutMesh) -> Iterator[t
         yield name, full
 
 
-class FullModel:
+class FullModelGatherer:
     """Reassembles the unsharded model from the current shards of all ranks, in memory or on disk.
 
     Args:

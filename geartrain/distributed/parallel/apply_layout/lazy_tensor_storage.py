@@ -72,14 +72,14 @@ class LazyStorageManager(DispatchMode):
         finally:
             if not all(storage.nbytes() for storage in self.sources):
                 gc.collect()
-            self.pin(list(self.sources))
+            self.keep_resident(list(self.sources))
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten.detach.default:
             return func(*args)
         self._busy = True
         try:
-            self.pin(arg for arg in args if isinstance(arg, UntypedStorage))
+            self.keep_resident(arg for arg in args if isinstance(arg, UntypedStorage))
             result = self.run_operator(func, args, kwargs or {})
             while len(self._resident) > _MIN_RESIDENT_STORAGES and sum(self._resident.values()) > self._budget:
                 self.evict(next(iter(self._resident)))
@@ -90,7 +90,7 @@ class LazyStorageManager(DispatchMode):
     def run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Reload any input tensors that were paged out, then run the operator."""
         self.page_in(tensor_storages_in((args, kwargs)))
-        self.pin(tensor_storages_in(mutated_arguments(func, args, kwargs)))
+        self.keep_resident(tensor_storages_in(mutated_arguments(func, args, kwargs)))
         return func(*args, **kwargs)
 
     def before_raw_memory_access(self, value: Any, *, escapes: bool = False) -> None:
@@ -102,7 +102,7 @@ class LazyStorageManager(DispatchMode):
         if not self._busy:
             self._busy = True
             try:
-                (self.pin if escapes else self.page_in)(tensor_storages_in(value))
+                (self.keep_resident if escapes else self.page_in)(tensor_storages_in(value))
             finally:
                 self._busy = False
 
@@ -117,7 +117,7 @@ class LazyStorageManager(DispatchMode):
             self._resident.pop(storage, None)
             self._resident[storage] = storage.nbytes()
 
-    def pin(self, storages: Iterable[UntypedStorage]) -> None:
+    def keep_resident(self, storages: Iterable[UntypedStorage]) -> None:
         """Load `storages` into memory and never page them out again."""
         for storage in filter(self.sources.__contains__, storages):
             self.page_in([storage])
@@ -182,7 +182,9 @@ def lazily_loaded_parameters(
     pager = LazyStorageManager(torch.cuda.mem_get_info(device)[0] // 2 if device.type == "cuda" else 0)
     originals = dict(model.named_parameters())
     for name, meta in originals.items():
-        slots[name] = _paged_tensor(pager, loaders[name], meta.shape, (dtypes or {}).get(name, meta.dtype), device)
+        slots[name] = _make_lazily_loaded_tensor(
+            pager, loaders[name], meta.shape, (dtypes or {}).get(name, meta.dtype), device
+        )
 
     def page_in_own(module: nn.Module, args: Any) -> None:
         pager.before_raw_memory_access(list(module.parameters(recurse=False)))  # C++ extensions bypass the dispatcher
@@ -199,7 +201,7 @@ def lazily_loaded_parameters(
                 slots[name] = meta
 
 
-def _paged_tensor(
+def _make_lazily_loaded_tensor(
     pager: LazyStorageManager, load: WeightLoader, shape: torch.Size, dtype: torch.dtype, device: torch.device
 ) -> Tensor:
     tensor = torch.empty(shape, dtype=dtype, device=device)

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
-from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
+from geartrain.distributed.parallel.apply_layout.mesh_process_groups import MeshProcessGroups
 from geartrain.perf.graph.nodes import CollectiveKind
 from geartrain.perf.graph.two_level_collectives import two_level_chunk_sizes, two_level_phases
 from geartrain.perf.layout import MeshAxes
@@ -34,16 +34,16 @@ class CallbackWork(dist.Work):
         return True
 
 
-class AxisCollective:
+class MeshAxisCollective:
     """An all-gather, reduce-scatter or all-reduce along mesh axes, in two levels if the layout asks for that.
 
     All ranks must construct it at the same point, because it creates process groups.
 
     Args:
-        purpose: See `LayoutMesh.group`.
+        purpose: See `MeshProcessGroups.group`.
     """
 
-    def __init__(self, mesh: LayoutMesh, kind: CollectiveKind, axes: MeshAxes, purpose: str = "") -> None:
+    def __init__(self, mesh: MeshProcessGroups, kind: CollectiveKind, axes: MeshAxes, purpose: str = "") -> None:
         self._mesh, self._kind, self._axes = mesh, kind, axes
         self.group = mesh.group(axes, purpose)
         phases = two_level_phases(kind, axes) if mesh.layout.overlap.two_level_chunks and len(axes) > 1 else []
@@ -59,8 +59,8 @@ class AxisCollective:
             input = F.pad(input, (0, -input.numel() % self.group.size()))
         pending: list[_PendingTensor] = [chunk.flatten for chunk in self._split_into_chunks(input, sizes)]
         for kind, group in self._phases:
-            pending = [self._start_phase(kind, group, previous) for previous in pending]
-        return CallbackWork(partial(self._write_output, output, pending, sizes))
+            pending = [self._start_hierarchical_phase(kind, group, previous) for previous in pending]
+        return CallbackWork(partial(self._wait_and_copy_to_output, output, pending, sizes))
 
     def _split_into_chunks(self, flat: Tensor, sizes: list[int]) -> tuple[Tensor, ...]:
         """Split a collective's buffer into views, shaped `(rank in group, group, chunk size)` if it is unsharded."""
@@ -68,14 +68,18 @@ class AxisCollective:
             flat = flat.view(self._mesh.layout.size(self._axes[:1]), -1, sum(sizes)).transpose(0, 1)
         return flat.split_with_sizes(sizes, dim=-1)
 
-    def _start_phase(self, kind: CollectiveKind, group: dist.ProcessGroup, previous: _PendingTensor) -> _PendingTensor:
+    def _start_hierarchical_phase(
+        self, kind: CollectiveKind, group: dist.ProcessGroup, previous: _PendingTensor
+    ) -> _PendingTensor:
         if self._mesh.ctx.device.type != "cpu":  # waiting blocks only a stream
-            return _start_with_new_output(kind, previous(), group)
+            return _start_out_of_place_collective(kind, previous(), group)
         result = self._mesh.ctx.queue()
-        self._mesh.run_in_background(group, lambda: result.put(_start_with_new_output(kind, previous(), group)()))
+        self._mesh.run_in_background(
+            group, lambda: result.put(_start_out_of_place_collective(kind, previous(), group)())
+        )
         return result.get
 
-    def _write_output(self, output: Tensor, pending: list[_PendingTensor], sizes: list[int]) -> None:
+    def _wait_and_copy_to_output(self, output: Tensor, pending: list[_PendingTensor], sizes: list[int]) -> None:
         needs_padding = self._kind == "all_reduce" and output.numel() % self.group.size()
         padded = output.new_empty(sum(sizes) * self.group.size()) if needs_padding else output
         for chunk, wait in zip(self._split_into_chunks(padded, sizes), pending, strict=True):
@@ -91,7 +95,7 @@ def _start_flat_collective(kind: CollectiveKind, output: Tensor, input: Tensor, 
     return collective(output, input, group=group, async_op=True)
 
 
-def _start_with_new_output(kind: CollectiveKind, input: Tensor, group: dist.ProcessGroup) -> _PendingTensor:
+def _start_out_of_place_collective(kind: CollectiveKind, input: Tensor, group: dist.ProcessGroup) -> _PendingTensor:
     numel = input.numel() * group.size() if kind == "all_gather" else input.numel() // group.size()
     output = input if kind == "all_reduce" else input.new_empty(numel)
     work = _start_flat_collective(kind, output, input, group)

@@ -14,12 +14,15 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.apply_layout.block_dependencies import INTERNAL_TENSOR_INDEX, trace_forward
-from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredModel
+from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredInitModel
 from geartrain.distributed.parallel.apply_layout.fsdp_sharding import TORCH_DTYPES, compute_dtypes
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import lazily_loaded_parameters
 from geartrain.distributed.parallel.apply_layout.pipeline_stages import StagePartition, verify_partition
-from geartrain.distributed.parallel.layer_sharding.activations import ActivationSplit, ContextParallelSplit
 from geartrain.distributed.parallel.layer_sharding.planner import plan_splits
+from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits import (
+    ActivationSplit,
+    ContextParallelSplit,
+)
 from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.graph.pipeline_partition import balance_chunks
 from geartrain.perf.layout import ParallelLayout
@@ -34,16 +37,16 @@ _VERIFICATION_BATCH_SIZE = 2
 _MAX_PARAMETERS_FOR_CPU_VALIDATION = 200_000_000
 
 
-def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredModel:
+def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredInitModel:
     """Build the task's model with meta parameters, and with its buffers on `device`."""
-    deferred = DeferredModel(lambda: task.build_model(seed))
+    deferred = DeferredInitModel(lambda: task.build_model(seed))
     for module in deferred.model.modules():
         for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
             setattr(module, name, buffer.to(device))
     return deferred
 
 
-def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
+def check_optimizer_supports_sharding(optimizer: Optimizer, layout: ParallelLayout) -> None:
     """Raise `StrategyError` if `optimizer` needs whole tensors or the whole model, but `layout` splits them."""
     if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
         check_optimizer_shardable(optimizer, "element", "a sharded layout")
@@ -51,7 +54,9 @@ def check_optimizer(optimizer: Optimizer, layout: ParallelLayout) -> None:
         check_optimizer_shardable(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
 
 
-def preflight(task: Task, layout: ParallelLayout, num_chunks: int, *, splits_optimizer: bool = True) -> None:
+def validate_layout_before_launch(
+    task: Task, layout: ParallelLayout, num_chunks: int, *, splits_optimizer: bool = True
+) -> None:
     """Validate a parallel layout before the workers start, unless the model is too large for the CPU."""
     device = torch.device("cpu")
     deferred = build_meta_model(task, 0, device)
@@ -59,7 +64,7 @@ def preflight(task: Task, layout: ParallelLayout, num_chunks: int, *, splits_opt
         return
     if splits_optimizer:
         with lazily_loaded_parameters(deferred.model, deferred.loaders, device):
-            check_optimizer(task.build_optimizer(deferred.model), layout)
+            check_optimizer_supports_sharding(task.build_optimizer(deferred.model), layout)
     analysis = ModelAnalysis(task, deferred, layout, num_chunks, device)
     analysis.verify_stages()
 
@@ -80,10 +85,10 @@ class ModelAnalysis:
     """
 
     def __init__(
-        self, task: Task, deferred: DeferredModel, layout: ParallelLayout, num_chunks: int, device: torch.device
+        self, task: Task, deferred: DeferredInitModel, layout: ParallelLayout, num_chunks: int, device: torch.device
     ) -> None:
         self._task, self._device, self._param_dtype = task, device, TORCH_DTYPES[layout.precision.param_dtype]
-        _check_task_options(task, layout)
+        _check_task_supports_layout(task, layout)
         self.deferred = deferred
         self.model = model = self.deferred.model
         self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
@@ -94,7 +99,7 @@ class ModelAnalysis:
             compute_dtypes(model, layout),
             task.example_batch(_VERIFICATION_BATCH_SIZE).to(device),
         )
-        cast_inputs = _CastInputs(self._param_dtype)
+        cast_inputs = _CastInputsHook(self._param_dtype)
         if self._param_dtype:
             model.register_forward_pre_hook(cast_inputs, with_kwargs=True)
         drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward_inside_loss_function)
@@ -183,7 +188,7 @@ class ModelAnalysis:
         return tuple(list(sizes)[start] for start in accumulate(balance_chunks(list(sizes.values()), num_chunks)[:-1]))
 
 
-class _CastInputs:
+class _CastInputsHook:
     def __init__(self, dtype: torch.dtype | None) -> None:
         self.dtype = dtype
 
@@ -195,7 +200,7 @@ def _reject_backward_inside_loss_function(_: None) -> NoReturn:
     raise StrategyError("the loss function computes gradients itself, which a sharded model cannot do.\n  use ddp")
 
 
-def _check_task_options(task: Task, layout: ParallelLayout) -> None:
+def _check_task_supports_layout(task: Task, layout: ParallelLayout) -> None:
     if layout.precision.param_dtype == "fp16" and task.autocast != torch.float16:
         raise StrategyError("param_dtype=fp16 needs loss scaling.\n  give Task(autocast=torch.float16), or use bf16")
     recomputes = layout.pp > 1 and any(plan.activation_checkpoint != "none" for plan in layout.plans)

@@ -20,7 +20,7 @@ from geartrain.common.torch_compat.fsdp_and_module_internals import hook_fsdp_un
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
 from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.compute.offload import disk_transfer_cost, host_copy_cost, host_gather_cost
+from geartrain.perf.compute.host_work_cost import disk_transfer_cost, host_device_copy_cost, host_memory_copy_cost
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
@@ -29,7 +29,7 @@ from geartrain.training.core.optimizer_shardability import is_optimizer_shardabl
 _UPDATED_WEIGHTS_KEY = "updated_weights"
 
 
-class OffloadTransfers:
+class OffloadCopyScheduler:
     """Overlaps the host-device copies of offloaded FSDP units with compute, and times them in a simulation.
 
     `fully_shard` copies gradients out on a side stream, and parameters in as part of a prefetched all-gather. A unit
@@ -42,16 +42,18 @@ class OffloadTransfers:
 
     def prefetch_parameters(self, module: nn.Module, *, is_sharded: bool) -> None:
         """Start copying the parameters of the FSDP unit `module` whenever FSDP prefetches it."""
-        hook_fsdp_unshard(module, self._time_parameter_copy if is_sharded else self._to_device.start_copy_to_device)
+        hook_fsdp_unshard(
+            module, self._simulate_parameter_copy_time if is_sharded else self._to_device.start_copy_to_device
+        )
 
-    def _time_parameter_copy(self, shards: Sequence[Tensor]) -> Callable[[], None]:
-        return self._to_device.start_simulated_op(host_copy_cost(sum(shard.nbytes for shard in shards)))
+    def _simulate_parameter_copy_time(self, shards: Sequence[Tensor]) -> Callable[[], None]:
+        return self._to_device.start_simulated_op(host_device_copy_cost(sum(shard.nbytes for shard in shards)))
 
-    def time_gradient_copy(self, parameters: Sequence[Tensor], *, accumulates: bool) -> None:
+    def simulate_gradient_copy_time(self, parameters: Sequence[Tensor], *, accumulates: bool) -> None:
         """Time the copy of a unit's gradients to the host. It blocks if the host `accumulates` micro-batches."""
         self.wait_for_gradients()
         nbytes = sum(local_tensor(parameter).nbytes for parameter in parameters if parameter.requires_grad)
-        self.wait_for_gradients = self._to_host.start_simulated_op(host_copy_cost(nbytes))
+        self.wait_for_gradients = self._to_host.start_simulated_op(host_device_copy_cost(nbytes))
         if accumulates:
             self.wait_for_gradients()
 
@@ -95,7 +97,7 @@ class HostOptimizerStep(ShardOptimizerStep):
             parameter.grad, state = None, self.optimizer.state.get(parameter, {})
             for key, value in state.items():
                 if isinstance(value, Tensor) and value.is_cpu and value.numel() > 1 and not value.is_sparse:
-                    state[key] = value if value.untyped_storage().filename else _move_to_file(value, self._folder)
+                    state[key] = value if value.untyped_storage().filename else _copy_to_mmap_file(value, self._folder)
                     add_simulated_op_time(disk_transfer_cost(2 * value.nbytes))
 
 
@@ -111,7 +113,7 @@ def _report_disk_errors(folder: Path) -> Iterator[None]:
 
 
 @uncharged()
-def _move_to_file(tensor: Tensor, folder: Path) -> Tensor:
+def _copy_to_mmap_file(tensor: Tensor, folder: Path) -> Tensor:
     """Return a copy of `tensor` in a memory-mapped file, which is unlinked so that a crash leaves nothing behind."""
     with _report_disk_errors(folder), tempfile.NamedTemporaryFile(dir=folder) as file:
         reserve_file_space(file.fileno(), tensor.nbytes)
@@ -149,7 +151,7 @@ class DelayedOptimizerStep(HostOptimizerStep):
         with uncharged(), torch.no_grad():
             for shard, copy in self._copies.items():
                 shard.copy_(copy)
-        add_simulated_op_time(host_gather_cost(sum(shard.nbytes for shard in self._copies)))
+        add_simulated_op_time(host_memory_copy_cost(sum(shard.nbytes for shard in self._copies)))
 
     def state_dict(self) -> dict[str, Any]:
         self._wait_for_update()

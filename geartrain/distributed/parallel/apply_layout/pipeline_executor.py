@@ -14,9 +14,9 @@ from torch.distributed import pipelining
 from geartrain.distributed.parallel.apply_layout.fsdp_sharding import ModelWithLoss
 from geartrain.distributed.parallel.apply_layout.pipeline_stages import (
     BlockShapeInference,
-    ChunkRunner,
+    PipelineChunkRunner,
     StagePartition,
-    check_activation,
+    check_stage_output_shape,
     draw_seed,
 )
 from geartrain.perf.layout import ParallelLayout
@@ -30,7 +30,7 @@ _SCHEDULES: Mapping[str, Callable[..., Any]] = {
 }
 
 
-class _ChunkModule(nn.Module):
+class _PipelineChunkModule(nn.Module):
     def __init__(self, root: nn.Module, run: Callable[[int, Sequence[Tensor]], tuple[Tensor, ...]]) -> None:
         super().__init__()
         self.root, self._run = root, run
@@ -62,7 +62,7 @@ class PipelineExecutor:
     ) -> None:
         self._root, self._partition, self._shapes, self._layout = root, partition, shapes, layout
         self._group, self._device, self._loss = group, device, loss
-        self._runner = ChunkRunner(partition, device)
+        self._runner = PipelineChunkRunner(partition, device)
         self._microbatches: Sequence[Batch] = ()
         self._buffer_sizes: list[list[int]] = []
         self._schedule: Any = None
@@ -75,7 +75,7 @@ class PipelineExecutor:
         sizes = [
             [
                 max(map(Tensor.numel, metas))
-                for metas in zip(*(self._shapes.chunk_inputs(chunk, b) for b in distinct), strict=True)
+                for metas in zip(*(self._shapes.chunk_input_meta_tensors(chunk, b) for b in distinct), strict=True)
             ]
             for chunk in range(self._partition.num_chunks)
         ]
@@ -98,14 +98,16 @@ class PipelineExecutor:
             return (torch.zeros(1, dtype=torch.int64),)
         if chunk == self._partition.num_chunks:
             return (torch.zeros((), dtype=torch.float64, requires_grad=True),)
-        metas = zip(self._shapes.chunk_inputs(chunk, self._microbatches[0]), self._buffer_sizes[chunk], strict=True)
+        metas = zip(
+            self._shapes.chunk_input_meta_tensors(chunk, self._microbatches[0]), self._buffer_sizes[chunk], strict=True
+        )
         return tuple(meta.new_empty(size, requires_grad=meta.requires_grad) for meta, size in metas)
 
     def _build_schedule(self) -> Any:
         layout, num_chunks = self._layout, self._partition.num_chunks
         stages = [
             pipelining.PipelineStage(
-                _ChunkModule(self._root, partial(self._forward, chunk)),
+                _PipelineChunkModule(self._root, partial(self._run_chunk_forward, chunk)),
                 chunk,
                 num_chunks,
                 self._device,
@@ -124,26 +126,28 @@ class PipelineExecutor:
             scale_grads=False,
         )
 
-    def _forward(self, chunk: int, index: int, buffers: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    def _run_chunk_forward(self, chunk: int, index: int, buffers: Sequence[Tensor]) -> tuple[Tensor, ...]:
         batch = self._microbatches[index]
         if self._partition.num_chunks > self._layout.pp:
             batch = batch.map(torch.clone)  # the loss function runs once per chunk, and may write to the batch
-        metas = self._shapes.chunk_inputs(chunk, batch)
+        metas = self._shapes.chunk_input_meta_tensors(chunk, batch)
         received = [flat[: meta.numel()].view(meta.shape) for flat, meta in zip(buffers, metas, strict=False)]
         loss = partial(self._loss, self._root.model, batch)
-        outputs = self._runner.run(chunk, loss, received, self._shapes.block_outputs(batch), self._seed + index)
+        outputs = self._runner.run(
+            chunk, loss, received, self._shapes.block_output_meta_tensors(batch), self._seed + index
+        )
         if chunk + 1 == self._partition.num_chunks:
             return (outputs[0].double(),)
         return tuple(
             map(
                 _flatten_and_pad_activation,
                 outputs,
-                self._shapes.chunk_inputs(chunk + 1, batch),
+                self._shapes.chunk_input_meta_tensors(chunk + 1, batch),
                 self._buffer_sizes[chunk + 1],
             )
         )
 
 
 def _flatten_and_pad_activation(tensor: Tensor, expected: Tensor, size: int) -> Tensor:
-    check_activation(tensor, expected)
+    check_stage_output_shape(tensor, expected)
     return nn.functional.pad(tensor.reshape(-1), (0, size - tensor.numel()))

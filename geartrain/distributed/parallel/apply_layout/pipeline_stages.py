@@ -30,7 +30,7 @@ from geartrain.distributed.parallel.apply_layout.block_dependencies import (
     BlockCall,
     ForwardTrace,
     intercept_blocks,
-    preserved_module_counters,
+    preserve_numeric_attributes,
 )
 from geartrain.distributed.parallel.layer_sharding.verification_model import copy_detached
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
@@ -120,7 +120,7 @@ class StagePartition:
         return self.calls[position]
 
 
-class _EndOfChunk(BaseException):
+class _StopChunkForward(BaseException):
     """Aborts forward at the end of a pipeline chunk. Not an `Exception`, which user code might catch."""
 
 
@@ -140,7 +140,7 @@ def draw_seed() -> int:
         return int(torch.randint(2**62, (), device="cpu"))
 
 
-class ChunkRunner:
+class PipelineChunkRunner:
     """Runs the forward pass of one pipeline chunk by calling the whole model and skipping other chunks' blocks.
 
     Attributes:
@@ -180,7 +180,7 @@ class ChunkRunner:
             if state.block_call_index != starts[-1]:
                 raise _pipeline_split_error("the number of blocks that it runs varies between batches")
             return [value]
-        except _EndOfChunk:
+        except _StopChunkForward:
             return [activations[key] for key in state.required_activations]
         finally:
             self._pass = None
@@ -200,7 +200,7 @@ class ChunkRunner:
         position, state.block_call_index = state.block_call_index, state.block_call_index + 1
         call = self._partition.check_block_call_order(position, name)
         if position == state.stop:
-            raise _EndOfChunk
+            raise _StopChunkForward
         if position < state.start and call.dependencies:
             return self._placeholder_output(state, position)
         output = run()
@@ -216,17 +216,17 @@ class ChunkRunner:
             if (received := state.activations.get((position, indices[id(meta)]))) is not None:
                 return received.clone()
             with uncharged():
-                return placeholder(meta, self._device).contiguous()
+                return make_placeholder_tensor(meta, self._device).contiguous()
 
         return map_tensors(state.output_templates[position], substitute)
 
 
-def placeholder(like: Tensor, device: torch.device, value: float = math.nan) -> Tensor:
+def make_placeholder_tensor(like: Tensor, device: torch.device, value: float = math.nan) -> Tensor:
     """Return a scalar expanded to the shape of `like`, to save memory. It holds `value`, or 0 for integer dtypes."""
     return torch.full((), value if like.is_floating_point() else 0, dtype=like.dtype, device=device).expand(like.shape)
 
 
-def check_activation(tensor: Tensor, expected: Tensor) -> None:
+def check_stage_output_shape(tensor: Tensor, expected: Tensor) -> None:
     """Raise `StrategyError` unless a pipeline stage's output has the shape and dtype that the next stage expects."""
     if (tensor.shape, tensor.dtype) != (expected.shape, expected.dtype):
         raise StrategyError(
@@ -252,7 +252,9 @@ class BlockShapeInference:
         device: torch.device,
         loss: Callable[[nn.Module, Batch], object],
     ) -> None:
-        zeros = {id(p): nn.Parameter(placeholder(p, device, 0.0), p.requires_grad) for p in model.parameters()}
+        zeros = {
+            id(p): nn.Parameter(make_placeholder_tensor(p, device, 0.0), p.requires_grad) for p in model.parameters()
+        }
         try:
             self._model = copy_detached(model, zeros)
         except (RuntimeError, TypeError) as error:
@@ -263,26 +265,26 @@ class BlockShapeInference:
         self._partition, self._loss = partition, loss
         self._cache: LRUCache[list[Any]] = LRUCache(256)
 
-    def chunk_inputs(self, chunk: int, batch: Batch) -> list[Tensor]:
+    def chunk_input_meta_tensors(self, chunk: int, batch: Batch) -> list[Tensor]:
         """Return the activations that a pipeline chunk receives for a micro-batch, as meta tensors."""
-        outputs = self.block_outputs(batch)
+        outputs = self.block_output_meta_tensors(batch)
         return [list(tensors_in(outputs[position]))[index] for position, index in self._partition.inputs[chunk]]
 
-    def block_outputs(self, batch: Batch) -> list[Any]:
+    def block_output_meta_tensors(self, batch: Batch) -> list[Any]:
         """Return meta tensors shaped like the outputs of every block that runs before the last pipeline chunk."""
         return self._cache.get_or_compute(batch.shapes, lambda: self._infer_block_outputs(batch))
 
     def _infer_block_outputs(self, batch: Batch) -> list[Any]:
         templates = list[Any]()
         blocks = intercept_blocks(self._model, self._partition.blocks, partial(self._call_block, templates))
-        with uncharged(), fork_rng(0), torch.no_grad(), blocks, suppress(_EndOfChunk):
+        with uncharged(), fork_rng(0), torch.no_grad(), blocks, suppress(_StopChunkForward):
             self._loss(self._model, batch.map(torch.clone))
         return templates
 
     def _call_block(self, templates: list[Any], name: str, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         call, inputs = self._partition.check_block_call_order(len(templates), name), list(tensors_in((args, kwargs)))
         if len(templates) == self._partition.starts[-2]:
-            raise _EndOfChunk
+            raise _StopChunkForward
         if call.dependencies and call.preserves_shape:
             output = map_tensors(call.output, lambda meta: torch.zeros_like(inputs[0], dtype=meta.dtype))
         else:
@@ -311,15 +313,15 @@ def verify_partition(
         zero_bubble: Whether to split backward as that schedule does. PyTorch then loses the gradients of weights that
             do not interact with a stage's differentiable inputs, as after a frozen stage.
     """
-    runner = ChunkRunner(partition, device)
+    runner = PipelineChunkRunner(partition, device)
     hint = " under zero_bubble (schedule=1f1b may work)" if zero_bubble else ""
-    with preserved_module_counters(model), runner.intercepting_blocks(model):
-        with _gradient_projections(model) as expected, fork_rng(0):
+    with preserve_numeric_attributes(model), runner.intercepting_blocks(model):
+        with _gradient_fingerprints(model) as expected, fork_rng(0):
             expected["the loss"] = loss()
             expected["the loss"].backward()
-        with _gradient_projections(model) as actual:
+        with _gradient_fingerprints(model) as actual:
             try:
-                actual["the loss"] = _run_chunks(runner, partition, loss, model if zero_bubble else None)
+                actual["the loss"] = _run_all_chunks_locally(runner, partition, loss, model if zero_bubble else None)
             except StrategyError:
                 raise
             except Exception as error:
@@ -336,7 +338,7 @@ def verify_partition(
 
 
 @contextmanager
-def _gradient_projections(model: nn.Module) -> Iterator[dict[str, Tensor]]:
+def _gradient_fingerprints(model: nn.Module) -> Iterator[dict[str, Tensor]]:
     """Replace each parameter gradient by a small fixed projection, to compare gradients without storing them."""
     sketches = dict[str, Tensor]()
 
@@ -354,8 +356,8 @@ def _gradient_projections(model: nn.Module) -> Iterator[dict[str, Tensor]]:
         yield sketches
 
 
-def _run_chunks(
-    runner: ChunkRunner, partition: StagePartition, loss: Callable[[], Tensor], two_part_model: nn.Module | None
+def _run_all_chunks_locally(
+    runner: PipelineChunkRunner, partition: StagePartition, loss: Callable[[], Tensor], two_part_model: nn.Module | None
 ) -> Tensor:
     """Run forward and backward through all pipeline chunks in this process, and return the loss.
 

@@ -21,13 +21,17 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.apply_layout.activation_checkpointing import apply_activation_checkpointing
 from geartrain.distributed.parallel.apply_layout.fsdp_collectives import start_all_reduce
 from geartrain.distributed.parallel.apply_layout.fsdp_sharding import ModelWithLoss, ShardedModel, assign_fsdp_units
-from geartrain.distributed.parallel.apply_layout.full_model_gather import FullModel, gather_mesh_tensors
+from geartrain.distributed.parallel.apply_layout.full_model_gather import FullModelGatherer, gather_full_state_tensors
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer
-from geartrain.distributed.parallel.apply_layout.mesh import LayoutMesh
-from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model, check_optimizer
+from geartrain.distributed.parallel.apply_layout.mesh_process_groups import MeshProcessGroups
+from geartrain.distributed.parallel.apply_layout.model_analysis import (
+    ModelAnalysis,
+    build_meta_model,
+    check_optimizer_supports_sharding,
+)
 from geartrain.distributed.parallel.apply_layout.offloading import DelayedOptimizerStep, HostOptimizerStep
 from geartrain.distributed.parallel.apply_layout.pipeline_executor import PipelineExecutor
-from geartrain.distributed.parallel.apply_layout.pipeline_stages import BlockShapeInference, placeholder
+from geartrain.distributed.parallel.apply_layout.pipeline_stages import BlockShapeInference, make_placeholder_tensor
 from geartrain.distributed.parallel.apply_layout.shard_optimizer import ShardOptimizerStep
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import MeshModelParallelGroup
 from geartrain.distributed.parallel.layer_sharding.base import apply_splits
@@ -51,7 +55,7 @@ _ParameterGroups = list[tuple[dist.ProcessGroup, list[nn.Parameter]]]
 
 
 @dataclass(frozen=True)
-class _StepTotals:
+class _StepLossStatistics:
     """Loss statistics of one training step, summed over the ranks that reduce their gradients together.
 
     Attributes:
@@ -88,19 +92,19 @@ class ParallelWorker(Worker):
         if ctx.rank == 0:
             analysis.verify_stages()
         check_same_digest(str(analysis.deferred.checksum), ctx)
-        self.model, self._layout, self._mesh = analysis.model, analysis.layout, LayoutMesh(ctx, analysis.layout)
+        self.model, self._layout, self._mesh = analysis.model, analysis.layout, MeshProcessGroups(ctx, analysis.layout)
         self._trainable = [name for name, parameter in self.model.named_parameters() if parameter.requires_grad]
         self._parallelize(_REPLICA_AXES if replicate else ())
         self._tied = self._tied_parameter_groups()
         self._optimizer = self._build_optimizer()
-        check_optimizer(self._optimizer.optimizer, self._layout)
+        check_optimizer_supports_sharding(self._optimizer.optimizer, self._layout)
         self._batch_weight = 1.0
         self._count_group: dist.ProcessGroup | None = None
-        self._hooks = self._attach_replica_strategy(replicate) if replicate else NoOpHooks()
+        self._hooks = self._attach_cross_replica_strategy(replicate) if replicate else NoOpHooks()
         self._copies = self._duplicate_shard_groups() if replicate and not is_sharding_invariant(replicate) else []
         self._is_local = replicate is not None and not self._hooks.sums_gradients
         self._totals_group = self._mesh.group(exclude_axes(layout.axes, _REPLICA_AXES if self._is_local else ()))
-        self._full_model = FullModel(ctx, task, partial(gather_mesh_tensors, analysis, self._mesh))
+        self._full_model = FullModelGatherer(ctx, task, partial(gather_full_state_tensors, analysis, self._mesh))
         self._losses: list[BatchLoss] = []
         self._flag = torch.zeros(1)
 
@@ -118,9 +122,9 @@ class ParallelWorker(Worker):
         apply_activation_checkpointing(model, analysis.blocks, layout, analysis.trace.changed_buffers)
         loaders = {name: load for name, load in analysis.deferred.loaders.items() if self._stage_holds_tensor(name)}
         for name in slots.aliases.keys() - loaders.keys():
-            slots[name] = placeholder(slots[name], device)
+            slots[name] = make_placeholder_tensor(slots[name], device)
         self._sharded = ShardedModel(root, slots, mesh, self._units, loaders)
-        analysis.deferred.release()
+        analysis.deferred.free_recorded_init()
 
     def _stage_holds_tensor(self, name: str) -> bool:
         return self._mesh.stage in self._analysis.stages_holding_tensor(name)
@@ -144,7 +148,7 @@ class ParallelWorker(Worker):
             return HostOptimizerStep(*arguments, nvme_path=layout.nvme_path)
         return ShardOptimizerStep(*arguments)
 
-    def _attach_replica_strategy(self, strategy: Strategy) -> StepHooks:
+    def _attach_cross_replica_strategy(self, strategy: Strategy) -> StepHooks:
         ctx, shards = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES)), self._optimizer.shards
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
         model = shards.as_module(buffers, ctx.device)
@@ -155,7 +159,7 @@ class ParallelWorker(Worker):
             lambda: self._batch_weight,
             skip_unused=False,
             is_task_loop=True,
-            clip_gradients=self._clip_shards,
+            clip_gradients=self._clip_sharded_gradients,
             needs_all_gradients=lambda: True,
         )
         hooks = strategy.attach(ctx, loop)
@@ -190,13 +194,13 @@ class ParallelWorker(Worker):
         self.model, self._losses = self._analysis.model, []
         self._hooks.before_forward()
         self._forward_backward(batch.split(self._layout.num_microbatches))
-        used = self._sharded.finish_gradients()
+        used = self._sharded.finish_gradient_reduction()
         for group, parameters in self._tied:
             start_all_reduce(parameters, group, None)()
         loss = BatchLoss.combine(self._losses) if self._losses else None
-        totals = self._all_reduce_totals(batch, loss, used)
+        totals = self._all_reduce_loss_statistics(batch, loss, used)
         self._flag.fill_(totals.loss - totals.loss)
-        self._update(totals)
+        self._run_optimizer_step_with_hooks(totals)
         scale = {"loss_scale": self._optimizer.loss_scale} if self._optimizer.scaler else {}
         values = {**scale, **self._hooks.step_metrics()}
         if loss is not None and self._pipeline is None:
@@ -219,7 +223,9 @@ class ParallelWorker(Worker):
         # Context-parallel ranks compute the same loss, and their gradients are summed.
         return loss.mean * (loss.weight * self._optimizer.loss_scale / self._layout.size(self._layout.default.context))
 
-    def _all_reduce_totals(self, batch: Batch, loss: BatchLoss | None, used: set[Tensor]) -> _StepTotals:
+    def _all_reduce_loss_statistics(
+        self, batch: Batch, loss: BatchLoss | None, used: set[Tensor]
+    ) -> _StepLossStatistics:
         plan, group = self._layout.default, self._totals_group
         sums = [0.0] * 4
         if loss is not None and not self._layout.index(self._ctx.rank, (*plan.tensor, *plan.context)):
@@ -237,9 +243,9 @@ class ParallelWorker(Worker):
                 "block on only some of them.\n  multiply that output by zero instead of dropping it, or use ddp"
             )
         unused = [p for p, count in zip(parameters, users, strict=True) if p is not None and not count]
-        return _StepTotals(weighted_loss / (weight or 1.0), weight, items, batch_weight, unused)
+        return _StepLossStatistics(weighted_loss / (weight or 1.0), weight, items, batch_weight, unused)
 
-    def _update(self, totals: _StepTotals) -> None:
+    def _run_optimizer_step_with_hooks(self, totals: _StepLossStatistics) -> None:
         optimizer, hooks = self._optimizer, self._hooks
         for parameter in totals.unused_parameters:
             parameter.grad = None  # as in one process, the optimizer skips it
@@ -248,13 +254,13 @@ class ParallelWorker(Worker):
         hooks.observe(torch.tensor(totals.loss, device=self._ctx.device))
         hooks.after_backward()
         hooks.before_step()
-        hooks.step(partial(self._clip_and_update, totals))
+        hooks.step(partial(self._clip_grads_and_step_optimizer, totals))
         hooks.after_step()
         optimizer.advance_lr_schedule()
         optimizer.zero_grad()
         self._sync_duplicate_shards()
 
-    def _gradient_divisor(self, totals: _StepTotals) -> float:
+    def _gradient_divisor(self, totals: _StepLossStatistics) -> float:
         if not self._is_local:
             return totals.weight if totals.items else 1.0
         if self._count_group is None:
@@ -264,14 +270,14 @@ class ParallelWorker(Worker):
         dist.all_reduce(sums, group=self._count_group)
         return totals.batch_weight * float(sums[0] / sums[1])
 
-    def _clip_and_update(self, totals: _StepTotals) -> None:
+    def _clip_grads_and_step_optimizer(self, totals: _StepLossStatistics) -> None:
         for parameter in totals.unused_parameters:  # the strategy's buckets may have filled them with zeros
             if parameter.grad is not None and not local_tensor(parameter.grad).any():
                 parameter.grad = None
         self._optimizer.clip()
         self._optimizer.update()
 
-    def _clip_shards(self) -> None:
+    def _clip_sharded_gradients(self) -> None:
         self._optimizer.shards.copy_gradients_to_dtensors()
         self._optimizer.clip()
 

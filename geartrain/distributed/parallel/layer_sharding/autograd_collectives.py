@@ -63,23 +63,25 @@ class ModelParallelGroup(ABC):
 
     def all_reduce_in_backward(self, tensor: Tensor) -> Tensor:
         """Identity in forward, all-reduce in backward."""
-        return with_custom_backward(tensor, _alias, self.all_reduce) if tensor.requires_grad else tensor
+        return with_custom_backward(tensor, _identity, self.all_reduce) if tensor.requires_grad else tensor
 
     def divide_gradient(self, tensor: Tensor) -> Tensor:
         """Identity that divides the gradient by the group size, for a gradient that will be summed over ranks."""
-        return with_custom_backward(tensor, _alias, lambda grad: grad / self.size) if tensor.requires_grad else tensor
+        return (
+            with_custom_backward(tensor, _identity, lambda grad: grad / self.size) if tensor.requires_grad else tensor
+        )
 
-    def sum(self, tensor: Tensor) -> Tensor:
+    def all_reduce_in_forward(self, tensor: Tensor) -> Tensor:
         """All-reduce in forward, identity in backward."""
-        return with_custom_backward(tensor, self.all_reduce, _alias)
+        return with_custom_backward(tensor, self.all_reduce, _identity)
 
-    def scatter(self, tensor: Tensor, dim: int) -> Tensor:
+    def scatter_with_gather_backward(self, tensor: Tensor, dim: int) -> Tensor:
         """Keep this rank's chunk in forward, all-gather in backward."""
         return with_custom_backward(
             tensor, lambda full: self.local_chunk(full, dim).clone(), partial(self.all_gather, dim=dim)
         )
 
-    def gather(self, tensor: Tensor, dim: int) -> Tensor:
+    def gather_with_scatter_backward(self, tensor: Tensor, dim: int) -> Tensor:
         """All-gather in forward, keep this rank's chunk in backward. For results that all ranks use identically."""
         return with_custom_backward(tensor, partial(self.all_gather, dim=dim), partial(self.local_chunk, dim=dim))
 
@@ -153,5 +155,5 @@ class _CustomBackwardFunction(torch.autograd.Function):
         return ctx.backward_map(gradient), None, None
 
 
-def _alias(tensor: Tensor) -> Tensor:
+def _identity(tensor: Tensor) -> Tensor:
     return tensor

@@ -53,21 +53,21 @@ class _AllToAllDispatcher:
         self._incoming = group.all_to_all(counts, [1] * group.size, [1] * group.size)
         self._send, self._receive = counts.sum(1).tolist(), self._incoming.sum(1).tolist()
 
-    def send(self, rows: Tensor) -> Tensor:
+    def dispatch_rows(self, rows: Tensor) -> Tensor:
         """Send rows, already sorted by destination, to the ranks that hold their experts or embeddings."""
         return self._group.differentiable_all_to_all(rows, self._send, self._receive)
 
-    def local_destination_indices(self) -> Tensor:
+    def local_expert_indices(self) -> Tensor:
         """Return the local expert or embedding-shard index of each received row."""
         return torch.repeat_interleave(self._incoming.flatten()) % self._incoming.shape[1]
 
-    def send_back(self, results: Tensor) -> Tensor:
+    def combine_rows(self, results: Tensor) -> Tensor:
         """Send expert or embedding outputs to their source ranks, and return this rank's in its original token
         order.
         """
         return self._group.differentiable_all_to_all(results, self._receive, self._send)[self.order.argsort()]
 
-    def send_back_selected(self, results: Tensor, received_mask: Tensor, sent_mask: Tensor) -> Tensor:
+    def combine_masked_rows(self, results: Tensor, received_mask: Tensor, sent_mask: Tensor) -> Tensor:
         """Send back by all-to-all the results of only the masked rows, and return this rank's in the order sent."""
         send = torch.stack([part.sum() for part in received_mask.split_with_sizes(self._receive)])
         receive = torch.stack([part.sum() for part in sent_mask.split_with_sizes(self._send)])
@@ -88,8 +88,8 @@ class ExpertSplit(ModuleSplit):
             hidden, experts, weights = signature.bind(*args, **kwargs).arguments.values()
             dispatch = _AllToAllDispatcher(group, experts.flatten(), local_experts)
             tokens, chosen = (
-                dispatch.send(hidden[dispatch.order // experts.shape[1]]),
-                dispatch.local_destination_indices(),
+                dispatch.dispatch_rows(hidden[dispatch.order // experts.shape[1]]),
+                dispatch.local_expert_indices(),
             )
             received = len(tokens)
             if not received:  # A dummy token keeps this rank in the backward pass, whose collectives need it.
@@ -97,7 +97,7 @@ class ExpertSplit(ModuleSplit):
             shards = {name: local_parameter(module, name) for name in names}
             with override_attributes(module, {**shards, "num_experts": local_experts}):
                 outputs = forward(tokens, chosen.unsqueeze(1), weights.new_ones(len(tokens), 1))
-            outputs = dispatch.send_back(outputs[:received]).view(*experts.shape, -1)
+            outputs = dispatch.combine_rows(outputs[:received]).view(*experts.shape, -1)
             return (outputs * weights.unsqueeze(-1)).sum(1).to(outputs.dtype)
 
         for name in names:
@@ -117,7 +117,7 @@ class EmbeddingTableSplit(ModuleSplit):
         )
 
 
-def _table_shard_of_rows(table: Any, group: ModelParallelGroup, indices: Tensor) -> tuple[Tensor, Tensor]:
+def _owner_rank_and_local_row(table: Any, group: ModelParallelGroup, indices: Tensor) -> tuple[Tensor, Tensor]:
     """Return the rank that holds each embedding row of `indices`, and the row's index within that rank's shard."""
     shard_rows = -(-table.num_embeddings // group.size)
     ranks = (indices // shard_rows).clamp(0, group.size - 1)
@@ -125,28 +125,30 @@ def _table_shard_of_rows(table: Any, group: ModelParallelGroup, indices: Tensor)
 
 
 def _sharded_embedding_lookup(module: nn.Module, group: ModelParallelGroup, input: Tensor) -> Tensor:
-    ranks, rows = _table_shard_of_rows(module, group, input.flatten())
+    ranks, rows = _owner_rank_and_local_row(module, group, input.flatten())
     dispatch = _AllToAllDispatcher(group, ranks, 1)
-    vectors = F.embedding(dispatch.send(rows[dispatch.order]), **local_embedding_shard(module, group))
-    return dispatch.send_back(vectors).view(*input.shape, vectors.shape[1])
+    vectors = F.embedding(dispatch.dispatch_rows(rows[dispatch.order]), **local_embedding_shard(module, group))
+    return dispatch.combine_rows(vectors).view(*input.shape, vectors.shape[1])
 
 
-def _pool_on_table_shards(bag: Any, group: ModelParallelGroup, input: Tensor, offsets: Tensor | None) -> Tensor:
+def _sum_bags_on_owner_ranks(bag: Any, group: ModelParallelGroup, input: Tensor, offsets: Tensor | None) -> Tensor:
     """Sum each bag's embedding rows on the ranks that hold them, so that each returns at most one vector per bag."""
-    indices, bag_ids, num_bags = _flatten_bags(bag, input, offsets)
-    ranks, rows = _table_shard_of_rows(bag, group, indices)
+    indices, bag_ids, num_bags = _flatten_embedding_bag_indices(bag, input, offsets)
+    ranks, rows = _owner_rank_and_local_row(bag, group, indices)
     dispatch = _AllToAllDispatcher(group, ranks, 1)
     keys = (ranks * num_bags + bag_ids)[dispatch.order]
     is_first = keys != F.pad(keys, (1, 0), value=-1)[:-1]
-    received = dispatch.send(2 * rows[dispatch.order] + is_first)  # the lowest bit marks the start of a partial sum
+    received = dispatch.dispatch_rows(
+        2 * rows[dispatch.order] + is_first
+    )  # the lowest bit marks the start of a partial sum
     starts = received % 2
     sums = F.embedding_bag(received // 2, local_parameter(bag, "weight"), starts.nonzero().flatten(), mode="sum")
-    sums = dispatch.send_back_selected(sums, received_mask=starts, sent_mask=is_first)
+    sums = dispatch.combine_masked_rows(sums, received_mask=starts, sent_mask=is_first)
     pooled = sums.new_zeros(num_bags, sums.shape[1]).index_add(0, keys[is_first] % num_bags, sums)
     return pooled if bag.mode == "sum" else pooled / bag_ids.bincount(minlength=num_bags).clamp(min=1).unsqueeze(1)
 
 
-def _flatten_bags(bag: Any, input: Tensor, offsets: Tensor | None) -> tuple[Tensor, Tensor, int]:
+def _flatten_embedding_bag_indices(bag: Any, input: Tensor, offsets: Tensor | None) -> tuple[Tensor, Tensor, int]:
     """Return the indices given to an `nn.EmbeddingBag` without padding, the bag of each, and the number of bags."""
     indices = input.flatten().long()
     positions = torch.arange(len(indices), device=input.device)
@@ -169,7 +171,7 @@ def _sharded_embedding_bag(
     per_sample_weights: Tensor | None = None,
 ) -> Tensor:
     if bag.mode != "max" and per_sample_weights is None:
-        return _pool_on_table_shards(bag, group, input, offsets)
+        return _sum_bags_on_owner_ranks(bag, group, input, offsets)
     vectors = _sharded_embedding_lookup(bag, group, input.flatten())
     positions, padding = torch.arange(input.numel(), device=input.device).view_as(input), None
     if bag.padding_idx is not None:

@@ -12,19 +12,19 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.layer_sharding.activations import (
+from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, first_tensor_argument, seeded_rng
+from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit, count_experts
+from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits import (
     ActivationSplit,
-    BatchGather,
-    BatchScatter,
+    BatchGatherSplit,
+    BatchScatterSplit,
     ContextParallelSplit,
     SequenceParallelSplit,
     calls_attention,
-    check_sequence_length,
+    check_sequence_divisible,
 )
-from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, first_tensor_argument, seeded_rng
-from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit, count_experts
-from geartrain.distributed.parallel.layer_sharding.linear import TensorParallelSplit
 from geartrain.distributed.parallel.layer_sharding.sliced_linear import SlicedLinearSplit
+from geartrain.distributed.parallel.layer_sharding.tensor_parallel_linear import TensorParallelSplit
 from geartrain.distributed.parallel.layer_sharding.tp_sharding_search import (
     common_parent_module,
     search_tp_shardings,
@@ -33,10 +33,10 @@ from geartrain.distributed.parallel.layer_sharding.tp_sharding_search import (
 from geartrain.distributed.parallel.layer_sharding.verification_model import VerificationModel, upcast_to_fp32
 from geartrain.distributed.parallel.layer_sharding.verify import (
     SplitMismatchError,
-    verify_block,
-    verify_loss,
-    verify_positionwise_randomness,
+    verify_no_per_sample_randomness,
     verify_same_layers_on_all_ranks,
+    verify_sharded_block,
+    verify_sharded_loss,
 )
 from geartrain.distributed.parallel.layer_sharding.vocab_parallel import VocabEmbeddingSplit, VocabHeadSplit
 from geartrain.perf.capture.memory_tracker import tensors_in
@@ -55,7 +55,7 @@ _PARALLELISM_NAMES: dict[type[ModuleSplit], str] = {
     ExpertSplit: "expert parallelism",
     EmbeddingTableSplit: "sharding of embedding tables",
     SlicedLinearSplit: "slicing of weights",
-    BatchScatter: "redistribution of the batch",
+    BatchScatterSplit: "redistribution of the batch",
 }
 
 
@@ -74,7 +74,7 @@ class SplitPlan:
     expert_params: dict[str, MeshAxes] = field(default_factory=dict)
 
 
-def shards_within_blocks(layout: ParallelLayout) -> bool:
+def uses_intra_layer_parallelism(layout: ParallelLayout) -> bool:
     """Return whether `layout` uses tensor, context or expert parallelism, or slices weights."""
     return any(plan.tensor or plan.context or plan.expert or plan.weight_slices > 1 for plan in layout.plans)
 
@@ -91,7 +91,7 @@ def plan_splits(task: Task, model: nn.Module, layout: ParallelLayout, device: to
     Raises:
         StrategyError: If a requested kind of parallelism applies nowhere, or would change the result.
     """
-    if not shards_within_blocks(layout):
+    if not uses_intra_layer_parallelism(layout):
         return SplitPlan()
     batch = task.example_batch(VERIFICATION_BATCH_SIZE).to(device).map(upcast_to_fp32)
 
@@ -225,10 +225,10 @@ class _SplitPlanner:
         for pair, remark in remarks:
             self._add_user_note(pair.columns, remark)
         if plan.sequence_parallel and split.pairs and not spans_blocks and self._input_hidden_states(block).dim() == 3:
-            check_sequence_length(self._input_hidden_states(block).shape[1], size, "sequence parallelism")
+            check_sequence_divisible(self._input_hidden_states(block).shape[1], size, "sequence parallelism")
             try:
                 verify_same_layers_on_all_ranks(self._probe, block)
-                verify_positionwise_randomness(self._probe, block)
+                verify_no_per_sample_randomness(self._probe, block)
                 return verify_tp_split(self._probe, replace(split, sequence_parallel=True), size)
             except SplitMismatchError as error:
                 self._add_user_note([block], f"no sequence parallelism, because {error}")
@@ -289,9 +289,9 @@ class _SplitPlanner:
         size = self._layout.size(self._layout.default.tensor)
         try:
             for split in splits:
-                verify_block(self._probe, [split], size)
+                verify_sharded_block(self._probe, [split], size)
             if splits:
-                verify_loss(self._probe, splits, size)
+                verify_sharded_loss(self._probe, splits, size)
         except SplitMismatchError as error:
             self._add_user_note([split.module for split in splits], f"left unsplit, because {error} when split")
             return []
@@ -357,7 +357,7 @@ class _SplitPlanner:
                     self._model.get_submodule(block), *self._probe.recorded_arguments(block)
                 )
             if axes and attends[kind]:
-                check_sequence_length(
+                check_sequence_divisible(
                     self._input_hidden_states(block).shape[1], self._layout.size(axes), "context parallelism", 2
                 )
                 splits.append(self._verify_split_or_raise(self._activation_split(ContextParallelSplit, block, axes)))
@@ -381,8 +381,8 @@ class _SplitPlanner:
         for block in self._blocks:
             axes = self._layout.plan_for(block).tensor
             for kind, moved in (
-                (BatchGather, exclude_axes(axes, default)),
-                (BatchScatter, exclude_axes(default, axes)),
+                (BatchGatherSplit, exclude_axes(axes, default)),
+                (BatchScatterSplit, exclude_axes(default, axes)),
             ):
                 if moved and list(self._model.get_submodule(block).parameters()):
                     yield self._verify_split_or_raise(self._activation_split(kind, block, moved))
@@ -401,14 +401,16 @@ class _SplitPlanner:
         for split in splits:
             if isinstance(split, SequenceParallelSplit) and (context := self._layout.plan_for(split.module).context):
                 ranks = self._layout.size((*split.axes, *context))
-                check_sequence_length(
+                check_sequence_divisible(
                     self._input_hidden_states(split.module).shape[1], ranks, "sequence and context parallelism"
                 )
 
-    def _split_for_verification(self, split: ModuleSplit) -> tuple[ModuleSplit, int]:
+    def _cheaper_split_for_verification(self, split: ModuleSplit) -> tuple[ModuleSplit, int]:
         """Return an equivalent sharding that is cheap to check on the example batch, and the number of ranks to use."""
-        if isinstance(split, BatchGather | BatchScatter):  # Both are right if the block treats samples independently.
-            return BatchScatter(**asdict(split)), VERIFICATION_BATCH_SIZE
+        if isinstance(
+            split, BatchGatherSplit | BatchScatterSplit
+        ):  # Both are right if the block treats samples independently.
+            return BatchScatterSplit(**asdict(split)), VERIFICATION_BATCH_SIZE
         size = self._layout.size(split.axes)
         # Each rank runs the whole example batch, so large expert-parallel groups would only repeat work.
         return split, 2 if isinstance(
@@ -420,12 +422,12 @@ class _SplitPlanner:
 
         Structurally identical modules are checked only once.
         """
-        checked, size = self._split_for_verification(replace(split, module=self._probe.kinds[split.module]))
+        checked, size = self._cheaper_split_for_verification(replace(split, module=self._probe.kinds[split.module]))
         if checked not in self._verified:
             with _mismatch_as_strategy_error(_PARALLELISM_NAMES[type(checked)], split.module):
                 if isinstance(checked, ContextParallelSplit):
-                    verify_positionwise_randomness(self._probe, checked.module)
-                verify_block(self._probe, [checked], size)
+                    verify_no_per_sample_randomness(self._probe, checked.module)
+                verify_sharded_block(self._probe, [checked], size)
             self._verified.add(checked)
         return split
 
@@ -460,11 +462,11 @@ class _SplitPlanner:
     def _verify_loss(self, splits: Sequence[ModuleSplit]) -> None:
         tensor = "sequence parallelism" if SequenceParallelSplit in map(type, splits) else "tensor parallelism"
         by_feature = dict[tuple[str, MeshAxes, int], list[ModuleSplit]]()
-        for split, size in map(self._split_for_verification, splits):
+        for split, size in map(self._cheaper_split_for_verification, splits):
             by_feature.setdefault((_PARALLELISM_NAMES.get(type(split), tensor), split.axes, size), []).append(split)
         for (feature, _, size), members in by_feature.items():
             with _mismatch_as_strategy_error(feature, type(self._model).__name__):
-                verify_loss(self._probe, members, size)
+                verify_sharded_loss(self._probe, members, size)
 
 
 def _drop_redundant_redistributions(
@@ -479,7 +481,7 @@ def _drop_redundant_redistributions(
         block: producers[block]
         for block, form in forms.items()
         if block in producers and forms.get(producers[block]) == form
-        if not {BatchGather, BatchScatter} <= form.keys()
+        if not {BatchGatherSplit, BatchScatterSplit} <= form.keys()
         and not any(_module_contains(cut, block) for cut in split_points)
     }
     return [

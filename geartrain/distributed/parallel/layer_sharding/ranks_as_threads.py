@@ -16,7 +16,7 @@ from geartrain.distributed.parallel.layer_sharding.autograd_collectives import M
 T = TypeVar("T")
 
 
-def run_ranks(size: int, device: torch.device, run: Callable[[ModelParallelGroup], T]) -> list[T]:
+def run_ranks_as_threads(size: int, device: torch.device, run: Callable[[ModelParallelGroup], T]) -> list[T]:
     """Return `run(group)` for each of `size` ranks, which start from the caller's RNG state.
 
     Raises:

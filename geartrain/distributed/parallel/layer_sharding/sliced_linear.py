@@ -62,7 +62,7 @@ class _SlicedMatmul(torch.autograd.Function):
             grad_input = _multiply_by_gathered_slices(grad_output, shard, group, num_slices, not transpose)
         if ctx.needs_input_grad[1]:
             left, right = (grad_output, input) if transpose else (input, grad_output)
-            grad_shard = torch.cat(list(_reduce_scatter_product(left.T, right, group, num_slices)), dim=1)
+            grad_shard = torch.cat(list(_matmul_reduce_scatter(left.T, right, group, num_slices)), dim=1)
         return grad_input, grad_shard, None, None, None
 
 
@@ -78,7 +78,7 @@ def _multiply_by_gathered_slices(
     return output
 
 
-def _reduce_scatter_product(left: Tensor, right: Tensor, group: ModelParallelGroup, count: int) -> Iterator[Tensor]:
+def _matmul_reduce_scatter(left: Tensor, right: Tensor, group: ModelParallelGroup, count: int) -> Iterator[Tensor]:
     """Yield this rank's rows of `left @ right`, summed over ranks in at least float32, in `count` column slices."""
     for columns in right.tensor_split(count, dim=1):
         yield group.reduce_scatter((left @ columns).to(torch.promote_types(left.dtype, torch.float32)), 0)

@@ -6,10 +6,13 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from geartrain.distributed.parallel.layer_sharding.activations import SequenceParallelSplit
-from geartrain.distributed.parallel.layer_sharding.linear import ColumnRowLinearPair, TensorParallelSplit
+from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits import SequenceParallelSplit
+from geartrain.distributed.parallel.layer_sharding.tensor_parallel_linear import (
+    ColumnRowLinearPair,
+    TensorParallelSplit,
+)
 from geartrain.distributed.parallel.layer_sharding.verification_model import VerificationModel
-from geartrain.distributed.parallel.layer_sharding.verify import SplitMismatchError, verify_block
+from geartrain.distributed.parallel.layer_sharding.verify import SplitMismatchError, verify_sharded_block
 from geartrain.perf.workload.spec import TensorParallelLinearPair
 
 _NUM_HEADS_ATTR_PATTERN = re.compile(r"(num_|n_?)\w*heads?|heads")
@@ -56,12 +59,12 @@ def verify_tp_split(probe: VerificationModel, split: TensorParallelSplit, size: 
     outer = [SequenceParallelSplit(module=split.module, axes=split.axes)] if split.sequence_parallel else []
     split = replace(split, partial_parameters=())
     try:
-        verify_block(probe, [split, *outer], size)
+        verify_sharded_block(probe, [split, *outer], size)
     except SplitMismatchError as error:
         if not error.partial_parameters:
             raise
         split = replace(split, partial_parameters=error.partial_parameters)
-        verify_block(probe, [split, *outer], size)
+        verify_sharded_block(probe, [split, *outer], size)
     return split
 
 

@@ -82,7 +82,7 @@ def copy_arguments(arguments: Any, fn: Callable[[Tensor], Tensor]) -> Any:
     return copy_detached(arguments, {id(tensor): fn(tensor) for tensor in tensors_in(arguments)})
 
 
-def _module_signature(module: nn.Module) -> str:
+def _module_structure_key(module: nn.Module) -> str:
     """Describe `module` so that repeated blocks, which differ only in their index, get equal descriptions."""
     parts: list[object] = [(name, parameter.shape) for name, parameter in module.named_parameters()]
     for child in module.modules():
@@ -148,7 +148,7 @@ class VerificationModel:
         check_draws()
         return drawing
 
-    def module_states(self, name: str) -> Iterator[nn.Module]:
+    def current_and_initial_modules(self, name: str) -> Iterator[nn.Module]:
         """Yield the module `name` and, if running has changed its buffers, a copy with their initial values.
 
         A running maximum, for example, no longer changes once it has seen the example batch.
@@ -194,7 +194,7 @@ class VerificationModel:
         if name in self.kinds:
             return
         inputs = list(tensors_in((args, kwargs)))
-        structure = _module_signature(module) + repr([(tensor.shape, tensor.requires_grad) for tensor in inputs])
+        structure = _module_structure_key(module) + repr([(tensor.shape, tensor.requires_grad) for tensor in inputs])
         self.kinds[name] = self._first_by_structure.setdefault(structure, name)
         if self.kinds[name] == name:
             self._arguments[name] = copy_arguments((args, kwargs), _new_leaf_tensor)

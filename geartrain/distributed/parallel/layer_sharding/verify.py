@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, apply_splits, first_tensor_argument
-from geartrain.distributed.parallel.layer_sharding.ranks_as_threads import run_ranks
+from geartrain.distributed.parallel.layer_sharding.ranks_as_threads import run_ranks_as_threads
 from geartrain.distributed.parallel.layer_sharding.verification_model import (
     VerificationModel,
     copy_arguments,
@@ -52,13 +52,13 @@ class _BlockOutputsAndGradients:
     buffers: dict[str, Tensor]
 
 
-def verify_block(probe: VerificationModel, splits: Sequence[ModuleSplit], size: int) -> None:
+def verify_sharded_block(probe: VerificationModel, splits: Sequence[ModuleSplit], size: int) -> None:
     """Check that a module sharded over `size` ranks gives the original's outputs and input and parameter gradients.
 
     Raises:
         SplitMismatchError: If they differ from those of the unsplit module.
     """
-    for block in probe.module_states(splits[0].module):
+    for block in probe.current_and_initial_modules(splits[0].module):
         _compare_sharded_block_with_original(probe, block, splits, size)
 
 
@@ -101,10 +101,10 @@ def _compare_parameter_gradients(
         raise SplitMismatchError(f"the gradient of {partial[0]} is incomplete", partial)
 
 
-def verify_loss(probe: VerificationModel, splits: Sequence[ModuleSplit], size: int) -> None:
+def verify_sharded_loss(probe: VerificationModel, splits: Sequence[ModuleSplit], size: int) -> None:
     """Check that the sharded model gives the original's loss, and that all ranks agree on it with dropout enabled.
 
-    This catches what `verify_block` cannot see, such as a loss that reads activations from inside a block.
+    This catches what `verify_sharded_block` cannot see, such as a loss that reads activations from inside a block.
 
     Raises:
         SplitMismatchError: If the loss changes or differs between ranks.
@@ -163,7 +163,7 @@ def verify_same_layers_on_all_ranks(probe: VerificationModel, name: str) -> None
             raise SplitMismatchError(f"it may call {path.removeprefix(f'{name}.')} for some tokens only")
 
 
-def verify_positionwise_randomness(probe: VerificationModel, name: str) -> None:
+def verify_no_per_sample_randomness(probe: VerificationModel, name: str) -> None:
     """Raise `SplitMismatchError` if a block draws random numbers per sample, as stochastic depth does.
 
     Ranks that hold different parts of a sequence would draw different values for the same sample.
@@ -195,7 +195,7 @@ def _run_sharded_module_on_threads(
         return run(local)
 
     try:
-        return run_ranks(size, probe.device, run_rank)
+        return run_ranks_as_threads(size, probe.device, run_rank)
     except (MemoryError, torch.OutOfMemoryError):
         raise  # This says nothing about the split, and other workers might decide differently.
     except Exception as error:  # Model code can fail in any way on shapes that it does not expect.
@@ -211,16 +211,16 @@ def _forward_backward(module: nn.Module, arguments: Any) -> _BlockOutputsAndGrad
     differentiable = [output for output in outputs if output.requires_grad]
     seeds = [torch.randn(output.shape, generator=generator).to(output) for output in differentiable]
     torch.autograd.backward(differentiable, seeds)
-    gradients = {name: _gradient(parameter) for name, parameter in module.named_parameters()}
+    gradients = {name: _dense_grad_or_zeros(parameter) for name, parameter in module.named_parameters()}
     module.zero_grad()  # Wrapped modules are reference cycles, which would hold these until the next collection.
     saved = module.state_dict().keys()  # The other buffers are caches, which may depend on the local shapes.
     buffers = {name: item.detach().to_dense().nan_to_num() for name, item in module.named_buffers() if name in saved}
     return _BlockOutputsAndGradients(
-        [output.detach() for output in outputs], [*map(_gradient, inputs)], gradients, buffers
+        [output.detach() for output in outputs], [*map(_dense_grad_or_zeros, inputs)], gradients, buffers
     )
 
 
-def _gradient(leaf: Tensor) -> Tensor:
+def _dense_grad_or_zeros(leaf: Tensor) -> Tensor:
     return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad.to_dense()
 
 

@@ -21,7 +21,7 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     override_attributes,
     wrap_forward,
 )
-from geartrain.distributed.parallel.layer_sharding.linear import local_linear, shard_output_features
+from geartrain.distributed.parallel.layer_sharding.tensor_parallel_linear import local_linear, shard_output_features
 
 
 class VocabEmbeddingSplit(ModuleSplit):
@@ -35,7 +35,7 @@ class VocabEmbeddingSplit(ModuleSplit):
             elsewhere = (input // rows).clamp(0, group.size - 1) != group.rank
             with override_attributes(module, table):
                 vectors = forward((input - group.rank * rows).masked_fill(elsewhere, 0))
-            return group.sum(vectors.masked_fill(elsewhere.unsqueeze(-1), 0))
+            return group.all_reduce_in_forward(vectors.masked_fill(elsewhere.unsqueeze(-1), 0))
 
         group.shard_parameter(module, "weight", 0)
         wrap_forward(module, look_up)
@@ -99,7 +99,11 @@ def _sharded_logits(shard: Tensor, group: ModelParallelGroup) -> Tensor:
 
 
 def _full_logits(tensor: Tensor) -> Tensor:
-    return tensor.group.gather(tensor.as_subclass(Tensor), -1) if isinstance(tensor, ShardedLogits) else tensor
+    return (
+        tensor.group.gather_with_scatter_backward(tensor.as_subclass(Tensor), -1)
+        if isinstance(tensor, ShardedLogits)
+        else tensor
+    )
 
 
 def _run_op_on_logits_shard(name: str, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -138,7 +142,9 @@ def _cross_entropy(
     width, counted = shard.shape[1], target != ignore_index
     here = counted & ((target // width).clamp(0, group.size - 1) == group.rank)
     picked = shard.gather(1, ((target - group.rank * width) * here).unsqueeze(1)).squeeze(1).where(here, 0)
-    normalizers, targets = group.gather(torch.stack([shard.logsumexp(1), picked]).unsqueeze(0), 0).unbind(1)
+    normalizers, targets = group.gather_with_scatter_backward(
+        torch.stack([shard.logsumexp(1), picked]).unsqueeze(0), 0
+    ).unbind(1)
     losses = (normalizers.logsumexp(0) - targets.sum(0)).where(counted, 0)
     if reduction == "none":
         return losses

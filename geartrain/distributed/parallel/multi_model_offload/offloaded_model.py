@@ -19,11 +19,19 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.apply_layout.fsdp_sharding import ModelWithLoss
-from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model, preflight
-from geartrain.distributed.parallel.apply_layout.pipeline_stages import ChunkRunner, StagePartition, placeholder
+from geartrain.distributed.parallel.apply_layout.model_analysis import (
+    ModelAnalysis,
+    build_meta_model,
+    validate_layout_before_launch,
+)
+from geartrain.distributed.parallel.apply_layout.pipeline_stages import (
+    PipelineChunkRunner,
+    StagePartition,
+    make_placeholder_tensor,
+)
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost
 from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.context import Context
@@ -36,7 +44,7 @@ _ALIGNMENT_BYTES = 64
 
 @dataclass
 class StepInProgress:
-    """The part of a training step that one turn passes on to the next.
+    """The state of an unfinished training step, passed between the ranks that run the model's layer groups.
 
     Attributes:
         rng_states: The global generators' state before forward, and after each block that has run.
@@ -57,7 +65,7 @@ class StepInProgress:
 def check_layer_groups(task: Task, num_groups: int) -> None:
     """Raise `StrategyError` if the task's model cannot be split into `num_groups` groups of layers."""
     try:
-        preflight(task, _layer_group_layout(num_groups), num_groups, splits_optimizer=False)
+        validate_layout_before_launch(task, _layer_group_layout(num_groups), num_groups, splits_optimizer=False)
     except StrategyError as error:
         reason = str(error).splitlines()[0].partition("; give")[0]
         raise StrategyError(
@@ -90,38 +98,42 @@ class OffloadedModel:
         analysis = ModelAnalysis(task, deferred, _layer_group_layout(num_groups), num_groups, ctx.device)
         if verify:
             analysis.verify_stages()
-        deferred.release()
+        deferred.free_recorded_init()
         assert analysis.partition is not None, "there are at least two groups"
         self._model, self._partition, tensors = analysis.model, analysis.partition, dict(analysis.named_state_tensors())
-        self.state = _allocate_shared(ctx, tensors)
-        self.gradients = _allocate_shared(ctx, {name: value for name, value in tensors.items() if value.requires_grad})
-        self._placeholders = {name: placeholder(value, ctx.device) for name, value in self._model.named_parameters()}
+        self.state = _allocate_shared_memory_like(ctx, tensors)
+        self.gradients = _allocate_shared_memory_like(
+            ctx, {name: value for name, value in tensors.items() if value.requires_grad}
+        )
+        self._placeholders = {
+            name: make_placeholder_tensor(value, ctx.device) for name, value in self._model.named_parameters()
+        }
 
-    def group_state(self, group: int) -> dict[str, Tensor]:
+    def layer_group_tensors(self, group: int) -> dict[str, Tensor]:
         """Return the host tensors that a device needs to run `group`: its parameters, and all buffers."""
         users, parameters = self._partition.chunks_of, self._placeholders
         return {name: value for name, value in self.state.items() if name not in parameters or group in users[name]}
 
     @uncharged()
-    def write_message(self, name: str, value: Any) -> None:
-        """Store `value` for the rank that runs a later turn."""
+    def write_shared_value(self, name: str, value: Any) -> None:
+        """Store `value` where the rank that runs one of the model's later layer groups can read it."""
         torch.save(value, f"{self._prefix}-{name}", pickle_module=cloudpickle)
 
     @uncharged()
-    def read_message(self, name: str) -> Any:
+    def read_shared_value(self, name: str) -> Any:
         """Return the last value that any rank has stored under `name`."""
         return torch.load(f"{self._prefix}-{name}", weights_only=False)
 
-    def run_group(self, group: int, copies: Sequence[Tensor], *, backward: bool) -> dict[str, Tensor]:
-        """Run forward, or forward and backward, of a layer group, given `copies` of `group_state` on the device.
+    def run_layer_group(self, group: int, copies: Sequence[Tensor], *, backward: bool) -> dict[str, Tensor]:
+        """Run forward, or forward and backward, of a layer group, given device `copies` of `layer_group_tensors`.
 
         Returns the gradients that are still on the device, by name. Pass them to `store_gradients`.
         """
-        step, counters = self.read_message("step"), _numeric_attributes(self._model)
-        names = list(self.group_state(group))
+        step, counters = self.read_shared_value("step"), _numeric_attributes(self._model)
+        names = list(self.layer_group_tensors(group))
         loaded = {name: copy.requires_grad_(name in self.gradients) for name, copy in zip(names, copies, strict=True)}
         tensors = {f"model.{name}": value for name, value in (self._placeholders | loaded).items()}
-        run = partial(self._run_passes, group, step, backward)
+        run = partial(self._run_forward_and_backward, group, step, backward)
         torch.func.functional_call(ModelWithLoss(self._model), tensors, (run,))
         if changed := counters.items() - _numeric_attributes(self._model).items():
             raise StrategyError(
@@ -137,10 +149,10 @@ class OffloadedModel:
             elif name in self.gradients and value.grad is not None:
                 if self._partition.chunks_of[name] == [group]:
                     gradients[name] = value.grad
-                else:  # the next turn may add to it
+                else:  # the next work item may add to it
                     self._copy_to_host(self.gradients[name], value.grad, accumulate=name in step.has_gradient)
                 step.has_gradient.add(name)
-        self.write_message("step", step)
+        self.write_shared_value("step", step)
         return gradients
 
     def store_gradients(self, gradients: dict[str, Tensor]) -> None:
@@ -148,20 +160,22 @@ class OffloadedModel:
         for name in list(gradients):
             self._copy_to_host(self.gradients[name], gradients.pop(name), accumulate=False)
 
-    def _run_passes(self, group: int, step: StepInProgress, backward: bool) -> None:
-        inputs = _transfer(self.read_message(f"inputs-{group}"), self._device) if group else []
-        runner = _ReplayingChunkRunner(self._partition, self._device, step)
+    def _run_forward_and_backward(self, group: int, step: StepInProgress, backward: bool) -> None:
+        inputs = _move_as_leaf_tensors(self.read_shared_value(f"inputs-{group}"), self._device) if group else []
+        runner = _RngRestoringChunkRunner(self._partition, self._device, step)
         with runner.intercepting_blocks(self._model):
-            outputs = runner.run(group, partial(self._compute_loss, step), inputs, runner.output_templates(), seed=0)
+            outputs = runner.run(
+                group, partial(self._compute_loss, step), inputs, runner.completed_block_meta_outputs(), seed=0
+            )
         if not backward:
-            self.write_message(f"inputs-{group + 1}", _transfer(outputs, "cpu"))
+            self.write_shared_value(f"inputs-{group + 1}", _move_as_leaf_tensors(outputs, "cpu"))
             return
         if group == self._partition.num_chunks - 1:
             weighted_backward(outputs[0], step.loss_scale if step.items != 0 else 0.0)
-        elif gradients := _transfer(self.read_message("gradients"), self._device):
+        elif gradients := _move_as_leaf_tensors(self.read_shared_value("gradients"), self._device):
             torch.autograd.backward([outputs[index] for index in gradients], list(gradients.values()))
         gradients = {index: value.grad for index, value in enumerate(inputs) if value.grad is not None}
-        self.write_message("gradients", _transfer(gradients, "cpu"))
+        self.write_shared_value("gradients", _move_as_leaf_tensors(gradients, "cpu"))
 
     def _compute_loss(self, step: StepInProgress) -> Tensor:
         with uncharged():
@@ -174,20 +188,20 @@ class OffloadedModel:
 
     def _copy_to_host(self, target: Tensor, value: Tensor, *, accumulate: bool) -> None:
         if value.is_sparse or value.shape != target.shape:
-            raise StrategyError("sparse gradients and resized buffers cannot be spilled; leave out --layer-groups")
-        value = _transfer(value.detach(), "cpu")
+            raise StrategyError("sparse gradients and resized buffers cannot be offloaded; leave out --layer-groups")
+        value = _move_as_leaf_tensors(value.detach(), "cpu")
         with uncharged():
             (target.add_ if accumulate else target.copy_)(value)
 
 
-class _ReplayingChunkRunner(ChunkRunner):
-    """Restores the generators' state after each skipped block, so that dropout is that of the unsplit model."""
+class _RngRestoringChunkRunner(PipelineChunkRunner):
+    """Runs a layer group, restoring the RNG state after each skipped block so dropout matches the unsplit model."""
 
     def __init__(self, partition: StagePartition, device: torch.device, step: StepInProgress) -> None:
         super().__init__(partition, device)
         self._step = step
 
-    def output_templates(self) -> list[Any]:
+    def completed_block_meta_outputs(self) -> list[Any]:
         """Return the outputs of the blocks that have run in this step, as meta tensors."""
         shapes = (shape for block_shapes in self._step.output_shapes for shape in block_shapes)
         calls = self._partition.calls[: len(self._step.output_shapes)]
@@ -204,14 +218,16 @@ class _ReplayingChunkRunner(ChunkRunner):
         return output
 
 
-def _transfer(tensors: Any, device: torch.device | str) -> Any:
+def _move_as_leaf_tensors(tensors: Any, device: torch.device | str) -> Any:
     """Move nested tensors between host and device, as new leaves of autograd. The caller waits for the copy."""
     if torch.device(device).type == "cpu":
-        add_simulated_op_time(host_copy_cost(sum(tensor.nbytes for tensor in tensors_in(tensors) if tensor.is_cpu)))
+        add_simulated_op_time(
+            host_device_copy_cost(sum(tensor.nbytes for tensor in tensors_in(tensors) if tensor.is_cpu))
+        )
     return map_tensors(tensors, lambda tensor: tensor.detach().to(device).requires_grad_(tensor.requires_grad))
 
 
-def _allocate_shared(ctx: Context, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _allocate_shared_memory_like(ctx: Context, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return zeros in shared host memory, with the shapes, dtypes and memory formats of `like`."""
     *offsets, total = accumulate((t.nbytes + -t.nbytes % _ALIGNMENT_BYTES for t in like.values()), initial=0)
     memory = ctx.tensor_shared_within_node(torch.empty(total, dtype=torch.uint8))

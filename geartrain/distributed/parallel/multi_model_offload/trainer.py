@@ -1,6 +1,6 @@
-"""The loop in which a rank runs turns of any model on its device, and updates its own models on the host.
+"""The loop in which a rank runs work items of any model on its device, and updates its own models on the host.
 
-Ranks report finished turns to a log that all read in the same order, so their schedulers agree without a master.
+Ranks report finished work items to a log that all read in the same order, so their schedulers agree without a master.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.apply_layout.deferred_init import reject_gradient_hooks
 from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
 from geartrain.distributed.parallel.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
-from geartrain.distributed.parallel.multi_model_offload.scheduler import LayerGroupTask, LongestRemainingFirst
+from geartrain.distributed.parallel.multi_model_offload.scheduler import LongestRemainingTimeScheduler, WorkItem
 from geartrain.perf.capture.compute_accounting import HOST_SYNC, add_simulated_op_time, uncharged
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
@@ -32,10 +32,10 @@ from geartrain.training.trainer import Trainer
 
 
 @dataclass(frozen=True, kw_only=True)
-class SharpTrainer:
-    """The callable that an engine runs on every rank to train several spilled models.
+class MultiModelOffloadTrainer:
+    """The callable that an engine runs on every rank to train several offloaded models.
 
-    It returns a record of each turn that the rank ran, as `MultiModelTrainer` does for each model.
+    It returns a record of each work item that the rank ran, as `MultiModelTrainer` does for each model.
 
     Args:
         trainers: For each model, a trainer with the strategy `single`.
@@ -50,42 +50,42 @@ class SharpTrainer:
     folder: Path
 
     def __call__(self, ctx: Context) -> list[dict[str, Any]]:
-        with closing(_SharpRank(ctx, self)) as rank:
-            for turn, following in self._assigned_turns(ctx):
-                if turn.phase == "update":
-                    rank.start_update(turn)
+        with closing(_WorkItemRunner(ctx, self)) as rank:
+            for work_item, following in self._work_assigned_to_rank(ctx):
+                if work_item.phase == "update":
+                    rank.start_optimizer_step(work_item)
                 else:
-                    rank.run_device_turn(turn, following)
+                    rank.run_on_device(work_item, following)
         return rank.records
 
-    def _assigned_turns(self, ctx: Context) -> Iterator[tuple[LayerGroupTask, LayerGroupTask | None]]:
-        """Follow the schedule of all ranks, and yield each turn of this one with the turn that it can prefetch."""
-        scheduler = LongestRemainingFirst(self.remaining_steps, self.num_groups, ctx.num_workers)
+    def _work_assigned_to_rank(self, ctx: Context) -> Iterator[tuple[WorkItem, WorkItem | None]]:
+        """Yield each work item scheduled on this rank, with the next one, whose weights it can prefetch."""
+        scheduler = LongestRemainingTimeScheduler(self.remaining_steps, self.num_groups, ctx.num_workers)
         log = ctx.control_plane.open_coordination_log("turns")
 
-        def assign_own_device() -> list[tuple[LayerGroupTask, LayerGroupTask | None]]:
-            turn = scheduler.assign_free_devices().get(ctx.rank)
-            return [(turn, scheduler.reserved.get(ctx.rank))] if turn else []
+        def assign_own_device() -> list[tuple[WorkItem, WorkItem | None]]:
+            work_item = scheduler.assign_free_devices().get(ctx.rank)
+            return [(work_item, scheduler.reserved.get(ctx.rank))] if work_item else []
 
         yield from assign_own_device()
         while not scheduler.is_finished:
-            device_turns = []
+            device_work_items = []
             for event, model, *values in log.wait():
                 if event == "gradients stored":
                     scheduler.record_gradient_copy(model)
                 else:
-                    scheduler.complete_turn(model, values[0], is_last=values[1])
-                for update in scheduler.start_ready_updates():
+                    scheduler.complete_work_item(model, values[0], is_last=values[1])
+                for update in scheduler.start_ready_optimizer_steps():
                     if update.model % ctx.num_workers == ctx.rank:
                         yield update, None
-                device_turns += assign_own_device()
-            yield from device_turns  # last, because the rank cannot start updates meanwhile
+                device_work_items += assign_own_device()
+            yield from device_work_items  # last, because the rank cannot start updates meanwhile
 
 
-class _SharpRank:
-    """Runs one rank's turns. Copies of weights and gradients, and optimizer steps, run in the background."""
+class _WorkItemRunner:
+    """Runs the layer groups scheduled on one rank. Host-device copies and optimizer steps run in the background."""
 
-    def __init__(self, ctx: Context, config: SharpTrainer) -> None:
+    def __init__(self, ctx: Context, config: MultiModelOffloadTrainer) -> None:
         alone, own = single_rank_context(ctx), range(ctx.rank, len(config.trainers), ctx.num_workers)
         self._ctx, self.records = ctx, list[dict[str, Any]]()
         self._models = [
@@ -96,28 +96,31 @@ class _SharpRank:
         self._streams = {name: CpuOffloadStream(ctx, name) for name in ("to device", "to host", "optimizer")}
         threads = "main", "to host", "optimizer"
         self._logs = {thread: ctx.control_plane.open_coordination_log("turns") for thread in threads}
-        self._copies = dict[LayerGroupTask, Callable[[], list[Tensor]]]()
+        self._copies = dict[WorkItem, Callable[[], list[Tensor]]]()
         self._wait_for_gradients: Callable[[], Any] = lambda: None
 
-    def run_device_turn(self, turn: LayerGroupTask, following: LayerGroupTask | None) -> None:
-        """Run a load, forward or backward turn, and prefetch the weights of the `following` one."""
+    def run_on_device(self, work_item: WorkItem, following: WorkItem | None) -> None:
+        """Load a batch or run a layer group's forward or backward, and prefetch the weights of `following`."""
         start, result, start_copy = self._ctx.clock.now(), {}, self._streams["to device"].start_copy_to_device
-        weights_may_change = following and following.model == turn.model and turn.phase == "load"
+        weights_may_change = following and following.model == work_item.model and work_item.phase == "load"
         self._copies = {  # the two buffers
-            item: self._copies.get(item) or start_copy(list(self._models[item.model].group_state(item.group).values()))
-            for item in (turn, None if weights_may_change else following)
+            item: self._copies.get(item)
+            or start_copy(list(self._models[item.model].layer_group_tensors(item.group).values()))
+            for item in (work_item, None if weights_may_change else following)
             if item and item.group is not None
         }
-        if turn.group is None:
-            result = self._loops[turn.model].run_until_next_forward()
+        if work_item.group is None:
+            result = self._loops[work_item.model].run_until_next_forward()
         else:
-            self._copies[turn]()
+            self._copies[work_item]()
             add_simulated_op_time(HOST_SYNC)  # no kernel was launched while the rank waited
-            backward = turn.phase == "backward"
-            gradients = self._models[turn.model].run_group(turn.group, self._copies.pop(turn)(), backward=backward)
+            backward = work_item.phase == "backward"
+            gradients = self._models[work_item.model].run_layer_group(
+                work_item.group, self._copies.pop(work_item)(), backward=backward
+            )
             if backward:
-                self._start_gradient_copy(turn.model, gradients)
-        self._report_turn("main", turn, start, result)
+                self._start_gradient_copy(work_item.model, gradients)
+        self._report_finished_work("main", work_item, start, result)
 
     def _start_gradient_copy(self, model: int, gradients: dict[str, Tensor]) -> None:
         def store_gradients() -> None:
@@ -127,24 +130,24 @@ class _SharpRank:
         self._wait_for_gradients()  # or gradients could pile up on the device
         self._wait_for_gradients = self._streams["to host"].start_job_after_kernels(store_gradients)
 
-    def start_update(self, turn: LayerGroupTask) -> None:
+    def start_optimizer_step(self, work_item: WorkItem) -> None:
         """Step a model's optimizer, in the background unless it may need the global random number generators."""
-        worker = self._loops[turn.model].worker
+        worker = self._loops[work_item.model].worker
 
         def update_model(thread: str) -> None:
             start = self._ctx.clock.now()
             worker.apply_gradients()
-            self._report_turn(thread, turn, start, {})
+            self._report_finished_work(thread, work_item, start, {})
 
         if worker.is_update_deterministic:
             self._streams["optimizer"].start_job(lambda: update_model("optimizer"))
         else:
             update_model("main")
 
-    def _report_turn(self, thread: str, turn: LayerGroupTask, start: float, result: dict[str, Any]) -> None:
+    def _report_finished_work(self, thread: str, work_item: WorkItem, start: float, result: dict[str, Any]) -> None:
         end, rank = self._ctx.clock.now(), self._ctx.rank
-        self.records.append({**turn._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
-        self._logs[thread].post(["turn ended", turn.model, end - start, bool(result)])
+        self.records.append({**work_item._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
+        self._logs[thread].post(["turn ended", work_item.model, end - start, bool(result)])
 
     def close(self) -> None:
         for stream in self._streams.values():
@@ -187,22 +190,22 @@ class _OffloadedOptimizerStep(OptimizerStep):
 
 
 class _OffloadedModelWorker(Worker):
-    """Steps a spilled model's optimizer on the CPU, once the devices have run forward and backward.
+    """Steps an offloaded model's optimizer on the CPU, once the devices have run forward and backward.
 
     Attributes:
         is_update_deterministic: Whether the first optimizer step drew no random numbers, or None before it.
     """
 
     @uncharged()
-    def __init__(self, task: Task, seed: int, spilled: OffloadedModel, wait_for_update: Callable[[], None]) -> None:
-        self.model, self._spilled, self._wait_for_update = task.build_model(seed), spilled, wait_for_update
+    def __init__(self, task: Task, seed: int, offloaded: OffloadedModel, wait_for_update: Callable[[], None]) -> None:
+        self.model, self._offloaded, self._wait_for_update = task.build_model(seed), offloaded, wait_for_update
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
-            if name in spilled.state:
-                tensor.data = spilled.state[name].copy_(tensor.detach())
+            if name in offloaded.state:
+                tensor.data = offloaded.state[name].copy_(tensor.detach())
         self._optimizer = _OffloadedOptimizerStep(task, self.model)
         for name, parameter in self.model.named_parameters():  # the devices run a model that has no optimizer
             reject_gradient_hooks(name, parameter)
-            if parameter.requires_grad != (name in spilled.gradients):
+            if parameter.requires_grad != (name in offloaded.gradients):
                 raise StrategyError(
                     f"the optimizer function changes requires_grad of {name}, which the layer groups would not see.\n"
                     "  set it in the model function"
@@ -210,20 +213,20 @@ class _OffloadedModelWorker(Worker):
         self.is_update_deterministic: bool | None = None
 
     def step(self, batches: Batches) -> StepResult:
-        spilled, optimizer = self._spilled, self._optimizer
+        offloaded, optimizer = self._offloaded, self._optimizer
         with uncharged():
             batch = batches.take().map(torch.clone)  # a view would be saved with its whole dataset
-        spilled.write_message("step", StepInProgress(batch, optimizer.loss_scale, [get_global_rng_state()]))
+        offloaded.write_shared_value("step", StepInProgress(batch, optimizer.loss_scale, [get_global_rng_state()]))
         self._wait_for_update()
-        step = spilled.read_message("step")
+        step = offloaded.read_shared_value("step")
         set_global_rng_state(step.rng_states[-1])
         return StepResult(step.loss, batch.num_samples, items=step.items)
 
     def apply_gradients(self) -> None:
         """Clip the gradients in host memory, and step the optimizer and its schedule."""
-        spilled, optimizer, step = self._spilled, self._optimizer, self._spilled.read_message("step")
+        offloaded, optimizer, step = self._offloaded, self._optimizer, self._offloaded.read_shared_value("step")
         for name, parameter in self.model.named_parameters():
-            parameter.grad = spilled.gradients[name] if name in step.has_gradient else None
+            parameter.grad = offloaded.gradients[name] if name in step.has_gradient else None
         optimizer.normalize_gradients(1)
         if self.is_update_deterministic:
             optimizer.step()
@@ -234,7 +237,7 @@ class _OffloadedModelWorker(Worker):
         if self.is_update_deterministic is None and not (optimizer.scaler and optimizer.scaler.overflowed):
             self.is_update_deterministic = peek_random_numbers() == before
         step.rng_states.append(get_global_rng_state())
-        spilled.write_message("step", step)
+        offloaded.write_shared_value("step", step)
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model_state_dict(), "optimizer": self._optimizer.state_dict()}

@@ -20,7 +20,7 @@ from geartrain.distributed.cost_terms import ComputeModel, OpCost, Placement, Tr
 from geartrain.distributed.parallel.uneven_pipeline.executor import LOSS_SUMS_SPEC
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import NUM_LOSS_SUMS
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import StageTransferTimes
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import plan_transfers, split_sample_ranges
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import plan_activation_transfers, split_sample_ranges
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
 from geartrain.perf.compute.compute_models import step_times
@@ -40,7 +40,7 @@ class ParameterCount:
         return ParameterCount(self.numel + other.numel, self.tensors + other.tensors)
 
 
-class WorkloadStageCosts:
+class WorkloadStageCostModel:
     """Estimates the cost of running ranges of a workload's blocks on groups of ranks. Times are in seconds.
 
     Args:
@@ -64,14 +64,14 @@ class WorkloadStageCosts:
         for parameter in workload.parameters:
             count = self._parameters_by_blocks.get(users[parameter.name], ParameterCount())
             self._parameters_by_blocks[users[parameter.name]] = count + ParameterCount(parameter.numel, 1)
-        self._activation_bytes = self._cumulative_by_block([layer.activation for layer in workload.layers])
+        self._activation_bytes = self._prefix_sums_by_block([layer.activation for layer in workload.layers])
         # Searches ask for the same values many times.
         self.count_parameters = cache(self._count_parameters)
-        self.representative_ranks = cache(self._distinct_ranks)
+        self.representative_ranks = cache(self._one_rank_per_device_type)
         self._cumulative_times = cache(self._compute_cumulative_times)
         self._memory_bound_time = cache(self._compute_memory_bound_time)
 
-    def _cumulative_by_block(self, layer_values: Sequence[float]) -> list[float]:
+    def _prefix_sums_by_block(self, layer_values: Sequence[float]) -> list[float]:
         """Return, for each block boundary, the sum of a per-layer quantity over all layers before it."""
         sums = (sum(layer_values[layer] for layer in layers) for layers in layers_by_block(self.workload))
         return list(accumulate(sums, initial=0.0))
@@ -91,7 +91,7 @@ class WorkloadStageCosts:
 
     # Compute
 
-    def _distinct_ranks(self, ranks: Ranks) -> Ranks:
+    def _one_rank_per_device_type(self, ranks: Ranks) -> Ranks:
         """Return one of `ranks` for each combination of device and speed among them."""
         first: dict[tuple[Device, float], int] = {}
         for rank in ranks:
@@ -100,7 +100,7 @@ class WorkloadStageCosts:
 
     def _compute_cumulative_times(self, rank: int, samples: int) -> tuple[list[float], list[float]]:
         times = step_times(self.workload, self.placement.device(rank), samples, self._compute_model)
-        return self._cumulative_by_block(times.forward), self._cumulative_by_block(times.backward)
+        return self._prefix_sums_by_block(times.forward), self._prefix_sums_by_block(times.backward)
 
     def _compute_memory_bound_time(self, nbytes: int, num_kernels: int, ranks: Ranks) -> float:
         cost = OpCost("copy", 0.0, nbytes, self.workload.dtype, num_kernels)
@@ -114,14 +114,14 @@ class WorkloadStageCosts:
 
     def forward_backward_times(self, blocks: range, ranks: Ranks) -> tuple[float, float]:
         """Return the slowest replica's forward and backward time for a micro-batch, without gradient accumulation."""
-        samples, times = self.shard_size(ranks), []
+        samples, times = self.max_samples_per_replica(ranks), []
         for rank in self.representative_ranks(ranks):
             forward, backward = (
                 (cumulative[blocks.stop] - cumulative[blocks.start]) / self.placement.speed(rank)
                 for cumulative in self._cumulative_times(rank, samples)
             )
-            input_copy = self._memory_bound_time(2 * samples * self.boundary_bytes(blocks.start), 1, (rank,))
-            output_copy = self._memory_bound_time(2 * samples * self.boundary_bytes(blocks.stop), 1, (rank,))
+            input_copy = self._memory_bound_time(2 * samples * self.boundary_activation_bytes(blocks.start), 1, (rank,))
+            output_copy = self._memory_bound_time(2 * samples * self.boundary_activation_bytes(blocks.stop), 1, (rank,))
             times.append((forward + input_copy + output_copy, backward + input_copy))
         return max(times, key=sum)
 
@@ -131,7 +131,7 @@ class WorkloadStageCosts:
         accumulation = self.elementwise_time(self.count_parameters(blocks), 3, ranks)
         return forward, backward + accumulation * (1 - 1 / self.num_microbatches)
 
-    def update_time(self, parameters: ParameterCount, ranks: Ranks) -> float:
+    def optimizer_step_time(self, parameters: ParameterCount, ranks: Ranks) -> float:
         """Return the time of an optimizer step, including the copy of the gradients into an all-reduce buffer."""
         numel, tensors = parameters.numel, parameters.tensors
         step = max(
@@ -140,13 +140,13 @@ class WorkloadStageCosts:
         )
         return step + (self.elementwise_time(ParameterCount(numel, 1), 2, ranks) if len(ranks) > 1 else 0.0)
 
-    def shard_size(self, ranks: Ranks) -> int:
+    def max_samples_per_replica(self, ranks: Ranks) -> int:
         """Return the largest number of samples that one of the replicas `ranks` gets from a micro-batch."""
         return -(-self.microbatch_size // len(ranks))
 
     # Communication
 
-    def boundary_bytes(self, cut: int) -> int:
+    def boundary_activation_bytes(self, cut: int) -> int:
         """Return the activation bytes per sample that enter block `cut`; 0 at either end of the model."""
         block = self.workload.blocks[cut - 1]
         return block.numel * block.element_size if 0 < cut < self.num_blocks else 0
@@ -157,9 +157,9 @@ class WorkloadStageCosts:
         """Return one micro-batch's activation and gradient messages between blocks `cut - 1` and `cut`."""
         needs_gradients = not frozen and self.count_parameters(range(cut)).tensors > 0
         activations, gradients = list[TransferSpec](), list[TransferSpec]()
-        for transfer in plan_transfers(samples, len(senders), len(receivers)):
+        for transfer in plan_activation_transfers(samples, len(senders), len(receivers)):
             sender, receiver = senders[transfer.sender], receivers[transfer.receiver]
-            nbytes = transfer.samples * self.boundary_bytes(cut)
+            nbytes = transfer.samples * self.boundary_activation_bytes(cut)
             if sender != receiver:
                 activations.append((sender, receiver, nbytes))
                 gradients.append((receiver, sender, LOSS_SUMS_SPEC.nbytes + (nbytes if needs_gradients else 0)))
@@ -213,7 +213,9 @@ class WorkloadStageCosts:
 
     def activation_memory(self, blocks: range, ranks: Ranks) -> float:
         """Return the bytes that a replica saves for the backward pass of one micro-batch."""
-        return self.shard_size(ranks) * (self._activation_bytes[blocks.stop] - self._activation_bytes[blocks.start])
+        return self.max_samples_per_replica(ranks) * (
+            self._activation_bytes[blocks.stop] - self._activation_bytes[blocks.start]
+        )
 
     def memory(self, chunks: Iterable[range], ranks: Ranks, activations: float) -> dict[str, int]:
         """Return a rank's memory by category if it holds the pipeline `chunks` and `activations` bytes for backward."""
@@ -221,12 +223,15 @@ class WorkloadStageCosts:
         blocks = chunks[0] if len(chunks) == 1 else tuple(block for chunk in chunks for block in chunk)
         nbytes = self.count_parameters(blocks).numel * self.workload.element_size
         frozen_bytes = self.workload.memory.buffers if self.workload.memory else 0
-        boundaries = sum(self.boundary_bytes(chunk.start) + self.boundary_bytes(chunk.stop) for chunk in chunks)
+        boundaries = sum(
+            self.boundary_activation_bytes(chunk.start) + self.boundary_activation_bytes(chunk.stop) for chunk in chunks
+        )
         return {
             "parameters": nbytes + frozen_bytes * len(blocks) // self.num_blocks,
             "gradients": nbytes,
             "optimizer": round(nbytes * self.workload.optimizer_state),
-            "activations": round(activations) + self.num_microbatches * self.shard_size(ranks) * boundaries,
+            "activations": round(activations)
+            + self.num_microbatches * self.max_samples_per_replica(ranks) * boundaries,
             # The all-reduce buffer is allocated after the activations have been freed.
             "buckets": max(0, nbytes - round(activations)) if len(ranks) > 1 else 0,
         }

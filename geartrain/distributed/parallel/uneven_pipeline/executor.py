@@ -22,7 +22,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import NUM_LOSS_SUMS, LossSums
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout, split_sample_ranges
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement, split_sample_ranges
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch
@@ -52,7 +52,7 @@ class TensorChannel:
             self._sent_to_self[tag] = [tensor.detach() for tensor in tensors]
             return []
         parts = [tensor.detach().contiguous().view(-1).view(torch.uint8) for tensor in tensors]
-        return post_send(_concatenate(parts), rank, self._groups[self._ctx.rank < rank], tag)
+        return post_send(_cat_unless_single(parts), rank, self._groups[self._ctx.rank < rank], tag)
 
     def post_receive(self, specs: Sequence[Tensor], rank: int, tag: int) -> PendingTensors:
         """Start receiving tensors with the shapes and dtypes of `specs` from `rank`."""
@@ -69,7 +69,7 @@ class TensorChannel:
         return wait
 
 
-class PipelineRank:
+class PipelineRankResources:
     """A rank's model chunks and its channel to the other pipeline stages. Create it on all workers together.
 
     Attributes:
@@ -86,7 +86,7 @@ class PipelineRank:
 
 
 @dataclass
-class _ShardPass:
+class _MicrobatchShardState:
     """The state of one model chunk's forward and backward pass on one shard of a micro-batch."""
 
     chunk: int
@@ -97,14 +97,14 @@ class _ShardPass:
     inputs: list[Tensor] = field(default_factory=list)
     output: list[Tensor] | BatchLoss = field(default_factory=list)
 
-    def select_rows(self, tensors: Sequence[Tensor], samples: range) -> list[Tensor]:
+    def select_samples(self, tensors: Sequence[Tensor], samples: range) -> list[Tensor]:
         """Slice this shard's tensors along dim 0 to `samples`, given as positions in the global batch."""
         if samples == self.samples:
             return list(tensors)
         return [tensor.narrow(0, samples.start - self.samples.start, len(samples)) for tensor in tensors]
 
 
-class PipelineStep:
+class PipelineStepExecutor:
     """Runs one rank's forward and backward passes on a global batch, in the order in which they are called.
 
     Backward accumulates the gradient of `LossSums.weighted_loss` into the parameters.
@@ -117,16 +117,20 @@ class PipelineStep:
         microbatches: The samples of each micro-batch. There are fewer than requested if the batch is too small.
     """
 
-    def __init__(self, pipeline: PipelineRank, batch: Batch, num_microbatches: int, seed: int, step_index: int = 0):
+    def __init__(
+        self, pipeline: PipelineRankResources, batch: Batch, num_microbatches: int, seed: int, step_index: int = 0
+    ):
         self._pipeline, self._stage, self._seed, self._step_index = pipeline, pipeline.stage, seed, step_index
         self.batch_size = batch.num_samples
         self.microbatches = split_sample_ranges(batch.num_samples, min(num_microbatches, batch.num_samples))
-        self._shards = [_assign_shards(span, self._stage.layout, self._stage.can_rebatch) for span in self.microbatches]
+        self._shards = [
+            _assign_samples_to_replicas(span, self._stage.layout, self._stage.can_rebatch) for span in self.microbatches
+        ]
         if self._stage.task.sync_batch_norm:
-            self._check_one_pass_per_replica()
+            self._check_sync_batch_norm_alignment()
         self._sends: list[dist.Work] = []
         self._passes = {
-            (chunk, microbatch): list(self._start_passes(chunk, microbatch, batch))
+            (chunk, microbatch): list(self._start_microbatch_shards(chunk, microbatch, batch))
             for microbatch in range(len(self.microbatches))
             for chunk in pipeline.chunks
         }
@@ -157,7 +161,7 @@ class PipelineStep:
             total += sums
         return total
 
-    def replay(self, microbatch: int, loss_scale: float = 1.0) -> LossSums:
+    def rerun_last_chunk(self, microbatch: int, loss_scale: float = 1.0) -> LossSums:
         """Rerun the last pipeline chunk's forward and backward on a micro-batch's stored inputs, sending nothing."""
         total = LossSums()
         for shard in self._passes[self._pipeline.chunks[-1], microbatch]:
@@ -167,7 +171,7 @@ class PipelineStep:
             total += _backward_from_loss(loss, loss_scale)
         return total
 
-    def discard(self, chunk: int, microbatch: int) -> None:
+    def skip_microbatch(self, chunk: int, microbatch: int) -> None:
         """Skip training on a micro-batch, but complete its sends and receives. For two-stage pipelines.
 
         The first chunk calls this instead of `backward`, and the second instead of both passes.
@@ -185,7 +189,7 @@ class PipelineStep:
         wait_all(self._sends)
         self._sends.clear()
 
-    def _check_one_pass_per_replica(self) -> None:
+    def _check_sync_batch_norm_alignment(self) -> None:
         """Raise `StrategyError` on all ranks if a stage's replicas would not reach their batch norm layers together."""
         for shards_by_chunk in self._shards:
             for shards, ranks in zip(shards_by_chunk, self._stage.layout.ranks, strict=True):
@@ -195,19 +199,23 @@ class PipelineStep:
                         "  give a larger batch, or the same number of workers to every stage"
                     )
 
-    def _start_passes(self, chunk: int, microbatch: int, batch: Batch) -> Iterator[_ShardPass]:
+    def _start_microbatch_shards(self, chunk: int, microbatch: int, batch: Batch) -> Iterator[_MicrobatchShardState]:
         """Yield this rank's shards of a micro-batch, with the receives for their input activations posted."""
         ctx = self._pipeline.ctx
         for rank, samples in self._shards[microbatch][chunk]:
             if rank != ctx.rank:
                 continue
-            shard = _ShardPass(chunk, microbatch, samples, batch.slice(samples.start, samples.stop).to(ctx.device))
+            shard = _MicrobatchShardState(
+                chunk, microbatch, samples, batch.slice(samples.start, samples.stop).to(ctx.device)
+            )
             specs = self._stage.input_specs(chunk, shard.batch) if chunk else []
-            for peer, common, tag in self._overlapping_peers(shard, chunk - 1):
-                shard.pending.append(self._pipeline.channel.post_receive(shard.select_rows(specs, common), peer, tag))
+            for peer, common, tag in self._peers_sharing_samples(shard, chunk - 1):
+                shard.pending.append(
+                    self._pipeline.channel.post_receive(shard.select_samples(specs, common), peer, tag)
+                )
             yield shard
 
-    def _overlapping_peers(self, shard: _ShardPass, peer_chunk: int) -> Iterator[tuple[int, range, int]]:
+    def _peers_sharing_samples(self, shard: _MicrobatchShardState, peer_chunk: int) -> Iterator[tuple[int, range, int]]:
         """Yield `(rank, shared samples, message tag)` for adjacent-stage replicas that share samples with `shard`.
 
         Activations are sent with that tag, and their gradients with the next one.
@@ -219,53 +227,55 @@ class PipelineStep:
             if common := range(max(samples.start, shard.samples.start), min(samples.stop, shard.samples.stop)):
                 yield rank, common, 2 * (boundary * self.batch_size + common.start) % _NUM_TAGS
 
-    def _select_differentiable(self, inputs: Sequence[Tensor], chunk: int, batch: Batch) -> list[Tensor]:
+    def _inputs_requiring_grad(self, inputs: Sequence[Tensor], chunk: int, batch: Batch) -> list[Tensor]:
         """Return the input activations of a pipeline chunk whose gradients go back to the previous chunk."""
         if chunk <= self._pipeline.first_trained_chunk:
             return []
         specs = self._stage.input_specs(chunk, batch)
         return [tensor for tensor, spec in zip(inputs, specs, strict=True) if spec.requires_grad]
 
-    def _receive_activations(self, shard: _ShardPass) -> None:
+    def _receive_activations(self, shard: _MicrobatchShardState) -> None:
         messages = _wait_for_tensors(shard.pending)
-        shard.inputs = [_concatenate(parts).detach() for parts in zip(*messages, strict=True)]
-        for tensor in self._select_differentiable(shard.inputs, shard.chunk, shard.batch):
+        shard.inputs = [_cat_unless_single(parts).detach() for parts in zip(*messages, strict=True)]
+        for tensor in self._inputs_requiring_grad(shard.inputs, shard.chunk, shard.batch):
             tensor.requires_grad_()
 
-    def _send_activations(self, shard: _ShardPass, outputs: Sequence[Tensor]) -> None:
+    def _send_activations(self, shard: _MicrobatchShardState, outputs: Sequence[Tensor]) -> None:
         """Start sending output activations to the next pipeline chunk, and receiving their gradients."""
-        differentiable = self._select_differentiable(outputs, shard.chunk + 1, shard.batch)
-        for peer, common, tag in self._overlapping_peers(shard, shard.chunk + 1):
-            self._sends += self._pipeline.channel.send(shard.select_rows(outputs, common), peer, tag)
-            specs = [LOSS_SUMS_SPEC, *shard.select_rows(differentiable, common)]
+        differentiable = self._inputs_requiring_grad(outputs, shard.chunk + 1, shard.batch)
+        for peer, common, tag in self._peers_sharing_samples(shard, shard.chunk + 1):
+            self._sends += self._pipeline.channel.send(shard.select_samples(outputs, common), peer, tag)
+            specs = [LOSS_SUMS_SPEC, *shard.select_samples(differentiable, common)]
             shard.pending.append(self._pipeline.channel.post_receive(specs, peer, tag + 1))
 
-    def _backward_from_next_chunk(self, shard: _ShardPass, outputs: Sequence[Tensor]) -> LossSums:
+    def _backward_from_next_chunk(self, shard: _MicrobatchShardState, outputs: Sequence[Tensor]) -> LossSums:
         sums, *gradient_parts = zip(*_wait_for_tensors(shard.pending), strict=True)
         roots, gradients = [], []
-        differentiable = self._select_differentiable(outputs, shard.chunk + 1, shard.batch)
+        differentiable = self._inputs_requiring_grad(outputs, shard.chunk + 1, shard.batch)
         for output, parts in zip(differentiable, gradient_parts, strict=True):
             if output.requires_grad:
                 roots.append(output)
-                gradients.append(_concatenate(parts))
+                gradients.append(_cat_unless_single(parts))
         total = sum(map(LossSums.from_tensor, sums), LossSums())
         torch.autograd.backward(roots, gradients)
         return total
 
-    def _send_gradients(self, shard: _ShardPass, sums: LossSums) -> None:
+    def _send_gradients(self, shard: _MicrobatchShardState, sums: LossSums) -> None:
         gradients = []
         for tensor in shard.inputs:
             if tensor.requires_grad:
                 gradients.append(torch.zeros_like(tensor) if tensor.grad is None else tensor.grad)
                 tensor.grad = None
-        for peer, common, tag in self._overlapping_peers(shard, shard.chunk - 1):
+        for peer, common, tag in self._peers_sharing_samples(shard, shard.chunk - 1):
             peer_sums = sums * (len(common) / len(shard.samples))  # so that they still add up over the peers
-            message = [peer_sums.to_tensor(self._pipeline.ctx.device), *shard.select_rows(gradients, common)]
+            message = [peer_sums.to_tensor(self._pipeline.ctx.device), *shard.select_samples(gradients, common)]
             self._sends += self._pipeline.channel.send(message, peer, tag + 1)
 
 
 @lru_cache(maxsize=256)
-def _assign_shards(samples: range, layout: ChunkLayout, can_rebatch: bool) -> list[list[tuple[int, range]]]:
+def _assign_samples_to_replicas(
+    samples: range, layout: PipelineChunkPlacement, can_rebatch: bool
+) -> list[list[tuple[int, range]]]:
     """Split a micro-batch's samples among the replicas of each chunk, into `(rank, samples)` pairs.
 
     If activations cannot be sliced and concatenated, all chunks get the same shards, and a rank may run several.
@@ -293,7 +303,7 @@ def _wait_for_tensors(pending: list[PendingTensors]) -> list[list[Tensor]]:
     return messages
 
 
-def _concatenate(parts: Sequence[Tensor]) -> Tensor:
+def _cat_unless_single(parts: Sequence[Tensor]) -> Tensor:
     return parts[0] if len(parts) == 1 else torch.cat(list(parts))
 
 

@@ -79,7 +79,7 @@ class ReplicatedParameters:
             dist.all_reduce(flat, group=self._group)
             reduced = torch.split(flat, [len(part) for part in parts])
             for parameter, gradient in zip(parameters, reduced, strict=False):
-                parameter.grad = _with_layout_of(parameter, gradient.view(parameter.shape))
+                parameter.grad = _match_parameter_strides(parameter, gradient.view(parameter.shape))
             if dtype == sums_dtype:
                 sums = LossSums.from_tensor(reduced[-1])
         clear_unused_gradients(unused)
@@ -87,11 +87,11 @@ class ReplicatedParameters:
 
 
 def _flatten_gradient(parameter: Tensor) -> Tensor:
-    """Return the gradient as a vector. A missing one is -0.0, which survives a sum only if it is missing everywhere."""
+    """Return the flattened gradient, or -0.0 if it is None, so that a sum of -0.0 shows that no rank had one."""
     gradient = torch.full_like(parameter, -0.0) if parameter.grad is None else parameter.grad.to_dense()
     return gradient.reshape(-1)
 
 
-def _with_layout_of(parameter: Tensor, gradient: Tensor) -> Tensor:
+def _match_parameter_strides(parameter: Tensor, gradient: Tensor) -> Tensor:
     """Return `gradient` with the parameter's strides, which fused optimizers need for channels-last weights."""
     return gradient if parameter.is_contiguous() else torch.empty_like(parameter).copy_(gradient)

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.graph.pipeline_schedules import ScheduleOp, ScheduleTable
+from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 
 StageOrLinkId = tuple[int, ...]
 """A resource that runs one op at a time: a pipeline stage `(stage,)` or a network link `(stage, stage)`.
@@ -83,7 +83,7 @@ def _half_duplex_time(forward: float, backward: float) -> float:
     return forward + backward
 
 
-class OpInterval(NamedTuple):
+class PassTimeInterval(NamedTuple):
     """Start and end time, in seconds, of one micro-batch's forward or backward pass on a pipeline stage."""
 
     begin: float
@@ -101,9 +101,9 @@ class PipelineTimeline:
         schedule_table: The executed order, as a reusable schedule.
     """
 
-    intervals: tuple[tuple[OpInterval, ...], ...]
+    intervals: tuple[tuple[PassTimeInterval, ...], ...]
     stage_end_times: tuple[float, ...]
-    schedule_table: ScheduleTable
+    schedule_table: PipelineScheduleTable
 
     @property
     def total(self) -> float:
@@ -111,19 +111,19 @@ class PipelineTimeline:
         return max(self.stage_end_times)
 
 
-def list_schedule(times: MicrobatchTimes, num_microbatches: int) -> PipelineTimeline:
+def build_greedy_list_schedule(times: MicrobatchTimes, num_microbatches: int) -> PipelineTimeline:
     """Build and time a pipeline schedule by greedy list scheduling, as in the SPP paper.
 
     Example:
         >>> channels = (StageTransferTimes(0.5, 0.5),)
         >>> times = MicrobatchTimes(forward=(1, 1), backward=(2, 2), channels=channels, all_reduce_times=(0, 0))
-        >>> list_schedule(times, 4).total
+        >>> build_greedy_list_schedule(times, 4).total
         16.0
     """
     return _ScheduleSimulation(times, num_microbatches, None).timeline()
 
 
-def time_schedule(table: ScheduleTable, times: MicrobatchTimes) -> PipelineTimeline:
+def simulate_schedule_timeline(table: PipelineScheduleTable, times: MicrobatchTimes) -> PipelineTimeline:
     """Return when each op of a given pipeline schedule runs, if links send messages in first-in, first-out order."""
     return _ScheduleSimulation(times, table.num_microbatches, table).timeline()
 
@@ -135,7 +135,7 @@ class _ScheduleSimulation:
     through.
     """
 
-    def __init__(self, times: MicrobatchTimes, num_microbatches: int, table: ScheduleTable | None) -> None:
+    def __init__(self, times: MicrobatchTimes, num_microbatches: int, table: PipelineScheduleTable | None) -> None:
         self._times, self._num_microbatches, self._table = times, num_microbatches, table
         self._num_chunks, self._stages = len(times.forward), len(times.all_reduce_times)
         self._length = 4 * self._num_chunks - 2
@@ -145,7 +145,7 @@ class _ScheduleSimulation:
         self._busy: set[StageOrLinkId] = set()
         self._events: list[tuple[float, int, bool, int, int]] = []  # time, number, frees or arrives, micro-batch, k
         self._cursors = [0] * self._stages
-        self._intervals: list[list[OpInterval]] = [[] for _ in range(self._stages)]
+        self._intervals: list[list[PassTimeInterval]] = [[] for _ in range(self._stages)]
         self._sequence = 0
 
     def timeline(self) -> PipelineTimeline:
@@ -160,13 +160,13 @@ class _ScheduleSimulation:
             self._start_ready_ops(now)
         rows = tuple(tuple(interval.op for interval in row) for row in self._intervals)
         if any(len(row) != 2 * self._num_microbatches * self._num_chunks // self._stages for row in rows):
-            raise StrategyError("this pipeline schedule deadlocks (see ScheduleTable.check)")
+            raise StrategyError("this pipeline schedule deadlocks (see PipelineScheduleTable.check)")
         ends = tuple(
             row[-1].end + all_reduce_time
             for row, all_reduce_time in zip(self._intervals, self._times.all_reduce_times, strict=True)
         )
         intervals = tuple(map(tuple, self._intervals))
-        return PipelineTimeline(intervals, ends, ScheduleTable(rows, self._num_chunks, self._num_microbatches))
+        return PipelineTimeline(intervals, ends, PipelineScheduleTable(rows, self._num_chunks, self._num_microbatches))
 
     def _handle_event(self, frees: bool, microbatch: int, k: int) -> None:
         if frees:
@@ -196,11 +196,11 @@ class _ScheduleSimulation:
     def _start_op(self, now: float, microbatch: int, k: int) -> None:
         seconds, latency = self._op_duration(k)
         end = now + seconds
-        op = self._op_at(microbatch, k)
+        op = self._compute_op_at_index(microbatch, k)
         if op is not None:
             stage = op.chunk % self._stages
             self._cursors[stage] += 1
-            self._intervals[stage].append(OpInterval(now, end, op))
+            self._intervals[stage].append(PassTimeInterval(now, end, op))
         self._push_event(end, True, microbatch, k)
         self._push_event(end + latency, False, microbatch, k + 1)
 
@@ -230,7 +230,7 @@ class _ScheduleSimulation:
             return (min(pair), max(pair))
         return pair if forward else pair[::-1]
 
-    def _op_at(self, microbatch: int, k: int) -> ScheduleOp | None:
+    def _compute_op_at_index(self, microbatch: int, k: int) -> ScheduleOp | None:
         chunk, forward = self._chunk_and_direction(k)
         if k % 2 != (0 if forward else 1):
             return None

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.uneven_pipeline.device_order import BandwidthMatrix
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import StageTransferTimes
+from geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order import BandwidthMatrix
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StageAssignment, StagePlan
 
 
@@ -63,7 +63,7 @@ class StageCostModel(Protocol):
 
 
 @dataclass(frozen=True)
-class UniformStageCosts:
+class HomogeneousStageCostModel:
     """The SPP paper's cost model: identical devices, with compute divided evenly among replicas.
 
         P_n = sum of p / r,   c = d / (r r' min b(v, v')),   A = 2 (r - 1)/r sum of alpha / min b within the stage
@@ -141,7 +141,7 @@ def partition_stages(
     """Return the pipeline split that minimizes `num_microbatches * bottleneck + all-reduce time`, and that value.
 
     Args:
-        order: Device order. See `geartrain.distributed.parallel.uneven_pipeline.device_order`.
+        order: Device order. See `geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order`.
         replicate: Whether a stage may run on several devices.
         allow_idle: Whether devices at the end of the order may go unused.
 
@@ -177,10 +177,12 @@ class _PartitionSearch:
         The result holds a Pareto front for each replica count of the last stage.
         """
         return [
-            candidate for r in self._replica_counts(devices) for candidate in self._last(blocks, stages, r, devices)
+            candidate
+            for r in self._allowed_replica_counts(devices)
+            for candidate in self._last(blocks, stages, r, devices)
         ]
 
-    def _replica_counts(self, devices: int) -> range:
+    def _allowed_replica_counts(self, devices: int) -> range:
         return range(1, devices + 1) if self._replicate else range(1, min(1, devices) + 1)
 
     def _last_stage_candidates(self, blocks: int, stages: int, replicas: int, devices: int) -> list[_PartialPlan]:

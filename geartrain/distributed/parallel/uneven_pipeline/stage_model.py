@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import without_dispatch_modes
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost
-from geartrain.perf.workload.pipeline_chunks import chunks_by_parameter, layers_by_block, split_blocks
+from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, chunks_by_parameter, layers_by_block
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.batch_loss import BatchLoss
@@ -34,7 +34,9 @@ class StageModel(ABC):
 
     can_rebatch = True
 
-    def __init__(self, task: Task, model: nn.Module, chunks_of: Mapping[str, Sequence[int]], layout: ChunkLayout):
+    def __init__(
+        self, task: Task, model: nn.Module, chunks_of: Mapping[str, Sequence[int]], layout: PipelineChunkPlacement
+    ):
         self.task, self.model, self.chunks_of, self.layout = task, model, chunks_of, layout
         for name, parameter in model.named_parameters():
             if layout.frozen_chunks.intersection(chunks_of[name]):
@@ -65,12 +67,12 @@ class StageModel(ABC):
         self.model.zero_grad()
 
 
-class WorkloadStageModel(StageModel):
+class SimulatedStageModel(StageModel):
     """A pipeline stage on meta tensors, which advances the simulated clock by a workload's traced layer costs."""
 
-    def __init__(self, workload: Workload, layout: ChunkLayout) -> None:
+    def __init__(self, workload: Workload, layout: PipelineChunkPlacement) -> None:
         self._workload = workload
-        self._blocks = split_blocks(workload, layout.split_points)
+        self._blocks = block_indices_by_chunk(workload, layout.split_points)
         if len(self._blocks) != len(layout.ranks):
             raise StrategyError("a timing-only run needs split points; bind the result of resolve_options()")
         task = TimingOnlyTask(workload)

@@ -19,7 +19,7 @@ from geartrain.training.core.buckets import even_split_offsets
 
 
 @dataclass(frozen=True)
-class ChunkLayout:
+class PipelineChunkPlacement:
     """A split of a model into consecutive chunks, and the ranks that run each chunk.
 
     Attributes:
@@ -36,7 +36,7 @@ class ChunkLayout:
         """Return the indices of the model chunks that `rank` runs."""
         return [chunk for chunk, replicas in enumerate(self.ranks) if rank in replicas]
 
-    def ranks_running(self, chunks: Sequence[int]) -> tuple[int, ...]:
+    def ranks_running_chunks(self, chunks: Sequence[int]) -> tuple[int, ...]:
         """Return the ranks that run any of the given model chunks, in ascending order."""
         return tuple(sorted({rank for chunk in chunks for rank in self.ranks[chunk]}))
 
@@ -67,8 +67,8 @@ class StagePlan:
         stages: Stages in model order, all with the same number of chunks.
 
     Example:
-        >>> plan = parse_plan("2@0/1@1+2")
-        >>> plan.chunks, plan.stage_of(2), str(plan)
+        >>> plan = parse_stage_plan("2@0/1@1+2")
+        >>> plan.chunks, plan.stage_of_rank(2), str(plan)
         ((range(0, 2), range(2, 3)), 1, '2@0/1@1+2')
     """
 
@@ -107,25 +107,25 @@ class StagePlan:
         offsets = list(itertools.accumulate(sizes, initial=0))
         return tuple(range(begin, end) for begin, end in itertools.pairwise(offsets))
 
-    def ranks_of(self, chunk: int) -> tuple[int, ...]:
+    def ranks_of_chunk(self, chunk: int) -> tuple[int, ...]:
         """Return the ranks of the pipeline stage that runs the model chunk with index `chunk`."""
         return self.stages[chunk % len(self.stages)].ranks
 
-    def chunk_layout(self, split_points: str | None = None) -> ChunkLayout:
+    def chunk_layout(self, split_points: str | None = None) -> PipelineChunkPlacement:
         """Return the ranks of every model chunk, with the module names in `split_points`, which are joined by "+"."""
-        ranks = tuple(self.ranks_of(chunk) for chunk in range(self.num_chunks))
-        return ChunkLayout(tuple(split_points.split("+")) if split_points else (), ranks)
+        ranks = tuple(self.ranks_of_chunk(chunk) for chunk in range(self.num_chunks))
+        return PipelineChunkPlacement(tuple(split_points.split("+")) if split_points else (), ranks)
 
-    def stage_of(self, rank: int) -> int | None:
+    def stage_of_rank(self, rank: int) -> int | None:
         """Return the stage of `rank`, or None if it is idle."""
         return next((index for index, stage in enumerate(self.stages) if rank in stage.ranks), None)
 
     def idle_ranks(self, num_workers: int) -> tuple[int, ...]:
         """Return the ranks that are not assigned to any pipeline stage."""
-        return tuple(rank for rank in range(num_workers) if self.stage_of(rank) is None)
+        return tuple(rank for rank in range(num_workers) if self.stage_of_rank(rank) is None)
 
 
-def parse_plan(text: str) -> StagePlan:
+def parse_stage_plan(text: str) -> StagePlan:
     """Parse a pipeline plan written as `blocks@ranks` per stage. Raise `StrategyError` if it is invalid.
 
     For example, `2@0/1@1+2` puts two blocks on rank 0, followed by one block replicated on ranks 1 and 2.
@@ -157,7 +157,7 @@ def split_sample_ranges(samples: int, count: int) -> tuple[range, ...]:
 
 
 @dataclass(frozen=True)
-class SampleTransfer:
+class ActivationTransfer:
     """The samples of a micro-batch whose activations one rank sends to one rank of the next pipeline chunk.
 
     Attributes:
@@ -175,10 +175,12 @@ class SampleTransfer:
         return self.end - self.begin
 
 
-def plan_transfers(samples: int, senders: int, receivers: int) -> tuple[SampleTransfer, ...]:
+def plan_activation_transfers(samples: int, senders: int, receivers: int) -> tuple[ActivationTransfer, ...]:
     """Return the transfers that redistribute a micro-batch from `senders` to `receivers` replicas."""
     sender_offsets, receiver_offsets = even_split_offsets(samples, senders), even_split_offsets(samples, receivers)
     return tuple(
-        SampleTransfer(bisect_right(sender_offsets, begin) - 1, bisect_right(receiver_offsets, begin) - 1, begin, end)
+        ActivationTransfer(
+            bisect_right(sender_offsets, begin) - 1, bisect_right(receiver_offsets, begin) - 1, begin, end
+        )
         for begin, end in itertools.pairwise(sorted({*sender_offsets, *receiver_offsets}))
     )

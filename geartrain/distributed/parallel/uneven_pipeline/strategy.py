@@ -5,9 +5,9 @@ from __future__ import annotations
 from abc import abstractmethod
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
-from geartrain.perf.workload.pipeline_chunks import as_block_chain
+from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Requirements, Strategy
 from geartrain.training.task.definition import Task
@@ -21,7 +21,7 @@ class UnevenPipelineStrategy(Strategy):
     attach_unsupported_reason = "each worker holds only one stage, but a training loop calls the whole model"
 
     @abstractmethod
-    def chunk_layout(self, num_workers: int) -> ChunkLayout:
+    def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
         """Return where the model is split, and which ranks run each chunk."""
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
@@ -30,15 +30,15 @@ class UnevenPipelineStrategy(Strategy):
     def check_task(self, task: Task, num_workers: int) -> None:
         if not isinstance(task, TimingOnlyTask):
             # Import lazily: the model analysis loads FSDP, which is slow, and predictions do not need it.
-            from geartrain.distributed.parallel.apply_layout.model_analysis import preflight
-            from geartrain.distributed.parallel.uneven_pipeline.task_stage_model import enclosing_parallel_layout
+            from geartrain.distributed.parallel.apply_layout.model_analysis import validate_layout_before_launch
+            from geartrain.distributed.parallel.uneven_pipeline.task_stage_model import evenly_replicated_layout
 
             layout = self.chunk_layout(num_workers)
-            preflight(task, enclosing_parallel_layout(layout), len(layout.ranks))
+            validate_layout_before_launch(task, evenly_replicated_layout(layout), len(layout.ranks))
 
     def _check_splittable(self, workload: Workload, num_stages: int) -> None:
         """Raise `StrategyError` if the model has too few places where a single tensor passes between blocks."""
-        if (num_blocks := len(as_block_chain(workload).blocks)) < num_stages:
+        if (num_blocks := len(with_sequential_blocks(workload).blocks)) < num_stages:
             raise StrategyError(
                 f"{self.name} cannot split {workload.name} into {num_stages} stages: it has {num_blocks} block(s) that "
                 "pass a single tensor to the next.\n  use fewer stages, or ddp or fsdp"

@@ -6,15 +6,15 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.distributed.parallel.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCosts
+from geartrain.distributed.parallel.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCostModel
 from geartrain.distributed.parallel.uneven_pipeline.executor import LOSS_SUMS_SPEC
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     MicrobatchTimes,
     StageTransferTimes,
-    time_schedule,
+    simulate_schedule_timeline,
 )
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StagePlan
-from geartrain.perf.graph.pipeline_schedules import ScheduleOp, ScheduleTable
+from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, ScheduleOp
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 
 
@@ -25,17 +25,17 @@ class SynchronousPipelineCost:
         times: The compute, transfer and all-reduce times from which a schedule can be built.
     """
 
-    def __init__(self, costs: WorkloadStageCosts, plan: StagePlan) -> None:
+    def __init__(self, costs: WorkloadStageCostModel, plan: StagePlan) -> None:
         self._costs, self._plan = costs, plan
         self._parameters = defaultdict[Ranks, ParameterCount](ParameterCount)
         for chunks, count in costs.parameters_by_chunks(plan.chunks).items():
-            self._parameters[plan.chunk_layout().ranks_running(chunks)] += count
+            self._parameters[plan.chunk_layout().ranks_running_chunks(chunks)] += count
         self._all_reduces = {ranks: costs.all_reduce_cost(count, ranks) for ranks, count in self._parameters.items()}
         self._boundaries = [
-            (blocks.stop, plan.ranks_of(chunk), plan.ranks_of(chunk + 1))
+            (blocks.stop, plan.ranks_of_chunk(chunk), plan.ranks_of_chunk(chunk + 1))
             for chunk, blocks in enumerate(plan.chunks[:-1])
         ]
-        passes = [costs.compute_times(blocks, plan.ranks_of(chunk)) for chunk, blocks in enumerate(plan.chunks)]
+        passes = [costs.compute_times(blocks, plan.ranks_of_chunk(chunk)) for chunk, blocks in enumerate(plan.chunks)]
         self.times = MicrobatchTimes(
             forward=tuple(forward for forward, _ in passes),
             backward=tuple(backward for _, backward in passes),
@@ -43,15 +43,17 @@ class SynchronousPipelineCost:
             all_reduce_times=tuple(self._all_reduce_time(stage.ranks[0]) for stage in plan.stages),
             duplex=costs.duplex,
         )
-        self._update_times = [self._update_time(stage.ranks[0]) for stage in plan.stages]
+        self._update_times = [self._optimizer_step_time(stage.ranks[0]) for stage in plan.stages]
 
     def _all_reduce_time(self, rank: int) -> float:
         return sum(seconds for ranks, (seconds, _) in self._all_reduces.items() if rank in ranks)
 
-    def _update_time(self, rank: int) -> float:
-        return sum(self._costs.update_time(count, ranks) for ranks, count in self._parameters.items() if rank in ranks)
+    def _optimizer_step_time(self, rank: int) -> float:
+        return sum(
+            self._costs.optimizer_step_time(count, ranks) for ranks, count in self._parameters.items() if rank in ranks
+        )
 
-    def step_cost(self, table: ScheduleTable) -> Cost:
+    def step_cost(self, table: PipelineScheduleTable) -> Cost:
         """Return the time, traffic and memory of a step in which the stages follow the schedule `table`."""
         times, num_stages = self.times, len(self._plan.stages)
         compute = max(
@@ -73,9 +75,9 @@ class SynchronousPipelineCost:
             memory=max(memory, key=lambda categories: sum(categories.values())),
         )
 
-    def _step_time(self, table: ScheduleTable, times: MicrobatchTimes) -> float:
+    def _step_time(self, table: PipelineScheduleTable, times: MicrobatchTimes) -> float:
         """Return the seconds per step. A stage's update overlaps the next step until its first input is computed."""
-        timeline, spans = time_schedule(table, times), []
+        timeline, spans = simulate_schedule_timeline(table, times), []
         for stage, end in enumerate(timeline.stage_end_times):
             start = timeline.intervals[stage - 1][0].end if stage else 0.0
             spans.append(end + self._update_times[stage] - start)

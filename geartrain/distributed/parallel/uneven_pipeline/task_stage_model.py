@@ -10,19 +10,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.parallel.apply_layout.block_dependencies import intercept_blocks, preserved_module_counters
+from geartrain.distributed.parallel.apply_layout.block_dependencies import intercept_blocks, preserve_numeric_attributes
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer, lazily_loaded_parameters
 from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.distributed.parallel.apply_layout.pipeline_stages import (
     BlockShapeInference,
-    ChunkRunner,
+    PipelineChunkRunner,
     StagePartition,
-    check_activation,
-    placeholder,
+    check_stage_output_shape,
+    make_placeholder_tensor,
 )
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.layout import BlockPlan, ParallelLayout
@@ -35,7 +35,7 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 
-def enclosing_parallel_layout(layout: ChunkLayout) -> ParallelLayout:
+def evenly_replicated_layout(layout: PipelineChunkPlacement) -> ParallelLayout:
     """Return a regular pipeline layout with the same stages, each replicated as often as the most replicated one."""
     mesh = (("pp", len(layout.ranks)), ("dp_replicate", max(map(len, layout.ranks))))
     return ParallelLayout(mesh=mesh, default=BlockPlan(), split_points=layout.split_points)
@@ -50,11 +50,11 @@ class TaskStageModel(StageModel):
         StrategyError: If the model cannot be split as in `layout`, or the split would change its gradients.
     """
 
-    def __init__(self, ctx: Context, task: Task, layout: ChunkLayout) -> None:
+    def __init__(self, ctx: Context, task: Task, layout: PipelineChunkPlacement) -> None:
         self._ctx = ctx
         deferred = build_meta_model(task, ctx.seed, ctx.device)
         model = deferred.model
-        self._analysis = ModelAnalysis(task, deferred, enclosing_parallel_layout(layout), len(layout.ranks), ctx.device)
+        self._analysis = ModelAnalysis(task, deferred, evenly_replicated_layout(layout), len(layout.ranks), ctx.device)
         if ctx.rank == 0:
             self._analysis.verify_stages()
         partition = self._analysis.partition or StagePartition(model, self._analysis.blocks, self._analysis.trace, ())
@@ -65,7 +65,7 @@ class TaskStageModel(StageModel):
         self._shapes = BlockShapeInference(model, partition, ctx.device, task.compute_loss)
         super().__init__(task, model, partition.chunks_of, layout)
         self._load_local_parameters()
-        self._runner = ChunkRunner(partition, ctx.device)
+        self._runner = PipelineChunkRunner(partition, ctx.device)
         stages = sorted(set(layout.ranks))
         self._batch_norm_mode = SyncBatchNormMode(ctx, stages) if task.sync_batch_norm else nullcontext()
         self._exit_stack = ExitStack()
@@ -74,14 +74,14 @@ class TaskStageModel(StageModel):
     def _load_local_parameters(self) -> None:
         parameters, deferred = ParameterReplacer(self.model), self._analysis.deferred
         for name, load in deferred.loaders.items():
-            if self._ctx.rank in self.layout.ranks_running(self.chunks_of[name]):
+            if self._ctx.rank in self.layout.ranks_running_chunks(self.chunks_of[name]):
                 parameters[name] = load().detach().to(self._ctx.device, copy=True)
             else:
-                parameters[name] = placeholder(parameters[name], self._ctx.device)
-        deferred.release()
+                parameters[name] = make_placeholder_tensor(parameters[name], self._ctx.device)
+        deferred.free_recorded_init()
 
     def input_specs(self, chunk: int, batch: Batch) -> list[Tensor]:
-        return self._shapes.chunk_inputs(chunk, batch)
+        return self._shapes.chunk_input_meta_tensors(chunk, batch)
 
     def forward(self, chunk: int, batch: Batch, inputs: Sequence[Tensor], seed: int) -> list[Tensor] | BatchLoss:
         losses: list[BatchLoss] = []
@@ -93,17 +93,17 @@ class TaskStageModel(StageModel):
                 losses.append(self.task.compute_loss(self.model, batch_copy))
             return losses[0].mean
 
-        outputs = self._runner.run(chunk, compute_loss, inputs, self._shapes.block_outputs(batch), seed)
+        outputs = self._runner.run(chunk, compute_loss, inputs, self._shapes.block_output_meta_tensors(batch), seed)
         if losses:
             return losses[0]
         for output, expected in zip(outputs, self.input_specs(chunk + 1, batch), strict=True):
-            check_activation(output, expected)
+            check_stage_output_shape(output, expected)
         return outputs
 
     def gather_tensors(self) -> Iterator[tuple[str, Tensor]]:
         ctx = self._ctx
         for name, tensor in self._analysis.named_state_tensors():
-            owner = self.layout.ranks_running(self.chunks_of[name])[0]
+            owner = self.layout.ranks_running_chunks(self.chunks_of[name])[0]
             value = tensor.detach().contiguous() if owner == ctx.rank else tensor.new_empty(tensor.shape)
             if ctx.num_workers > 1:
                 dist.broadcast(value, group=ctx.workers, group_src=owner)
@@ -125,7 +125,13 @@ def _are_samples_independent(
     batch = task.example_batch(2).to(device)
     if batch.split_fn is not None:  # it may pad each micro-batch differently
         return False
-    with ExitStack() as stack, preserved_module_counters(model), preserved_buffers(model), fork_rng(0), torch.no_grad():
+    with (
+        ExitStack() as stack,
+        preserve_numeric_attributes(model),
+        preserved_buffers(model),
+        fork_rng(0),
+        torch.no_grad(),
+    ):
         for module in model.modules():
             stack.callback(setattr, module, "training", module.training)
         for call in partition.calls:

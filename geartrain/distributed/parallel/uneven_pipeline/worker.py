@@ -12,14 +12,18 @@ from torch import Tensor, nn
 from geartrain.common.seeding import derive_seed
 from geartrain.distributed.collectives.p2p import wait_all
 from geartrain.distributed.parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
-from geartrain.distributed.parallel.uneven_pipeline.executor import LOSS_SUMS_SPEC, PipelineRank, PipelineStep
+from geartrain.distributed.parallel.uneven_pipeline.executor import (
+    LOSS_SUMS_SPEC,
+    PipelineRankResources,
+    PipelineStepExecutor,
+)
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
-from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel, WorkloadStageModel
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_model import SimulatedStageModel, StageModel
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.graph.pipeline_schedules import ScheduleTable
+from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable
 from geartrain.training.core.context import Context
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.worker import StepResult, Worker
@@ -27,7 +31,7 @@ from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 
 if TYPE_CHECKING:
-    from geartrain.distributed.parallel.apply_layout.full_model_gather import FullModel
+    from geartrain.distributed.parallel.apply_layout.full_model_gather import FullModelGatherer
 
 _UNPLANNED_NOTE = "without traced costs, the model is split by parameter count"
 _NO_REBATCH_NOTE = (
@@ -40,35 +44,35 @@ class StageWorker(Worker):
     """Base class of workers that hold one pipeline stage. Subclasses order the passes and update the weights."""
 
     @uncharged()
-    def __init__(self, ctx: Context, task: Task, layout: ChunkLayout) -> None:
+    def __init__(self, ctx: Context, task: Task, layout: PipelineChunkPlacement) -> None:
         self._ctx = ctx
         self._stage: StageModel
-        self._full_model: FullModel | None = None
+        self._full_model: FullModelGatherer | None = None
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-            self._stage = WorkloadStageModel(workload, layout)
+            self._stage = SimulatedStageModel(workload, layout)
         else:
             from geartrain.distributed.parallel.apply_layout import full_model_gather  # slow to import
             from geartrain.distributed.parallel.uneven_pipeline.task_stage_model import TaskStageModel
 
             self._stage = TaskStageModel(ctx, task, layout)
-            self._full_model = full_model_gather.FullModel(ctx, task, self._stage.gather_tensors)
+            self._full_model = full_model_gather.FullModelGatherer(ctx, task, self._stage.gather_tensors)
         self.model = self._stage.model
-        self._pipeline = PipelineRank(ctx, self._stage)
+        self._pipeline = PipelineRankResources(ctx, self._stage)
         self._num_batches = 0
         if len(layout.ranks) > 1 and not layout.split_points:
             self.notes += (_UNPLANNED_NOTE,)
         if not self._stage.can_rebatch:
             self.notes += (_NO_REBATCH_NOTE,)
 
-    def _begin_step(self, batches: Batches, num_microbatches: int) -> PipelineStep:
+    def _begin_step(self, batches: Batches, num_microbatches: int) -> PipelineStepExecutor:
         """Load the next global batch, and start receiving its activations."""
         self.model = self._stage.model
         self._num_batches += 1
         seed = derive_seed(self._ctx.seed, 0, f"batch {self._num_batches}") % 2**62
-        return PipelineStep(self._pipeline, batches.take(), num_microbatches, seed, self._num_batches)
+        return PipelineStepExecutor(self._pipeline, batches.take(), num_microbatches, seed, self._num_batches)
 
-    def _step_result(self, step: PipelineStep, sums: LossSums, updates: int, loss_scale: float) -> StepResult:
+    def _step_result(self, step: PipelineStepExecutor, sums: LossSums, updates: int, loss_scale: float) -> StepResult:
         """Report the global batch's loss, weighted by this rank's share of the samples."""
         loss = None if self._ctx.uses_meta_tensors else sums.mean_loss
         items = sums.items * step.num_local_samples / step.batch_size
@@ -112,13 +116,13 @@ class StageWorker(Worker):
 class SynchronousStageWorker(StageWorker):
     """Runs a pipeline schedule and then one optimizer step, which equals that of one process on the global batch."""
 
-    def __init__(self, ctx: Context, task: Task, layout: ChunkLayout, table: ScheduleTable) -> None:
+    def __init__(self, ctx: Context, task: Task, layout: PipelineChunkPlacement, table: PipelineScheduleTable) -> None:
         super().__init__(ctx, task, layout)
         self._table = table
         self._idle_ranks = [rank for rank in range(ctx.num_workers) if not layout.local_chunks(rank)]
         by_ranks = defaultdict[tuple[int, ...], list[nn.Parameter]](list)
         for chunks, parameters in self._stage.parameters_by_chunks().items():
-            by_ranks[layout.ranks_running(chunks)] += parameters
+            by_ranks[layout.ranks_running_chunks(chunks)] += parameters
         groups = [ReplicatedParameters(ctx, parameters, ranks) for ranks, parameters in by_ranks.items()]
         self._parameter_groups = [group for group in groups if ctx.rank in group.ranks]
         copies = [p for group in self._parameter_groups if ctx.rank != group.ranks[0] for p in group.parameters]
@@ -135,7 +139,7 @@ class SynchronousStageWorker(StageWorker):
         step.wait_for_sends()
         return self._step_result(step, sums, 1, self._optimizer.loss_scale)
 
-    def _compute_gradients(self, step: PipelineStep) -> LossSums:
+    def _compute_gradients(self, step: PipelineStepExecutor) -> LossSums:
         """Run this stage's passes, all-reduce the gradients, and return the loss of the global batch."""
         stage = self._pipeline.chunks[0]
         sums_by_chunk = defaultdict[int, LossSums](LossSums)

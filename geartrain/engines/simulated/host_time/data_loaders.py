@@ -1,7 +1,7 @@
 """Adds the time that a simulated script waits for its data loaders to the virtual clock.
 
 A batch costs the CPU time of loading and collating it, plus the time that this code sleeps. Worker processes attach
-both to the batch, and `PrefetchQueue` works out when it would have arrived if each worker had its own core.
+both to the batch, and `DataLoaderPrefetchModel` works out when it would have arrived if each worker had its own core.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
 from geartrain.engines.simulated.op_timing import OpTimingMode
 from geartrain.perf.capture.call_sites import current_script_line
 from geartrain.perf.capture.op_cost import OpCostCache
-from geartrain.perf.trace.script_timing_events import ActivityEvent, PrefetchQueue, TimeCategory
+from geartrain.perf.trace.script_timing_events import ActivityEvent, DataLoaderPrefetchModel, TimeCategory
 
 WORKER_STARTUP_SECONDS = 0.01
 """Approximate time to fork one worker from a process that has imported PyTorch."""
@@ -112,12 +112,15 @@ def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
 
 class _EpochTimingState(NamedTuple):
     loader_id: int
-    queue: PrefetchQueue
+    queue: DataLoaderPrefetchModel
     workers_per_core: float
 
 
 class DataLoaderTiming:
-    """Charges a rank for the time that it waits for its data loaders. `PrefetchQueue` explains `steady_state`."""
+    """Charges a rank for the time that it waits for its data loaders.
+
+    `DataLoaderPrefetchModel` explains `steady_state`.
+    """
 
     def __init__(self, host: SimulatedHost, steady_state: bool) -> None:
         self._host, self._steady_state, self._loader_ids = host, steady_state, count()
@@ -142,7 +145,7 @@ class DataLoaderTiming:
         workers_per_core = max(1.0, workers / (host.resources.cores or workers))
         options = depth, workers, self._steady_state
         self._epochs[iterator] = _EpochTimingState(
-            loader_id, PrefetchQueue(host.thread.now, *options), workers_per_core
+            loader_id, DataLoaderPrefetchModel(host.thread.now, *options), workers_per_core
         )
         host.record_event(ActivityEvent("start_epoch", ref=(loader_id, *options)))
 
@@ -185,5 +188,5 @@ class DataLoaderTiming:
             seconds = cpu_seconds * epoch.workers_per_core + batch.sleep_seconds
             ref = epoch.loader_id, batch.worker, epoch.queue.num_workers
             event = ActivityEvent("batch", TimeCategory.DATA_LOADER, current_script_line(), seconds, ref=ref)
-            host.advance_to(epoch.queue.take_batch(host.thread.now, batch.worker, seconds), event)
+            host.advance_to(epoch.queue.next_batch_ready_time(host.thread.now, batch.worker, seconds), event)
         return batch

@@ -12,7 +12,7 @@ import sys
 from time import thread_time
 
 from geartrain.engines.simulated.host_time.simulated_host import SimulatedHost
-from geartrain.perf.capture.call_sites import runs_script_code
+from geartrain.perf.capture.call_sites import is_user_script_frame
 from geartrain.perf.trace.script_timing_events import TimeCategory
 
 PYTORCH_HEAP_SECONDS = 0.1
@@ -54,7 +54,7 @@ def time_garbage_collection(host: SimulatedHost) -> None:
         if info["generation"] != _OLDEST_GENERATION or not host.is_timing_current_thread():
             return
         if phase == "start":
-            if runs_script_code(sys._getframe().f_back) and host.pause_python_profiler():
+            if is_user_script_frame(sys._getframe().f_back) and host.pause_python_profiler():
                 automatic_start = thread_time()
         elif automatic_start is not None:
             charge_since(automatic_start)

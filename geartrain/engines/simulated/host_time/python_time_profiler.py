@@ -17,7 +17,7 @@ from time import thread_time
 from types import CodeType, FrameType
 
 from geartrain.perf.capture import compute_accounting
-from geartrain.perf.capture.call_sites import current_script_line, runs_script_code
+from geartrain.perf.capture.call_sites import current_script_line, is_user_script_frame
 from geartrain.perf.trace.script_timing_events import SourceLine
 
 MIN_INTERVAL_SECONDS = 200e-6
@@ -108,7 +108,7 @@ class PythonTimeProfiler:
         is_deferred = frame.f_code.co_code[frame.f_lasti] == _RESUME_OPCODE
         if is_deferred:
             frame = frame.f_back or frame  # Python handles signals on entering a function; the time was its caller's
-        if runs_script_code(frame) and not compute_accounting.is_op_timing_paused():
+        if is_user_script_frame(frame) and not compute_accounting.is_op_timing_paused():
             samples.script_samples += 1
             line = current_script_line()
             if is_deferred and line == (frame.f_code.co_filename, frame.f_lineno):

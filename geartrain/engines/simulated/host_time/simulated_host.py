@@ -11,10 +11,10 @@ from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.host_time.python_time_profiler import PythonTimeProfiler
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.call_sites import current_comm_call_site, current_script_line
-from geartrain.perf.compute.offload import HostResourcesPerRank
+from geartrain.perf.compute.host_work_cost import HostResourcesPerRank
 from geartrain.perf.trace.script_timing_events import (
     ActivityEvent,
-    HostInterval,
+    HostActivityInterval,
     ScriptActivity,
     SourceLine,
     TimeCategory,
@@ -106,7 +106,9 @@ class SimulatedHost:
         begin, intervals = self.thread.now, self.activity.host_intervals
         if end > begin:
             self.thread.now = self.thread.host_time = end
-            interval = HostInterval(begin, end, event.category, event.line, max(begin, self.device_busy_until()))
+            interval = HostActivityInterval(
+                begin, end, event.category, event.line, max(begin, self.device_busy_until())
+            )
             if intervals and intervals[-1][1:4] == (begin, event.category, event.line):
                 interval = intervals.pop()._replace(end=end)
             intervals.append(interval)

@@ -77,7 +77,9 @@ class GpuMemoryProfile:
             # FSDP gathers parameters by growing storages that it had resized to zero.
             category = "parameters" if resized and previous is None else self._category_of_new_tensor()
             location = innermost_model_location(sys._getframe(1))
-            allocation = self._live[storage_id] = _GpuAllocation(nbytes, category, location, self._steps.completed)
+            allocation = self._live[storage_id] = _GpuAllocation(
+                nbytes, category, location, self._steps.completed_steps
+            )
             self._events.append((allocation, True))
             if in_backward() and not torch.is_grad_enabled():  # recomputing activations enables gradients
                 self._made_by_backward.add(allocation)
@@ -104,7 +106,7 @@ class GpuMemoryProfile:
             sizes[key] += allocation.nbytes
             counts[key] += 1
         filename, line, _ = innermost_model_location(sys._getframe(1))
-        lines = [f"  requested at {short_source_line(filename, line)} in step {self._steps.completed + 1}"]
+        lines = [f"  requested at {short_source_line(filename, line)} in step {self._steps.completed_steps + 1}"]
         lines += ["  largest allocations:"] if sizes else []
         for key, nbytes in sizes.most_common(_NUM_LISTED_ALLOCATIONS):
             tensors = "1 tensor" if counts[key] == 1 else f"{counts[key]} tensors"
@@ -124,7 +126,7 @@ class GpuMemoryProfile:
             allocation = self._made_by_backward.pop()
             if allocation.category == "activations":
                 allocation.category = "gradients"
-        if self._steps.in_update:
+        if self._steps.in_optimizer_step:
             return "temporaries"
         return "communication" if not self._steps.num_updates and _is_ddp_bucket(sys._getframe()) else "activations"
 
@@ -147,7 +149,10 @@ class GpuMemoryProfile:
 
     def _categorize_live_tensors(self) -> None:
         for allocation in list(self._live.values()):
-            if allocation.category in ("activations", "temporaries") and allocation.step < self._steps.completed - 1:
+            if (
+                allocation.category in ("activations", "temporaries")
+                and allocation.step < self._steps.completed_steps - 1
+            ):
                 allocation.category = "other"
         for optimizer in self._steps.optimizers:
             self._categorize_optimizer(optimizer)
@@ -166,7 +171,7 @@ class GpuMemoryProfile:
                 current[allocation.counted_as] -= allocation.nbytes
                 current[allocation.category] += allocation.nbytes
                 allocation.counted_as = allocation.category
-        if self._steps.completed == 2 and any(allocation.step == 1 and is_new for allocation, is_new in events):
+        if self._steps.completed_steps == 2 and any(allocation.step == 1 and is_new for allocation, is_new in events):
             peaks.clear()  # initialization is over, and later steps reuse the blocks that it freed
         total, peak = current.total(), self._at_peak.total()
         for allocation, is_new in events:

@@ -34,7 +34,7 @@ from geartrain.engines.simulated.training_recorder.tensor_dependencies import (
 )
 from geartrain.engines.simulated.training_recorder.tensor_summary import hash_tensors
 from geartrain.engines.simulated.user_scripts.process_group import SchedulerBackedWork
-from geartrain.perf.trace.findings import Finding, format_file_and_line
+from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 
 
 @dataclass(frozen=True, repr=False, eq=False)

@@ -222,7 +222,7 @@ class TrainingRecorder:
             self._tracker.reset_for_next_step()
 
     def _on_gradient_applied(self, target: Tensor) -> None:
-        if self._forward.depth or self._shared.steps.in_update:
+        if self._forward.depth or self._shared.steps.in_optimizer_step:
             return
         if not self._shared.steps.optimizers:
             self._record_update_without_optimizer(target)

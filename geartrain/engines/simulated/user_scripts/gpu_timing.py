@@ -40,7 +40,7 @@ from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, stored_bytes
 from geartrain.perf.compute.async_launch_timing import KernelLaunch
 from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost
 from geartrain.perf.trace.script_timing_events import TimeCategory
 
 _COPY_OP: Any = torch.ops.aten.copy_.default
@@ -107,7 +107,7 @@ class SimulatedGpu:
         self.report = install(self.devices, self.streams, self.on_op, self._on_first_use)
         self.memory_profile = self.report.memory.observer = memory_profile
         memory_profile.install_hooks()
-        self.fusion = KernelFusionEstimator(self.report.memory, self.charge)
+        self.fusion = KernelFusionEstimator(self.report.memory, self.add_op_time)
         self.report.kernel_wrappers.on_gpu = self.fusion.wrap_kernel
         patch_on_import(compiled_call_patches(self.fusion.run_compiled_function))
 
@@ -128,12 +128,12 @@ class SimulatedGpu:
                 return
         op_cost = masked_attention_cost(op, args, kwargs, as_cpu_view) or self._costs(op, args, kwargs, result)
         if op_cost is not ZERO_COST:
-            self.charge(*self._apply_tf32_settings(op, op_cost))
+            self.add_op_time(*self._apply_tf32_settings(op, op_cost))
         if _op_requires_host_sync(op, args, kwargs):
             self._synchronize_stream()
 
     @capturable
-    def charge(self, op_cost: OpCost, tensor_core_cost: OpCost | None = None) -> None:
+    def add_op_time(self, op_cost: OpCost, tensor_core_cost: OpCost | None = None) -> None:
         """Queue an operator's estimated time on the current stream.
 
         Args:
@@ -184,7 +184,7 @@ class SimulatedGpu:
         pinned = (to_host and allocates) or (target if to_host else source).is_pinned()
         blocks = not non_blocking or (to_host and not pinned)
         is_read = blocks and to_host and nbytes <= _MAX_READ_BYTES
-        seconds = 0.0 if self._op_times is None else self._op_times.op_seconds(host_copy_cost(nbytes))
+        seconds = 0.0 if self._op_times is None else self._op_times.op_seconds(host_device_copy_cost(nbytes))
         with self._host.attribute_time_to(TimeCategory.HOST_SYNC if is_read else TimeCategory.HOST_COPY):
             self.streams.launch(self.collective_launch_seconds(), seconds, engine="d2h" if to_host else "h2d")
             if blocks:

@@ -56,7 +56,7 @@ from geartrain.engines.simulated.user_scripts.store import FileStore, RemoteStor
 from geartrain.engines.simulated.user_scripts.virtual_clock import VirtualClock, install_virtual_clock
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.fused_kernel_cost import fused_kernel_cost
-from geartrain.perf.compute.compute_models import MissingDtypeWarning
+from geartrain.perf.compute.compute_models import MissingDtypeWarningHandler
 from geartrain.perf.trace.script_timing_events import ActivityEvent, TimeCategory
 
 _LOOPBACK_ADDRESS = "127.0.0.1"
@@ -100,7 +100,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
     set_current_rank_setup(setup)
     rank = setup.rank
     notes: list[str] = []
-    setattr(MissingDtypeWarning, "handler", notes.append)  # noqa: B010  (a warning would look like one of the script's)
+    setattr(MissingDtypeWarningHandler, "handler", notes.append)  # noqa: B010  (a warning would look like one of the script's)
     try:
         _set_up_process(program, rank, client)
         gpu = client.shared.gpu
@@ -122,9 +122,11 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
             _run_as_main(program, rank, WorkerLauncher(program.environment[rank], setup.running_ranks, notes))
-        client.shared.steps.end_open_step()
+        client.shared.steps.end_current_step()
         if program.steps is not None:
-            notes.append(f"The script ended after {client.shared.steps.completed} of {program.steps} optimizer steps.")
+            notes.append(
+                f"The script ended after {client.shared.steps.completed_steps} of {program.steps} optimizer steps."
+            )
         _join_threads()
         _finish_rank(client, notes)
     except BaseException as error:
@@ -136,7 +138,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
 
 def _stop_at_step_limit(program: SimulatedScript, client: SchedulerClient, notes: Sequence[str]) -> None:
     """End the process after the last requested step. An exception would not do, since the script may catch it."""
-    if client.shared.steps.completed == program.steps:
+    if client.shared.steps.completed_steps == program.steps:
         plural = "" if program.steps == 1 else "s"
         _finish_rank(client, [*notes, f"Stopped the script after {program.steps} optimizer step{plural}."])
 

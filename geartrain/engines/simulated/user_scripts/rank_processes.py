@@ -52,7 +52,7 @@ from geartrain.engines.simulated.user_scripts.virtual_clock import find_imported
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.offload import host_resources_per_rank
+from geartrain.perf.compute.host_work_cost import host_resources_per_rank
 from geartrain.perf.trace.rank_log import RankLog, RunRecord
 
 STACK_REPLY_TIMEOUT = 2.0
@@ -235,7 +235,13 @@ def _run_child(
         if compute is not None:
             op_times = OpTimeCache(compute, device, host.resources)
             mode = ScriptOpTimingMode(
-                host, lambda: shared.steps.in_update, simulation.scheduler, sim_thread, costs, op_times, speed_sampler
+                host,
+                lambda: shared.steps.in_optimizer_step,
+                simulation.scheduler,
+                sim_thread,
+                costs,
+                op_times,
+                speed_sampler,
             )
         shared.overlap.factor = simulation.overlap_slowdown
         if program.fake_cuda:

@@ -9,9 +9,9 @@ from itertools import accumulate
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.gradient_exchange.deferred_update_cost import (
-    bucket_update_time,
-    layers_by_group,
-    module_groups,
+    bucket_optimizer_step_time,
+    bucket_parameters_by_module,
+    layer_indices_by_bucket,
 )
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.strategies.data_parallel.bytescheduler.reducer import partition_numels
@@ -24,7 +24,7 @@ def priority_schedule_cost(
 ) -> Cost:
     """Estimate a step that all-reduces gradient partitions by priority; see `ByteScheduler` for the options."""
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-    buckets = module_groups(workload, partition_size, None)
+    buckets = bucket_parameters_by_module(workload, partition_size, None)
     numels = [sum(workload.parameters[index].numel for index in bucket) for bucket in buckets]
     partitions = [partition_numels(numel, workload.element_size, partition_size) for numel in numels]
     counts = Counter(numel for bucket in partitions for numel in bucket)
@@ -39,8 +39,8 @@ def priority_schedule_cost(
     durations = [[seconds[numel] for numel in bucket] for bucket in partitions]
     ready = cost_terms.grad_ready_times(compute, workload, buckets)
     reduced = bucket_all_reduce_finish_times(ready, durations, credit, broadcast_seconds)
-    updates = [bucket_update_time(bucket, workload, placement, compute_model) for bucket in buckets]
-    needed = _forward_start_times_by_bucket(compute, layers_by_group(workload, buckets), updates)
+    updates = [bucket_optimizer_step_time(bucket, workload, placement, compute_model) for bucket in buckets]
+    needed = _forward_start_times_by_bucket(compute, layer_indices_by_bucket(workload, buckets), updates)
     exposed = max(0.0, *(end - use for end, use in zip(reduced, needed, strict=True)))
     return Cost(
         compute=compute.forward_backward + sum(updates),

@@ -42,9 +42,9 @@ from geartrain.distributed.cost_terms import (
     sum_traffic,
 )
 from geartrain.distributed.gradient_exchange.deferred_update_cost import (
-    bucket_update_time,
-    layers_by_group,
-    module_groups,
+    bucket_optimizer_step_time,
+    bucket_parameters_by_module,
+    layer_indices_by_bucket,
 )
 from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks
 from geartrain.strategies.data_parallel.dear_decoupled_all_reduce.cost import (
@@ -170,7 +170,7 @@ class DeAR(Strategy):
         if placement.num_workers == 1:
             return Single().cost(workload, placement, batch, compute_model)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        groups = module_groups(
+        groups = bucket_parameters_by_module(
             workload, self.bucket_size if self.modules_per_bucket is None else None, self.modules_per_bucket
         )
         numels = [sum(workload.parameters[i].numel for i in group) for group in groups]
@@ -178,13 +178,13 @@ class DeAR(Strategy):
             numel: self._bucket_comm_cost(numel, workload, placement, compute_model) for numel in set(numels)
         }
         group_costs = [cost_by_numel[numel] for numel in numels]
-        update = [bucket_update_time(group, workload, placement, compute_model) for group in groups]
+        update = [bucket_optimizer_step_time(group, workload, placement, compute_model) for group in groups]
         scatter, gather = (
             [group_cost.reduce_scatter_seconds for group_cost in group_costs],
             [group_cost.all_gather_seconds for group_cost in group_costs],
         )
         group_times = DeARBucketTimes(
-            layers=layers_by_group(workload, groups),
+            layers=layer_indices_by_bucket(workload, groups),
             reduce_scatter_seconds=scatter,
             all_gather_seconds=gather,
             optimizer_seconds=update,

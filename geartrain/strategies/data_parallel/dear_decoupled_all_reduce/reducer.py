@@ -53,8 +53,8 @@ def _make_collective_selector(exchange: DeARExchange, ctx: Context) -> Callable[
 
     def fastest(nbytes: int) -> CollectiveImplementation:
         scatter_times, gather_times = (
-            choice.at_nearest_size("reduce_scatter", nbytes),
-            choice.at_nearest_size("all_gather", nbytes),
+            choice.times_at_nearest_size("reduce_scatter", nbytes),
+            choice.times_at_nearest_size("all_gather", nbytes),
         )
         return pick_faster_collective(
             {

@@ -165,7 +165,7 @@ class ADPSGD(Strategy):
 
         Both the exchanges that a rank starts and those that it answers count.
         """
-        partners = gossip_graphs.bipartite_partners(self.graph, len(leaders))
+        partners = gossip_graphs.bipartite_gossip_peers(self.graph, len(leaders))
         counts = dict.fromkeys(leaders, 0.0)
         max_exchanges = inf if self.averages_per_step is None else self.averages_per_step
         for active, peers in enumerate(partners):
@@ -185,7 +185,7 @@ def exchange_time(
     """
     pairs = [
         (leaders[i], leaders[j])
-        for i, peers in enumerate(gossip_graphs.bipartite_partners(graph, len(leaders)))
+        for i, peers in enumerate(gossip_graphs.bipartite_gossip_peers(graph, len(leaders)))
         for j in peers
     ]
     pairs = pairs[:1] if place.homogeneous else pairs
@@ -218,7 +218,7 @@ class _ADPSGDWorker(Worker):
         liveness_group = ctx.group(replica_group.leader_ranks) if self._step_limit else None
         if group is None or replica_group.count == 1:
             return None
-        partners = gossip_graphs.bipartite_partners(self._strategy.graph, replica_group.count)
+        partners = gossip_graphs.bipartite_gossip_peers(self._strategy.graph, replica_group.count)
         own_partners = partners[replica_group.index]
         if own_partners:
             notify = self._step_limit is not None
@@ -237,7 +237,7 @@ class _ADPSGDWorker(Worker):
         if self._replica_group.is_leader:
             self._wait_if_averaging_overdue()
             with self._shared.locked() as flat:
-                self._update.apply()
+                self._update.clip_and_step()
                 copy_or_simulate_copy(self._snapshot, flat)
         self._update.advance_lr_schedule()
         self._replica_group.broadcast([self._snapshot])

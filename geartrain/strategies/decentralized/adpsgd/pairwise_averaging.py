@@ -201,7 +201,7 @@ class ActiveAverager(PairwiseModelAverager):
             remaining -= 1
 
     def _average_with_random_neighbor(self) -> None:
-        partner = gossip_graphs.sample_partner(self._partners, self._ctx.seed, self._index, self.count)
+        partner = gossip_graphs.sample_gossip_peer(self._partners, self._ctx.seed, self._index, self.count)
         self.count += 1
         with self._shared.locked() as flat:
             copy_or_simulate_copy(self._send_buffer, flat)

@@ -11,7 +11,7 @@ from geartrain.common.seeding import derive_seed
 from geartrain.distributed.averaging.model_average import FlatTensors
 from geartrain.distributed.averaging.replica_groups import average_with_buffers
 from geartrain.distributed.compression.random_k import RandomK
-from geartrain.distributed.gradient_exchange.compressed_reduce import shared_generator
+from geartrain.distributed.gradient_exchange.compressed_reduce import same_seed_generator
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.strategies.decentralized.gossipfl.peer_selection import PeerSelector, exchange_tensor_with_peer
@@ -108,7 +108,7 @@ class _GossipFLHooks(StepHooks):
         self._ctx, self._model = ctx, loop.model
         self._combines_first = strategy.order == "combine_then_adapt"
         self._copy = FlatTensors(trainable_parameters(loop.model))
-        self._codec, self._shared_rng = RandomK(density=strategy.density), shared_generator(ctx)
+        self._codec, self._shared_rng = RandomK(density=strategy.density), same_seed_generator(ctx)
         flats, density = self._copy.flats, strategy.density
         self._peers = PeerSelector.from_measurement(ctx, flats, density, strategy.fast_fraction, window=strategy.window)
         self._step = 0

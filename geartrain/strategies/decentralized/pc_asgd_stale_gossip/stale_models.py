@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.collectives.p2p import post_exchange, wait_all
+from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.training.core.context import Context
 
 MAX_DELAY = 16
@@ -93,7 +93,9 @@ class _PeerChannel:
     def _start_send_recv(self, local: FlatTensorList, step: _PeerWeightsAndUpdate) -> FlatTensorList:
         received = [torch.empty_like(flat) for flat in local] if self.receives else []
         sent = local if self._sends else []
-        step.works += post_exchange([(t, self._peer) for t in received], [(t, self._peer) for t in sent], self._group)
+        step.works += post_batched_send_recv(
+            [(t, self._peer) for t in received], [(t, self._peer) for t in sent], self._group
+        )
         return received
 
     def receive_stale_weights_and_update(self) -> _PeerWeightsAndUpdate | None:

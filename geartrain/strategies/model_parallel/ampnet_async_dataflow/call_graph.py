@@ -15,7 +15,7 @@ from torch import Tensor, fx, nn
 from torch.fx.proxy import GraphAppendingTracer, TraceError
 
 from geartrain.common.torch_compat import FakeTensorMode
-from geartrain.distributed.parallel.apply_layout.block_dependencies import intercept_blocks, preserved_module_counters
+from geartrain.distributed.parallel.apply_layout.block_dependencies import intercept_blocks, preserve_numeric_attributes
 from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.strategy_api import Batch, StrategyError, Task
@@ -80,7 +80,7 @@ class _SubmoduleCallTracer(GraphAppendingTracer):
             uncharged(),
             fork_rng(),
             preserved_buffers(self._model),
-            preserved_module_counters(self._model),
+            preserve_numeric_attributes(self._model),
             torch.no_grad(),
             self._fake_mode,
         ):

@@ -9,12 +9,12 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.perf.graph.block_cost import MarginalBlockCost, marginal_block_cost
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.marginal_block_cost import MarginalBlockCost, marginal_block_cost
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
 from geartrain.perf.graph.nodes import MeshCollective
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
-from geartrain.perf.graph.scheduler import DeviceTimer
+from geartrain.perf.graph.step_simulator import OpTimeEstimator
 from geartrain.perf.layout import BlockPlan, exclude_axes
 from geartrain.strategies.model_parallel.galvatron.layer_parallelism import (
     LayerParallelism,
@@ -43,8 +43,8 @@ class LayerCostModel:
         self._sub_axes = factorize_mesh_axis("stage", self._stage_size)
         layout = base.layout(placement.num_workers)
         self._layout = replace(layout, mesh=(("pp", base.pp), *self._sub_axes.items()), default=BlockPlan())
-        self._network = MeshNetwork(self._layout, placement)
-        self._timer = DeviceTimer(placement, 0, evaluator.compute_model)
+        self._network = MeshCommCostModel(self._layout, placement)
+        self._timer = OpTimeEstimator(placement, 0, evaluator.compute_model)
         self._models = dict[LayerParallelism, PartitionedModel]()
         self._blocks = analyze_structure(partition_workload(evaluator.workload, layout, base.framework).workload).blocks
         untied = [

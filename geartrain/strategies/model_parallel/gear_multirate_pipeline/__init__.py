@@ -17,10 +17,10 @@ from typing import Annotated, Literal
 import torch
 
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.uneven_pipeline.cost import Ranks, WorkloadStageCosts
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout, split_sample_ranges
+from geartrain.distributed.parallel.uneven_pipeline.cost import Ranks, WorkloadStageCostModel
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement, split_sample_ranges
 from geartrain.distributed.parallel.uneven_pipeline.strategy import UnevenPipelineStrategy
-from geartrain.perf.workload.pipeline_chunks import chunks_by_parameter, name_split_points, split_blocks
+from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, chunks_by_parameter, format_split_points
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.model_parallel.gear_multirate_pipeline import planning
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.async_workers import (
@@ -163,7 +163,7 @@ class Gear(UnevenPipelineStrategy):
             ranks=tuple(ranks), speeds=self._parse_per_stage_option("speeds"), replay=self.replay, stash=self.stash
         )
 
-    def chunk_layout(self, num_workers: int) -> ChunkLayout:
+    def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
         return self._build_schedule(num_workers).chunk_layout(self._split_point_names)
 
     def _list_candidate_plans(
@@ -172,7 +172,7 @@ class Gear(UnevenPipelineStrategy):
         """Return the candidate model splits, worker counts and per-stage update rates that the options allow."""
         schedule = self._build_schedule(num_workers)
         if self.split_points:
-            model_splits = [split_blocks(workload, self._split_point_names)]
+            model_splits = [block_indices_by_chunk(workload, self._split_point_names)]
         else:
             self._check_splittable(workload, self.gears)
             model_splits = planning.list_model_splits(workload, self.gears)
@@ -197,7 +197,7 @@ class Gear(UnevenPipelineStrategy):
         workers = "-".join(str(len(ranks)) for ranks in plan.schedule.ranks)
         return replace(
             self,
-            split_points=name_split_points(workload, plan.chunks),
+            split_points=format_split_points(workload, plan.chunks),
             speeds="-".join(map(str, plan.schedule.speeds)),
             workers=workers if placement.num_workers >= self.gears else None,
         )
@@ -236,8 +236,8 @@ class Gear(UnevenPipelineStrategy):
     ) -> Cost:
         resolved = self.resolve_options(workload, placement, batch, compute_model)
         schedule = resolved._build_schedule(placement.num_workers)
-        costs = WorkloadStageCosts(workload, placement, batch, min(schedule.num_microbatches, batch), compute_model)
-        model = MultiratePipelineCost(costs, split_blocks(workload, resolved._split_point_names), schedule)
+        costs = WorkloadStageCostModel(workload, placement, batch, min(schedule.num_microbatches, batch), compute_model)
+        model = MultiratePipelineCost(costs, block_indices_by_chunk(workload, resolved._split_point_names), schedule)
         note = f"split at {resolved.split_points}, speeds {resolved.speeds}, workers {resolved.workers or 'shared'}"
         if self.mode == "meshed" or placement.num_workers == 1:
             return replace(model.step_cost(), notes=(note,))

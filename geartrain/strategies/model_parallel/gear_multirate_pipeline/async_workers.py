@@ -21,9 +21,9 @@ import torch
 import torch.distributed as dist
 
 from geartrain.distributed.collectives.p2p import post_send, wait_all
-from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStep
+from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStepExecutor
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.worker import MultiratePipelineWorker
 from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task
@@ -84,7 +84,7 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         self,
         ctx: Context,
         task: Task,
-        layout: ChunkLayout,
+        layout: PipelineChunkPlacement,
         schedule: MultiratePipelineSchedule,
         max_lr_scale: int,
         max_staleness: int,
@@ -100,8 +100,8 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         header = torch.empty(len(_MessageHeader._fields), dtype=torch.int64, device=ctx.device)
         self._headers = ctx.receiver(header, groups_by_sender[self._peer], self._peer)
         self._header_sends: deque[dist.Work] = deque()
-        self._unfinished: dict[tuple[int, int], PipelineStep] = {}  # by (batch number, micro-batch)
-        self._replay_buffer: deque[tuple[PipelineStep, int]] = deque(maxlen=max_in_flight)
+        self._unfinished: dict[tuple[int, int], PipelineStepExecutor] = {}  # by (batch number, micro-batch)
+        self._replay_buffer: deque[tuple[PipelineStepExecutor, int]] = deque(maxlen=max_in_flight)
         self._inbox: list[_MessageHeader] = []
         self._statistics = _StepStatistics(0)
         self._num_trained = self._newest_version = 0
@@ -115,13 +115,13 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         return _MessageHeader(*self._headers.get().tensor.tolist())
 
     def _record_microbatch_statistics(
-        self, step: PipelineStep, microbatch: int, sums: LossSums, staleness: int
+        self, step: PipelineStepExecutor, microbatch: int, sums: LossSums, staleness: int
     ) -> None:
         self._statistics.sums += sums
         self._statistics.samples += len(step.microbatches[microbatch])
         self._statistics.staleness.append(staleness)
 
-    def _step_optimizer_if_due(self, step: PipelineStep, microbatch: int, sums: LossSums) -> None:
+    def _step_optimizer_if_due(self, step: PipelineStepExecutor, microbatch: int, sums: LossSums) -> None:
         """Count a micro-batch whose gradients were accumulated, and step the optimizer if an update is due."""
         self._optimizer.count_accumulated_microbatch(step, microbatch, sums)
         self._num_trained = self._num_trained % len(step.microbatches) + 1
@@ -182,7 +182,7 @@ class AsyncFirstStageWorker(AsyncPipelineStageWorker):
         step, microbatch = self._unfinished[header.key], header.microbatch
         if header.discarded:
             with self._optimizer.use_stashed_weights(header.key):
-                step.discard(0, microbatch)
+                step.skip_microbatch(0, microbatch)
             self._statistics.discarded += 1
         else:
             with self._optimizer.use_stashed_weights(header.key):
@@ -235,14 +235,14 @@ class AsyncLastStageWorker(AsyncPipelineStageWorker):
         generator = self._ctx.rng("replay")
         index = torch.randint(len(self._replay_buffer), (), generator=generator, device=generator.device)
         step, microbatch = self._replay_buffer[int(index)]
-        self._step_optimizer_if_due(step, microbatch, step.replay(microbatch))
+        self._step_optimizer_if_due(step, microbatch, step.rerun_last_chunk(microbatch))
         self._statistics.replays += 1
 
     def _train_or_discard_if_stale(self, header: _MessageHeader) -> None:
         step, microbatch = self._unfinished[header.key], header.microbatch
         staleness = self._newest_version - header.version
         if staleness > self._max_staleness:
-            step.discard(1, microbatch)
+            step.skip_microbatch(1, microbatch)
             self._send_header(header._replace(discarded=1))
             self._statistics.discarded += 1
         else:

@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.distributed.parallel.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCosts
+from geartrain.distributed.parallel.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCostModel
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.async_workers import HEADER_BYTES
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import (
@@ -22,7 +22,7 @@ _STEPS_TO_STEADY_STATE = 4
 
 
 def estimate_stage_memory(
-    costs: WorkloadStageCosts, chunks: Sequence[range], schedule: MultiratePipelineSchedule, ranks: Ranks
+    costs: WorkloadStageCostModel, chunks: Sequence[range], schedule: MultiratePipelineSchedule, ranks: Ranks
 ) -> dict[str, int]:
     """Return the peak bytes by category of a pipeline stage's replicas `ranks`, given every stage's block indices."""
     gears = schedule.chunk_layout().local_chunks(ranks[0])
@@ -43,7 +43,9 @@ class MultiratePipelineCost:
         chunks: The block indices of each stage.
     """
 
-    def __init__(self, costs: WorkloadStageCosts, chunks: Sequence[range], schedule: MultiratePipelineSchedule) -> None:
+    def __init__(
+        self, costs: WorkloadStageCostModel, chunks: Sequence[range], schedule: MultiratePipelineSchedule
+    ) -> None:
         self._costs, self._chunks, self._schedule = costs, chunks, schedule
         self._layout = layout = schedule.chunk_layout()
         self._parameters = {(gear,): ParameterCount() for gear in range(len(chunks))} | {
@@ -55,7 +57,7 @@ class MultiratePipelineCost:
         trained = [gears[0] for gears, count in self._parameters.items() if count.tensors]
         self._first_trained_gear = min(trained, default=len(chunks))
         self._all_reduces = {
-            gears: costs.all_reduce_cost(count, layout.ranks_running(gears))
+            gears: costs.all_reduce_cost(count, layout.ranks_running_chunks(gears))
             for gears, count in self._parameters.items()
         }
         self._boundaries = [
@@ -104,7 +106,7 @@ class MultiratePipelineCost:
         return sum(times.forward + times.backward + 2 * times.latency for times in self._transfers)
 
     def _tied_weights_update_time(self, gears: tuple[int, ...]) -> float:
-        return self._costs.update_time(self._parameters[gears], self._layout.ranks_running(gears))
+        return self._costs.optimizer_step_time(self._parameters[gears], self._layout.ranks_running_chunks(gears))
 
     def _compute_time(self, op: PipelineStageOp) -> float:
         """Return the seconds of an operation on the pipeline stage's slowest replica, without communication."""
@@ -113,7 +115,7 @@ class MultiratePipelineCost:
         if op.kind == "update":
             rescales = len(update_points) > 1
             stashes = self._schedule.stashes_weights(op.gear) and op.microbatch + 1 < costs.num_microbatches
-            return costs.update_time(parameters, ranks) + (rescales + stashes) * costs.elementwise_time(
+            return costs.optimizer_step_time(parameters, ranks) + (rescales + stashes) * costs.elementwise_time(
                 parameters, 2, ranks
             )
         forward, backward = costs.forward_backward_times(self._chunks[op.gear], ranks)

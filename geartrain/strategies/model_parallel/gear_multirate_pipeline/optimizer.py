@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
-from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStep
+from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStepExecutor
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel
 from geartrain.training.core.optimizer_step import OptimizerStep
@@ -39,7 +39,7 @@ class MultiratePipelineOptimizer:
         self.num_updates = self.num_samples = 0
         self.overflowed = False
 
-    def count_accumulated_microbatch(self, step: PipelineStep, microbatch: int, sums: LossSums) -> None:
+    def count_accumulated_microbatch(self, step: PipelineStepExecutor, microbatch: int, sums: LossSums) -> None:
         """Count a micro-batch whose gradients have been accumulated. `sums` is the loss of this rank's samples."""
         self._sums += sums
         self.num_samples += len(step.microbatches[microbatch])

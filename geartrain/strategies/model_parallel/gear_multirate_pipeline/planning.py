@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import combinations, pairwise
 
 from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
-from geartrain.distributed.parallel.uneven_pipeline.cost import Ranks, WorkloadStageCosts
+from geartrain.distributed.parallel.uneven_pipeline.cost import Ranks, WorkloadStageCostModel
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.cost import (
     MultiratePipelineCost,
     estimate_stage_memory,
@@ -83,7 +83,9 @@ def choose_pipeline_plan(
     if len(plans) == 1:
         return plans[0]
     counts = {plan.schedule.num_microbatches for plan in plans}
-    costs = {n: WorkloadStageCosts(workload, placement, batch, min(n, batch), compute_model) for n in sorted(counts)}
+    costs = {
+        n: WorkloadStageCostModel(workload, placement, batch, min(n, batch), compute_model) for n in sorted(counts)
+    }
     excess = [_bytes_over_memory_limit(costs[plan.schedule.num_microbatches], plan) for plan in plans]
     min_excess = min(excess)
     feasible = [plan for plan, nbytes in zip(plans, excess, strict=True) if nbytes == min_excess]
@@ -97,7 +99,7 @@ def choose_pipeline_plan(
     return min(fastest, key=lambda plan: (-plan.schedule.num_microbatches, step_times[plan]))
 
 
-def _bytes_over_memory_limit(costs: WorkloadStageCosts, plan: MultiratePipelinePlan) -> float:
+def _bytes_over_memory_limit(costs: WorkloadStageCostModel, plan: MultiratePipelinePlan) -> float:
     """Return the largest number of bytes by which a worker exceeds its device's memory, or 0 if all fit."""
     return max(
         costs.excess_memory(estimate_stage_memory(costs, plan.chunks, plan.schedule, ranks), ranks)
@@ -106,20 +108,22 @@ def _bytes_over_memory_limit(costs: WorkloadStageCosts, plan: MultiratePipelineP
 
 
 def _predict_step_times_of_top_plans(
-    costs: WorkloadStageCosts, plans: Iterable[MultiratePipelinePlan]
+    costs: WorkloadStageCostModel, plans: Iterable[MultiratePipelinePlan]
 ) -> dict[MultiratePipelinePlan, float]:
     """Return the predicted step times, in seconds, of the few pipeline splits that a quick estimate ranks best."""
     finalists = sorted(plans, key=lambda plan: _estimate_step_time(costs, plan))[:_NUM_FINALISTS]
     return {plan: MultiratePipelineCost(costs, plan.chunks, plan.schedule).step_cost().step_time for plan in finalists}
 
 
-def _estimate_step_time(costs: WorkloadStageCosts, plan: MultiratePipelinePlan) -> float:
+def _estimate_step_time(costs: WorkloadStageCostModel, plan: MultiratePipelinePlan) -> float:
     """Estimate a step's seconds from the busiest stage or link, plus the time to fill and drain the pipeline."""
     count, schedule = costs.num_microbatches, plan.schedule
     fill_and_drain = longest = final_update = 0.0
     for gear, (blocks, ranks) in enumerate(zip(plan.chunks, schedule.ranks, strict=True)):
         if gear and (senders := schedule.ranks[gear - 1]) != ranks:
-            nbytes = costs.boundary_bytes(blocks.start) * max(costs.shard_size(senders), costs.shard_size(ranks))
+            nbytes = costs.boundary_activation_bytes(blocks.start) * max(
+                costs.max_samples_per_replica(senders), costs.max_samples_per_replica(ranks)
+            )
             transfer = nbytes / costs.placement.bandwidth(senders[0], ranks[0])
             fill_and_drain += 2 * transfer
         else:
@@ -132,10 +136,10 @@ def _estimate_step_time(costs: WorkloadStageCosts, plan: MultiratePipelinePlan) 
     return longest + final_update
 
 
-def _estimate_update_time(costs: WorkloadStageCosts, blocks: range, ranks: Ranks) -> float:
+def _estimate_update_time(costs: WorkloadStageCostModel, blocks: range, ranks: Ranks) -> float:
     """Estimate the seconds of an optimizer step and of a ring all-reduce over `ranks`."""
     parameters, placement = costs.count_parameters(blocks), costs.placement
-    seconds = costs.update_time(parameters, ranks)
+    seconds = costs.optimizer_step_time(parameters, ranks)
     if len(ranks) > 1:
         nbytes = parameters.numel * costs.workload.element_size / len(ranks)
         hop = placement.route(ranks[0], ranks[-1]).latency + nbytes / placement.bandwidth(ranks[0], ranks[-1])

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 
 
 class PipelineStageOp(NamedTuple):
@@ -42,10 +42,10 @@ class MultiratePipelineSchedule:
         """The number of micro-batches per global batch: one for each step of the most often updated pipeline stage."""
         return max(self.speeds)
 
-    def chunk_layout(self, split_points: tuple[str, ...] = ()) -> ChunkLayout:
+    def chunk_layout(self, split_points: tuple[str, ...] = ()) -> PipelineChunkPlacement:
         """Return the pipeline layout in which the stages after the first begin at the modules `split_points`."""
         frozen = frozenset(gear for gear, speed in enumerate(self.speeds) if not speed)
-        return ChunkLayout(split_points, self.ranks, frozen)
+        return PipelineChunkPlacement(split_points, self.ranks, frozen)
 
     def optimizer_step_boundaries(self, gear: int, num_microbatches: int) -> tuple[int, ...]:
         """Return the micro-batches per optimizer step of a pipeline stage. A frozen stage only reduces the loss, once.

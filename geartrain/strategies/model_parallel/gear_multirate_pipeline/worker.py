@@ -8,9 +8,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStep
+from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStepExecutor
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
-from geartrain.distributed.parallel.uneven_pipeline.stage_plan import ChunkLayout
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.distributed.parallel.uneven_pipeline.worker import StageWorker
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.optimizer import MultiratePipelineOptimizer
 from geartrain.strategies.model_parallel.gear_multirate_pipeline.schedule import MultiratePipelineSchedule
@@ -28,7 +28,12 @@ class MultiratePipelineWorker(StageWorker):
     """
 
     def __init__(
-        self, ctx: Context, task: Task, layout: ChunkLayout, schedule: MultiratePipelineSchedule, max_lr_scale: int
+        self,
+        ctx: Context,
+        task: Task,
+        layout: PipelineChunkPlacement,
+        schedule: MultiratePipelineSchedule,
+        max_lr_scale: int,
     ):
         super().__init__(ctx, task, layout)
         self._schedule = schedule
@@ -40,7 +45,7 @@ class MultiratePipelineWorker(StageWorker):
         self._optimizers: dict[int, MultiratePipelineOptimizer] = {}
         self._tied_optimizers: dict[tuple[int, ...], MultiratePipelineOptimizer] = {}
         for gears, parameters in self._stage.parameters_by_chunks().items():
-            replicas = ReplicatedParameters(ctx, parameters, layout.ranks_running(gears))
+            replicas = ReplicatedParameters(ctx, parameters, layout.ranks_running_chunks(gears))
             if ctx.rank not in replicas.ranks:
                 continue
             speed = schedule.speeds[gears[0]] if len(gears) == 1 else 1
@@ -74,7 +79,7 @@ class MultiratePipelineWorker(StageWorker):
         step.wait_for_sends()
         return self._step_result(step, sums, self._num_updates - earlier_updates, self._loss_scale)
 
-    def _train_on_microbatches(self, step: PipelineStep) -> LossSums:
+    def _train_on_microbatches(self, step: PipelineStepExecutor) -> LossSums:
         """Run this rank's passes and updates, and return the loss of the global batch."""
         sums_by_gear = dict.fromkeys(self._optimizers, LossSums())
         for kind, gear, microbatch in self._schedule.training_ops(self._ctx.rank, len(step.microbatches)):
@@ -87,12 +92,12 @@ class MultiratePipelineWorker(StageWorker):
                     sums_by_gear[gear] += self._optimizers[gear].update(self._loss_scale)
         return sums_by_gear[self._pipeline.chunks[0]]
 
-    def _forward(self, step: PipelineStep, gear: int, microbatch: int) -> None:
+    def _forward(self, step: PipelineStepExecutor, gear: int, microbatch: int) -> None:
         needs_stash = self._schedule.stashes_weights(gear)
         with self._optimizers[gear].stash_weights_for_backward(microbatch) if needs_stash else nullcontext():
             step.forward(gear, microbatch)
 
-    def _backward(self, step: PipelineStep, gear: int, microbatch: int) -> None:
+    def _backward(self, step: PipelineStepExecutor, gear: int, microbatch: int) -> None:
         with self._optimizers[gear].use_stashed_weights(microbatch):
             sums = step.backward(gear, microbatch, self._loss_scale)
         self._optimizers[gear].count_accumulated_microbatch(step, microbatch, sums)
@@ -101,7 +106,7 @@ class MultiratePipelineWorker(StageWorker):
             if gear == min(self._optimizers.keys() & gears):
                 optimizer.count_accumulated_microbatch(step, microbatch, sums if gear == gears[0] else LossSums())
 
-    def _retrain_on_cached_activations(self, step: PipelineStep) -> None:
+    def _retrain_on_cached_activations(self, step: PipelineStepExecutor) -> None:
         """Retrain the last pipeline stage on this step's activations, leaving tied weights' gradients unchanged."""
         tied_parameters = [p for optimizer in self._tied_optimizers.values() for p in optimizer.parameters]
         for parameter in tied_parameters:
@@ -112,7 +117,7 @@ class MultiratePipelineWorker(StageWorker):
             with self._ctx.trace.span(kind):
                 if kind == "replay":
                     self._optimizers[gear].count_accumulated_microbatch(
-                        step, microbatch, step.replay(microbatch, self._loss_scale)
+                        step, microbatch, step.rerun_last_chunk(microbatch, self._loss_scale)
                     )
                 else:
                     self._optimizers[gear].update(self._loss_scale)

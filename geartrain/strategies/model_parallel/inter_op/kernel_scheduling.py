@@ -58,7 +58,7 @@ def estimate_resource_usage(
     seconds = compute_model.seconds(cost, device) if cost.num_kernels else 0.0
     if not seconds:
         return KernelResourceUsage(0.0)
-    peak_flops = device.flops_of(cost.dtype if cost.dtype in device.flops else "fp32")
+    peak_flops = device.peak_flops_for_dtype(cost.dtype if cost.dtype in device.flops else "fp32")
     host_seconds = sum(launch.host for launch in compute_model.launches(cost, device))
     utilization = (
         min(1.0, cost.flop / peak_flops / seconds),

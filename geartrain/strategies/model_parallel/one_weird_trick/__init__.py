@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.parallel.step_graph_replay import ReplayWorker
+from geartrain.distributed.parallel.step_graph_replay import StepGraphReplayWorker
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import uncharged
@@ -179,7 +179,7 @@ def _with_global_batch(layout: ParallelLayout, global_batch: int) -> ParallelLay
     return replace(layout, head=replace(layout.head, global_batch=global_batch))
 
 
-class _SimulatedShardedHeadWorker(ReplayWorker):
+class _SimulatedShardedHeadWorker(StepGraphReplayWorker):
     """Simulates a step with a sharded classifier head, whose sub-batches depend on the batch sizes of all ranks."""
 
     def step(self, batches: Batches) -> StepResult:

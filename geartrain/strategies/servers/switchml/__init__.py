@@ -34,7 +34,7 @@ import torch.distributed as dist
 from geartrain.distributed import cost_terms
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.grad_reduce import FunctionGradReducer
+from geartrain.distributed.gradient_exchange.grad_reduce import BlockingCollectiveGradReducer
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.spec import Matrix
 from geartrain.perf.memory import GradientStorage
@@ -311,7 +311,7 @@ class _SwitchHooks(GradientSyncHooks):
             self._clear_unused_grads(used)
 
 
-class SwitchExchange(FunctionGradReducer):
+class SwitchExchange(BlockingCollectiveGradReducer):
     """Sums gradient buckets through the switch, one at a time and in the order they are started.
 
     It has no state to checkpoint: on resume, the workers and the switch restart their sequence numbers.

@@ -17,7 +17,7 @@ from geartrain.models.tasks.sparse_linear.data import LabeledMatrix
 from geartrain.models.tasks.sparse_linear.model import LINEAR_LOSSES
 from geartrain.models.tasks.sparse_linear.task import FixedOrderRowBatches, SparseLinearTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.compute.offload import host_loop_cost
+from geartrain.perf.compute.host_work_cost import compiled_cpu_loop_cost
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.training.task.batch import shard_range
@@ -156,13 +156,15 @@ class SparseLinearWorker(Worker):
     ) -> float:
         """Call the kernel `run_per_sample_sgd`, and advance a simulated clock by its estimated time."""
         scattered = count_sgd_multiply_adds(len(shard.positions), shard.num_nonzeros, len(weights))
-        add_simulated_op_time(host_loop_cost(scattered, 2 * shard.num_nonzeros * len(jacobians) * jacobians.shape[2]))
+        add_simulated_op_time(
+            compiled_cpu_loop_cost(scattered, 2 * shard.num_nonzeros * len(jacobians) * jacobians.shape[2])
+        )
         return float(self._kernels.run_per_sample_sgd(shard.csr, shard.targets, weights, tuple(rule), scale, jacobians))
 
     def _scale_weights(self, factor: float) -> None:
         if factor != 1:
             self.weights *= factor
-            add_simulated_op_time(host_loop_cost(0, self.weights.size))
+            add_simulated_op_time(compiled_cpu_loop_cost(0, self.weights.size))
 
     def _gather_weights(self) -> NDArray[np.float64]:
         """Gather the linear model's full weight matrix from the feature shards. All workers must call this."""

@@ -15,7 +15,7 @@ from geartrain.models.tasks.graph.data import NodeGraph, compute_gcn_degrees, se
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.capture.op_cost import stored_bytes
-from geartrain.perf.compute.offload import host_copy_cost, host_gather_cost, host_sampling_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost, host_graph_sampling_cost, host_memory_copy_cost
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.sparse.gnn_subgraph_message_passing import LocalGraph, patch_layers_for_subgraph
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
@@ -77,17 +77,17 @@ class SampledGraphWorker(TaskWorker):
                 seeds, weight = batches.take_seed_nodes()
                 rng = np.random.default_rng(int(torch.randint(2**62, ())))  # PyTorch is seeded per step and rank
                 nodes, edges, edge_ids = self._sampler.sample(seeds, rng)
-            add_simulated_op_time(host_sampling_cost(edges.shape[1]))
+            add_simulated_op_time(host_graph_sampling_cost(edges.shape[1]))
         with self._timed_phase("gather"):
             with uncharged():
                 missed = select_rows(self._graph.features, self._cache.find_uncached_nodes(nodes))
                 edge_inputs = self._graph.select_edge_attributes(edge_ids)
                 on_host = (missed, edges, self._degrees[nodes], self._graph.labels[seeds])
-            add_simulated_op_time(host_gather_cost(stored_bytes([missed, *edge_inputs.values()])))
+            add_simulated_op_time(host_memory_copy_cost(stored_bytes([missed, *edge_inputs.values()])))
         with self._timed_phase("copy"):
             missed, edges, degrees, labels = (tensor.to(self._ctx.device) for tensor in on_host)
             edge_inputs = {name: values.to(self._ctx.device) for name, values in edge_inputs.items()}
-            add_simulated_op_time(host_copy_cost(stored_bytes([*on_host, *edge_inputs.values()])))
+            add_simulated_op_time(host_device_copy_cost(stored_bytes([*on_host, *edge_inputs.values()])))
         self._step_values["feature_bytes"] = stored_bytes([missed])
         self._step_values["cache_hit_rate"] = (len(nodes) - len(missed)) / max(len(nodes), 1)
         data = NodeBatch(

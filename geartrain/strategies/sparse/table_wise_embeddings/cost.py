@@ -17,7 +17,7 @@ from geartrain.distributed.cost_terms import ComputeModel, Cost, OpCost, Placeme
 from geartrain.models.tasks.timing_only_task import TimingOnlyTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.comm.transfer_times import native_collective_cost, route_uneven_all_to_all
-from geartrain.perf.compute.compute_models import backward_op_cost, forward_op_cost, update_op_cost
+from geartrain.perf.compute.compute_models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.perf.workload.spec import Layer, ParameterSpec
 from geartrain.strategies.data_parallel.synchronous import Synchronous
 from geartrain.strategies.sparse.table_wise_embeddings.lookup import NUM_REQUEST_PARTS
@@ -117,7 +117,7 @@ class TableWiseCostModel:
                 ops.append(OpCost("copy", 0.0, 2 * numel * workload.element_size, workload.dtype))
             else:
                 ops += [backward_op_cost(workload, layer, batch) for layer in table.layers]
-            ops.append(update_op_cost(workload, numel, 1))
+            ops.append(optimizer_step_op_cost(workload, numel, 1))
         return ops
 
     def _table_memory(self, rank: int, batch: int) -> Counter[str]:

@@ -92,10 +92,10 @@ class TableWiseWorker(TaskWorker):
     def __init__(
         self, ctx: Context, task: Task, assign_tables_to_ranks: Callable[[list[int]], list[int]], sparse_gradients: bool
     ) -> None:
-        from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredModel
+        from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredInitModel
         from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer
 
-        deferred = DeferredModel(lambda: task.build_model(ctx.seed))
+        deferred = DeferredInitModel(lambda: task.build_model(ctx.seed))
         model, tables = deferred.model, find_embedding_tables(deferred.model)
         self._tables = list(tables.values())
         self._owners, self._dtype = (

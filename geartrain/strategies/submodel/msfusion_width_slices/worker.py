@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from geartrain.distributed.collectives.p2p import post_exchange, wait_all
+from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
-from geartrain.perf.compute.offload import host_copy_cost
+from geartrain.perf.compute.host_work_cost import host_device_copy_cost
 from geartrain.strategies.submodel.msfusion_width_slices.contrastive_loss import ModelContrastiveLoss
 from geartrain.strategies.submodel.msfusion_width_slices.neuron_windows import RollingNeuronWindows
 from geartrain.strategies.submodel.msfusion_width_slices.width_slicing import SubmodelBuilder, SubmodelSlice
@@ -156,7 +156,7 @@ class SubmodelWorker(Stateful, Worker):
         messages = self._exchange_submodels(slices)
         # The average runs on the host. A simulation charges the copies to and from it.
         add_simulated_op_time(
-            host_copy_cost(sum(message.nbytes for message in messages) + messages[self._ctx.rank].nbytes)
+            host_device_copy_cost(sum(message.nbytes for message in messages) + messages[self._ctx.rank].nbytes)
         )
         with uncharged():
             slices[self._ctx.rank].copy_from_submodel(self.model, self._submodel)
@@ -181,7 +181,7 @@ class SubmodelWorker(Stateful, Worker):
         ]
         peers = [peer for peer in range(len(slices)) if peer != rank]
         received = [(messages[peer], peer) for peer in peers]
-        wait_all(post_exchange(received, [(own, peer) for peer in peers], self._ctx.workers))
+        wait_all(post_batched_send_recv(received, [(own, peer) for peer in peers], self._ctx.workers))
         return messages
 
     def _average_submodels(self, slices: Sequence[SubmodelSlice], messages: Sequence[Tensor]) -> None:

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredModel
+from geartrain.distributed.parallel.apply_layout.deferred_init import DeferredInitModel
 from geartrain.perf.capture.memory_tracker import measure_peak_bytes
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.trainer import Trainer
@@ -41,7 +41,7 @@ def unusual_initialization():
 
 
 def assert_same_weights(build):
-    expected, deferred = build(), DeferredModel(build)
+    expected, deferred = build(), DeferredInitModel(build)
     assert all(parameter.is_meta for parameter in deferred.model.parameters())
     actual = {**{name: load() for name, load in deferred.loaders.items()}, **dict(deferred.model.named_buffers())}
     torch.testing.assert_close(actual, dict((*expected.named_parameters(), *expected.named_buffers())), rtol=0, atol=0)
@@ -72,7 +72,7 @@ def test_pretrained_weights_are_loaded_one_at_a_time(tmp_path, name, dtype):
     def build():
         return type(saved).from_pretrained(tmp_path, dtype=dtype)
 
-    peak = measure_peak_bytes(lambda: [load().sum() for load in DeferredModel(build).loaders.values()])
+    peak = measure_peak_bytes(lambda: [load().sum() for load in DeferredInitModel(build).loaders.values()])
     mapped = (tmp_path / "model.safetensors").stat().st_size  # the profiler counts the memory-mapped file
     assert peak - mapped < 0.25 * dtype.itemsize * saved.num_parameters()
     assert_same_weights(build)

@@ -6,11 +6,11 @@ from torch import nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.layer_sharding.activations import BatchGather
 from geartrain.distributed.parallel.layer_sharding.base import apply_splits
 from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit
 from geartrain.distributed.parallel.layer_sharding.planner import plan_splits
-from geartrain.distributed.parallel.layer_sharding.ranks_as_threads import run_ranks
+from geartrain.distributed.parallel.layer_sharding.ranks_as_threads import run_ranks_as_threads
+from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits import BatchGatherSplit
 from geartrain.distributed.parallel.layer_sharding.verification_model import (
     copy_sharing_weights,
     copy_with_random_weights,
@@ -44,7 +44,7 @@ def on_two_ranks(model, splits, run):
         apply_splits(local, splits, lambda axes: group)
         return run(local, group)
 
-    return run_ranks(2, CPU, run_rank)
+    return run_ranks_as_threads(2, CPU, run_rank)
 
 
 class Residual(nn.Module):
@@ -116,7 +116,7 @@ def test_data_parallel_ranks_agree_on_dropout_over_a_gathered_batch():
         model(INPUTS[group.rank])
         return outputs[0]
 
-    assert torch.equal(*on_two_ranks(nn.Sequential(nn.Dropout()), [BatchGather(module="", axes=AXES)], run))
+    assert torch.equal(*on_two_ranks(nn.Sequential(nn.Dropout()), [BatchGatherSplit(module="", axes=AXES)], run))
 
 
 class StochasticDepth(nn.Module):

@@ -16,7 +16,7 @@ from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimE
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import ConstantCompute, Roofline
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -310,7 +310,7 @@ def test_runs_are_bitwise_deterministic():
 
 
 def test_communication_overlaps_with_backward():
-    for rank in break_down_run(simulated(data_parallel, 2, compute=ConstantCompute(100e-6))).ranks:
+    for rank in compute_run_time_breakdown(simulated(data_parallel, 2, compute=ConstantCompute(100e-6))).ranks:
         last = rank.steps[-1].times  # DDP has put its buckets into the order of backward by then
         assert 0.0 < last.exposed_communication < 0.5 * (last.exposed_communication + last.hidden_communication)
 

@@ -9,7 +9,7 @@ from torch.utils.checkpoint import checkpoint
 
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import FittedCompute
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 from tests.engines.simulated.fake_cuda.child_process import with_fake_gpus
 
 pytestmark = pytest.mark.multi

@@ -6,7 +6,7 @@ import pytest
 
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.perf.trace.script_timing_events import TimeCategory
 
 pytestmark = pytest.mark.multi

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from geartrain.perf.cluster import typical_cluster
-from geartrain.perf.compute.parsing import parse_compute
-from geartrain.perf.graph.framework_compute import with_eager_timing
+from geartrain.perf.compute.compute_model_parser import parse_compute
+from geartrain.perf.graph.framework_overhead import with_eager_timing
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(300)]
 SCRIPT = Path(__file__).with_name("parallel_training.py").read_text()

@@ -5,7 +5,7 @@ import pytest
 from geartrain.common.errors import RunError
 from geartrain.perf.cluster.load import load_cluster
 from geartrain.perf.compute.compute_models import ConstantCompute
-from geartrain.perf.trace.time_breakdown import break_down_run
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(120)]
 CLUSTER = load_cluster("dgx-a100")
@@ -128,7 +128,7 @@ with torch.no_grad():
     record = simulate(
         PREAMBLE.format(backend="nccl") + text, cluster=cluster, fake_cuda=True, compute=ConstantCompute(2e-3)
     )
-    total = break_down_run(record).ranks[0].total
+    total = compute_run_time_breakdown(record).ranks[0].total
     one = total.wire / 8
     assert total.exposed_communication == pytest.approx(one)
     assert total.hidden_communication == pytest.approx(7 * one)
@@ -187,7 +187,7 @@ def test_sharp_on_gpus_gives_the_losses_of_a_solo_run(simulate, capsys, tmp_path
     text = f"""
 import geartrain as gt, pathlib
 from types import SimpleNamespace
-from geartrain.distributed.parallel.multi_model_offload.trainer import SharpTrainer
+from geartrain.distributed.parallel.multi_model_offload.trainer import MultiModelOffloadTrainer
 from geartrain.training.trainer import Trainer
 task = gt.Task(
     model=lambda: nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.BatchNorm1d(8), nn.Linear(8, 4), nn.Dropout()),
@@ -200,7 +200,8 @@ context, trainer = gt.init(), Trainer(strategy=gt.Single(), task=task, steps=3, 
 entries, context.tensor_shared_within_node = context.queue(), torch.zeros_like
 log = SimpleNamespace(post=entries.put, wait=lambda: [entries.get()])
 context.control_plane = SimpleNamespace(open_coordination_log=lambda _: log, elastic=False, has_virtual_clock=True)
-sharp = SharpTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=pathlib.Path("{tmp_path}"))
+folder = pathlib.Path("{tmp_path}")
+sharp = MultiModelOffloadTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=folder)
 print(sharp(context)[-1]["outcome"]["losses"] == trainer(context)["losses"])
 """
     simulate(PREAMBLE.format(backend="nccl") + text, ranks=1, cluster=CLUSTER, fake_cuda=True)

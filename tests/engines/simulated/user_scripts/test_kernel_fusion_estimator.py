@@ -3,7 +3,7 @@
 import pytest
 
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.parsing import parse_compute
+from geartrain.perf.compute.compute_model_parser import parse_compute
 
 SCRIPT = """
 import torch, torch.nn.functional as F

@@ -46,7 +46,7 @@ def _quantity_parser(quantity: QuantityName, zero_means: str = "") -> QuantityPa
     return read
 
 
-def _matrix_cell_parser(read: QuantityParser) -> Callable[[Any, ValidationInfo], float | None]:
+def _link_matrix_entry_parser(read: QuantityParser) -> Callable[[Any, ValidationInfo], float | None]:
     """Return a parser for entries of a node-to-node bandwidth or latency matrix. "-" or None is the diagonal."""
     return lambda value, info: None if value is None or value == "-" else read(value, info)
 
@@ -79,10 +79,10 @@ SizeInBytes = Annotated[
 ]
 PacketHeaderBytes = Annotated[int, BeforeValidator(_quantity_parser("size")), _quantity_serializer("size")]
 BandwidthMatrixCell = Annotated[
-    float | None, BeforeValidator(_matrix_cell_parser(_parse_link_bandwidth)), _quantity_serializer("rate")
+    float | None, BeforeValidator(_link_matrix_entry_parser(_parse_link_bandwidth)), _quantity_serializer("rate")
 ]
 LatencyMatrixCell = Annotated[
-    float | None, BeforeValidator(_matrix_cell_parser(_parse_duration)), _quantity_serializer("time")
+    float | None, BeforeValidator(_link_matrix_entry_parser(_parse_duration)), _quantity_serializer("time")
 ]
 
 
@@ -90,7 +90,7 @@ def _is_int_at_least(value: Any, minimum: int) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value >= minimum
 
 
-def not_empty(value: _SizedT) -> _SizedT:
+def validate_not_empty(value: _SizedT) -> _SizedT:
     """Pydantic validator that rejects an empty collection, without `min_length`'s second error for invalid items."""
     if not len(value):
         raise ValueError("is empty; give at least one")

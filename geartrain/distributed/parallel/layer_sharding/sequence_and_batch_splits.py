@@ -93,7 +93,7 @@ class ActivationSplit(ModuleSplit):
         return group.divide_gradient(tensor)
 
 
-def check_sequence_length(length: int, ranks: int, feature: str, minimum: int = 1) -> None:
+def check_sequence_divisible(length: int, ranks: int, feature: str, minimum: int = 1) -> None:
     """Raise `StrategyError` unless a sequence splits evenly over `ranks` ranks, with at least `minimum` tokens each."""
     if length % ranks or length < minimum * ranks:
         raise StrategyError(
@@ -106,11 +106,11 @@ class SequenceParallelSplit(ActivationSplit):
     """Shards hidden states `(batch, seq_len, hidden_size)` by position outside a block's tensor-parallel layers."""
 
     def _redistribute_input(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
-        check_sequence_length(hidden.shape[1], group.size, "sequence parallelism")
-        return group.scatter(hidden, 1)
+        check_sequence_divisible(hidden.shape[1], group.size, "sequence parallelism")
+        return group.scatter_with_gather_backward(hidden, 1)
 
     def _redistribute_output(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
-        return group.gather(hidden, 1)
+        return group.gather_with_scatter_backward(hidden, 1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,7 @@ class ContextParallelSplit(ActivationSplit):
 
     def _redistribute_input(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
         # Models take a single position for a decoding step and turn causal masking off.
-        check_sequence_length(hidden.shape[1], group.size, "context parallelism", minimum=2)
+        check_sequence_divisible(hidden.shape[1], group.size, "context parallelism", minimum=2)
         return group.local_chunk(hidden, 1).contiguous()
 
     def _redistribute_output(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
@@ -197,7 +197,7 @@ class _AllGatherKeyValueMode(TorchFunctionMode):
         return F.scaled_dot_product_attention(query, key, value, attn_mask, dropout_p, **options)
 
 
-class BatchScatter(ActivationSplit):
+class BatchScatterSplit(ActivationSplit):
     """Runs a block data-parallel over ranks that are tensor-parallel elsewhere, and so hold the same batch."""
 
     gradients = "sum"
@@ -208,19 +208,19 @@ class BatchScatter(ActivationSplit):
                 f"{self.module} is data-parallel over {group.size} ranks, which cannot split a micro-batch of "
                 f"{len(hidden)} samples evenly; use a micro-batch size that is a multiple of {group.size}"
             )
-        return group.scatter(hidden, 0)
+        return group.scatter_with_gather_backward(hidden, 0)
 
     def _redistribute_output(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
-        return group.gather(hidden, 0)
+        return group.gather_with_scatter_backward(hidden, 0)
 
     def _redistribute_extra_input(
         self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, shared: bool
     ) -> Tensor:
         batched = not shared and tensor.dim() > 1 and len(tensor) == len(hidden) * group.size
-        return group.scatter(tensor, 0) if batched else group.all_reduce_in_backward(tensor)
+        return group.scatter_with_gather_backward(tensor, 0) if batched else group.all_reduce_in_backward(tensor)
 
 
-class BatchGather(ActivationSplit):
+class BatchGatherSplit(ActivationSplit):
     """All-gathers the batch so that one block can run tensor-parallel over ranks that are otherwise data-parallel."""
 
     def _dropout_rng_context(
@@ -241,16 +241,16 @@ class BatchGather(ActivationSplit):
         return seeded_rng(seeds[0], hidden.device)
 
     def _redistribute_input(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
-        return group.gather(hidden, 0)
+        return group.gather_with_scatter_backward(hidden, 0)
 
     def _redistribute_output(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor:
-        return group.scatter(hidden, 0)
+        return group.scatter_with_gather_backward(hidden, 0)
 
     def _redistribute_extra_input(
         self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, shared: bool
     ) -> Tensor:
         batched = not shared and tensor.dim() > 1 and len(tensor) * group.size == len(hidden)
-        return group.gather(tensor, 0) if batched else group.divide_gradient(tensor)
+        return group.gather_with_scatter_backward(tensor, 0) if batched else group.divide_gradient(tensor)
 
     def _redistribute_extra_output(self, group: ModelParallelGroup, tensor: Tensor) -> Tensor:
         return group.all_reduce_in_backward(tensor)

@@ -96,7 +96,7 @@ def host_resources_per_rank(placement: Placement, rank: int) -> HostResourcesPer
     )
 
 
-def host_copy_cost(nbytes: int) -> OpCost:
+def host_device_copy_cost(nbytes: int) -> OpCost:
     """Return the cost of copying `nbytes` bytes between a device and its host."""
     return OpCost(HOST_COPY_OP, flop=0.0, nbytes=nbytes)
 
@@ -106,22 +106,22 @@ def disk_transfer_cost(nbytes: int) -> OpCost:
     return OpCost(_DISK_OP, flop=0.0, nbytes=nbytes)
 
 
-def host_gather_cost(nbytes: int) -> OpCost:
+def host_memory_copy_cost(nbytes: int) -> OpCost:
     """Return the cost of copying `nbytes` bytes within host memory, such as scattered rows into one buffer."""
     return OpCost(_HOST_GATHER_OP, flop=0.0, nbytes=2 * nbytes)
 
 
-def host_sampling_cost(num_edges: int) -> OpCost:
+def host_graph_sampling_cost(num_edges: int) -> OpCost:
     """Return the cost of sampling `num_edges` edges of a graph on one CPU core."""
     return OpCost(_HOST_SAMPLING_OP, flop=num_edges, nbytes=0.0)
 
 
-def host_loop_cost(scattered: float, contiguous: float = 0) -> OpCost:
+def compiled_cpu_loop_cost(scattered: float, contiguous: float = 0) -> OpCost:
     """Return the cost of a compiled loop on one CPU core, from its multiply-adds on scattered and contiguous memory."""
     return OpCost(_HOST_LOOP_OP, flop=scattered + contiguous / _CONTIGUOUS_SPEEDUP, nbytes=0.0)
 
 
-def host_update_cost(nbytes: float, state: float) -> OpCost:
+def host_optimizer_step_cost(nbytes: float, state: float) -> OpCost:
     """Return the cost of an optimizer step on the host for `nbytes` bytes of parameters.
 
     Args:

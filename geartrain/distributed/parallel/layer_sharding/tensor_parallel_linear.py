@@ -66,13 +66,13 @@ class TensorParallelSplit(ModuleSplit):
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
         for pair in self.pairs:
-            _ShardedLinearPair(pair, self, group).install(module)
+            _ShardedLinearPair(pair, self, group).wrap_module_forwards(module)
         for name in self.partial_parameters:
             path, _, attribute = name.rpartition(".")
-            _sum_parameter_gradient(module.get_submodule(path), attribute, group)
+            _all_reduce_grad_in_backward(module.get_submodule(path), attribute, group)
 
 
-def _sum_parameter_gradient(module: nn.Module, name: str, group: ModelParallelGroup) -> None:
+def _all_reduce_grad_in_backward(module: nn.Module, name: str, group: ModelParallelGroup) -> None:
     def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         with override_attributes(module, {name: group.all_reduce_in_backward(local_parameter(module, name))}):
             return forward(*args, **kwargs)
@@ -101,7 +101,7 @@ class _ShardedLinearPair:
         self._inputs = dict[Tensor, Tensor]()  # Columns with the same input share one collective.
         self._rank_rng = ExitStack()
 
-    def install(self, block: nn.Module) -> None:
+    def wrap_module_forwards(self, block: nn.Module) -> None:
         for layer in map(block.get_submodule, self._pair.columns):
             shard_output_features(layer, self._group)
             layer.forward = partial(self._colwise_forward, layer)
@@ -112,9 +112,9 @@ class _ShardedLinearPair:
             layer.forward = partial(self._rowwise_forward, layer)
         column_owner = block.get_submodule(self._pair.colwise_parent_module)
         wrap_forward(column_owner, partial(self._colwise_parent_forward, column_owner))
-        wrap_forward(block.get_submodule(self._pair.parent_module), self._parent_forward)
+        wrap_forward(block.get_submodule(self._pair.parent_module), self._forward_then_exit_tp_region)
 
-    def _parent_forward(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+    def _forward_then_exit_tp_region(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         try:
             return forward(*args, **kwargs)
         finally:  # Activation checkpointing may end a recomputation before the row layer.
@@ -137,7 +137,7 @@ class _ShardedLinearPair:
         if input not in self._inputs:
             self._inputs[input] = self._prepare_colwise_input(input)
         output = local_linear(layer, self._inputs[input])
-        return self._group.gather(output, -1) if self._pair.gather_colwise_output else output
+        return self._group.gather_with_scatter_backward(output, -1) if self._pair.gather_colwise_output else output
 
     def _prepare_colwise_input(self, input: Tensor) -> Tensor:
         if not self._split.sequence_parallel:
@@ -151,12 +151,14 @@ class _ShardedLinearPair:
     def _rowwise_forward(self, layer: nn.Module, input: Tensor) -> Tensor:
         self._exit_tp_region()
         output = local_linear(
-            layer, self._group.scatter(input, -1) if self._pair.gather_colwise_output else input, bias=False
+            layer,
+            self._group.scatter_with_gather_backward(input, -1) if self._pair.gather_colwise_output else input,
+            bias=False,
         )
         output = (
             self._group.differentiable_reduce_scatter(output, -2)
             if self._split.sequence_parallel
-            else self._group.sum(output)
+            else self._group.all_reduce_in_forward(output)
         )
         bias: Tensor | None = local_parameter(layer, "bias")
         return output if bias is None else output + bias.to(output.dtype)

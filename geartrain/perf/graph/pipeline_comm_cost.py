@@ -11,29 +11,29 @@ from numpy.typing import NDArray
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster, Matrix
 from geartrain.perf.comm.transfer_times import route_collective
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.nodes import MeshCollective, StageSend
 from geartrain.perf.layout import ParallelLayout
 
 
-def has_unequal_pipelines(layout: ParallelLayout, placement: Placement) -> bool:
+def has_heterogeneous_replicas(layout: ParallelLayout, placement: Placement) -> bool:
     """Return whether the replicas of a pipeline may have different links or devices, so each needs its own schedule."""
-    return layout.pp > 1 and (layout.rank_order is not None or is_irregular_cluster(placement.cluster))
+    return layout.pp > 1 and (layout.rank_order is not None or is_heterogeneous_cluster(placement.cluster))
 
 
-def is_irregular_cluster(cluster: Cluster) -> bool:
+def is_heterogeneous_cluster(cluster: Cluster) -> bool:
     """Return whether the cluster's nodes may differ in their devices or links."""
     has_overrides = bool(cluster.overrides.links or cluster.overrides.nodes)
     return has_overrides or isinstance(cluster.topology, Matrix) or len(cluster.nodes) > 1
 
 
-def pipeline_ranks(layout: ParallelLayout) -> NDArray[np.int64]:
+def ranks_by_replica_and_stage(layout: ParallelLayout) -> NDArray[np.int64]:
     """Return the ranks of each pipeline replica, shaped `(replicas, stages, ranks that work in lockstep)`."""
     coupled = {axis for plan in layout.plans for axis in (*plan.tensor, *plan.context, *plan.expert)}
     return np.stack([layout.group_array(coupled, stage) for stage in range(layout.pp)], axis=1)
 
 
-class PipelineCommCostModel(MeshNetwork):
+class PipelineCommCostModel(MeshCommCostModel):
     """Times the collectives and sends of one pipeline replica, while all other replicas and stages use the links too.
 
     Args:
@@ -58,7 +58,7 @@ class PipelineCommCostModel(MeshNetwork):
         return self._seconds[node, stage]
 
     def _time_on_all_ranks(self, call: MeshCollective | StageSend) -> NDArray[np.float64]:
-        """Return each rank's seconds if all start this collective or send at once.
+        """Return the seconds that a collective or send takes on each rank if all ranks start it at once.
 
         A send's `stage` is relative to the sender.
         """

@@ -32,7 +32,7 @@ FINDING_RULES: tuple[FindingRule, ...] = get_args(FindingRule)
 
 @dataclass(frozen=True, kw_only=True)
 class Finding:
-    """The first violation of an invariant of correct training.
+    """A bug found in a user's training script that raises no error, recorded at its first occurrence.
 
     Attributes:
         rule: The invariant's name, which `--ignore` accepts.

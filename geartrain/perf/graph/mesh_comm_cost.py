@@ -19,7 +19,7 @@ from geartrain.perf.cluster.spec import SwitchedTopology, TwoLevelTopology
 from geartrain.perf.comm.transfer_times import (
     native_collective_cost,
     route_collective,
-    time_on_shared_links,
+    time_with_link_contention,
     transfer_time,
 )
 from geartrain.perf.graph.nodes import MeshCollective, StageSend
@@ -29,12 +29,12 @@ _Ranks = NDArray[np.int64]
 _CommCost = tuple[float, NDArray[np.float64]]
 
 
-def stage_groups(layout: ParallelLayout, axes: MeshAxes, stages: Sequence[int]) -> _Ranks:
+def pipeline_stage_rank_groups(layout: ParallelLayout, axes: MeshAxes, stages: Sequence[int]) -> _Ranks:
     """Return the process groups along mesh `axes` that span pipeline `stages`, shaped `(groups, ranks per group)`."""
     return np.hstack([layout.group_array(exclude_axes(axes, ("pp",)), stage) for stage in stages])
 
 
-def deduplicate_tokens(
+def deduplicate_moe_dispatch_tokens(
     collective: MeshCollective, layout: ParallelLayout, stage: int, node_by_rank: Sequence[int]
 ) -> MeshCollective:
     """Shrink an MoE all-to-all to one copy of a token per destination node, or per rank within a single node.
@@ -45,7 +45,7 @@ def deduplicate_tokens(
     copies = collective.copies_per_token
     if copies == 1:
         return collective
-    groups = stage_groups(layout, collective.axes, (stage,)).tolist()
+    groups = pipeline_stage_rank_groups(layout, collective.axes, (stage,)).tolist()
     num_nodes = max(len({node_by_rank[rank] for rank in group}) for group in groups)
     destinations = num_nodes if num_nodes > 1 else len(groups[0])
     distinct_copies = destinations * (1 - (1 - 1 / destinations) ** copies)
@@ -53,7 +53,7 @@ def deduplicate_tokens(
     return collective._replace(nbytes=numel * collective.element_size, copies_per_token=1)
 
 
-class MeshNetwork:
+class MeshCommCostModel:
     """Estimates the time and traffic of a device mesh's collectives and pipeline sends on a cluster."""
 
     def __init__(self, layout: ParallelLayout, placement: Placement) -> None:
@@ -81,18 +81,18 @@ class MeshNetwork:
         if isinstance(node, StageSend):
             key, call = (MeshAxes(), tuple([stage, node.stage])), ("send", node.nbytes, 1, 0)
         else:
-            node = deduplicate_tokens(node, self._layout, stage, self._placement.nodes)
+            node = deduplicate_moe_dispatch_tokens(node, self._layout, stage, self._placement.nodes)
             key, call = (node.axes, node.stages or (stage,)), (node.kind, node.nbytes, node.element_size, node.root)
         if key not in self._sets:
-            self._sets[key] = self._split_groups_by_bottleneck(stage_groups(self._layout, *key))
+            self._sets[key] = self._split_groups_by_bottleneck(pipeline_stage_rank_groups(self._layout, *key))
         cache = self._placement.cache
         for signature, copies in self._sets[key].items():
             if (call, signature) not in cache:
                 groups = cache.setdefault(signature, copies[0].tolist())  # the same ranks, so routes are reused
-                cache[call, signature] = self._routed_comm_cost(*call, groups)
+                cache[call, signature] = self._comm_cost_from_link_routes(*call, groups)
             yield copies, cache[call, signature]
 
-    def _routed_comm_cost(
+    def _comm_cost_from_link_routes(
         self, kind: str, nbytes: int, element_size: int, root: int, groups: list[list[int]]
     ) -> _CommCost:
         placement = self._placement
@@ -105,7 +105,7 @@ class MeshNetwork:
         placed = [
             route_collective(placement, kind, group, nbytes, element_size=element_size, root=root) for group in groups
         ]
-        return time_on_shared_links(placement, placed), np.array(
+        return time_with_link_contention(placement, placed), np.array(
             [item.traffic_per_rank for item in placed], dtype=float
         )
 

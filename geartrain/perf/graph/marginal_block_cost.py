@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 
 from geartrain.perf.graph.builder import build_step_graph
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.nodes import GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
-from geartrain.perf.graph.partitioned_model import LocalModelChunk, ParameterUnit, PartitionedModel, RankLocalModelBlock
-from geartrain.perf.graph.scheduler import DeviceTimer, schedule
+from geartrain.perf.graph.partitioned_model import FSDPUnitSpec, LocalModelChunk, PartitionedModel, RankLocalModelBlock
+from geartrain.perf.graph.step_simulator import OpTimeEstimator, simulate_step_time
 from geartrain.perf.layout import BlockPlan
 from geartrain.perf.memory import total_bytes
 
@@ -37,7 +37,7 @@ class _RepeatedBlockModel(PartitionedModel):
         copies = [
             replace(self.block, units=tuple(map(replace, units)), root_parameters=()) for _ in range(self.num_copies)
         ]
-        return (LocalModelChunk(tuple(copies), ParameterUnit(BlockPlan(), (), (), 1)),) * self.layout.pp
+        return (LocalModelChunk(tuple(copies), FSDPUnitSpec(BlockPlan(), (), (), 1)),) * self.layout.pp
 
 
 def marginal_block_cost(
@@ -45,8 +45,8 @@ def marginal_block_cost(
     index: int,
     local_batch: int,
     num_microbatches: int,
-    timer: DeviceTimer,
-    network: MeshNetwork,
+    timer: OpTimeEstimator,
+    network: MeshCommCostModel,
 ) -> MarginalBlockCost:
     """Return the marginal time and memory of model block `index`, excluding pipeline bubbles and sends."""
     layout = replace(model.layout, num_microbatches=num_microbatches)
@@ -56,7 +56,7 @@ def marginal_block_cost(
             model.workload, layout, model.framework, block=model.blocks[index], num_copies=count
         )
         graphs = [build_step_graph(stages, stage, local_batch).nodes for stage in sorted({0, layout.pp - 1})]
-        seconds.append(schedule([_without_pipeline_communication(graphs[0])], [timer], network))
+        seconds.append(simulate_step_time([_without_pipeline_communication(graphs[0])], [timer], network))
         peaks.append([total_bytes(graph.memory.peak) for graph in graphs])
     added_bytes = np.subtract(peaks[1], peaks[0])
     in_flight = np.minimum(layout.pp - np.arange(layout.pp), num_microbatches)

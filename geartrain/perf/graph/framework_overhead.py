@@ -8,7 +8,7 @@ from functools import lru_cache
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.compute.async_launch_timing import KernelLaunch, StreamClocks
+from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks, KernelLaunch
 from geartrain.perf.compute.compute_models import ComputeModel, FittedCompute, OpCost
 from geartrain.perf.compute.kernel_classification import COMPUTE_BOUND, kernel_class
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, FrameworkTiming, load_framework
@@ -26,7 +26,7 @@ _MIN_HOPPER_BF16_FLOPS = 600e12
 
 
 @dataclass(frozen=True)
-class FrameworkCompute(ComputeModel):
+class FrameworkComputeModel(ComputeModel):
     """Corrects microbenchmarked kernel times for a training framework's CPU overhead and sustained GPU efficiency.
 
     Args:
@@ -50,16 +50,16 @@ class FrameworkCompute(ComputeModel):
         return True
 
     def seconds(self, op_cost: OpCost, device: Device) -> float:
-        clocks = StreamClocks()
+        clocks = HostAndDeviceClocks()
         for launch in self.launches(op_cost, device):
-            clocks.run(launch)
+            clocks.advance_by_kernel(launch)
         return clocks.device
 
     def launches(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
         key = IdentityKey(op_cost.kernels) if op_cost.kernels else op_cost, IdentityKey(device)
-        return self._launch_cache.get_or_compute(key, lambda: self._time_kernels(op_cost, device))
+        return self._launch_cache.get_or_compute(key, lambda: self._kernel_launch_times(op_cost, device))
 
-    def _time_kernels(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
+    def _kernel_launch_times(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
         host_time = self.timing.host_time
         # A host that never waits makes up in backward for what it loses in forward, so only the mean matters there.
         if self.synchronizes_microbatches and not op_cost.name.endswith("forward"):
@@ -85,7 +85,7 @@ class FrameworkCompute(ComputeModel):
 
 
 # Step times are cached per compute model object.
-_shared_framework_compute = lru_cache(maxsize=64)(FrameworkCompute)
+_shared_framework_compute = lru_cache(maxsize=64)(FrameworkComputeModel)
 _NO_OVERHEAD = FrameworkTiming(collective_efficiency=1.0, overlap_slowdown=0.0, host_time=0.0)
 
 
@@ -106,6 +106,6 @@ def with_eager_timing(compute_model: ComputeModel, cluster: Cluster) -> ComputeM
     return with_framework_timing(compute_model, load_framework("eager"), cluster.nodes[0].device)
 
 
-def communication_timing(compute_model: ComputeModel | None) -> FrameworkTiming:
-    """Return the framework's overheads on communication, or none if `compute_model` includes no framework."""
-    return compute_model.timing if isinstance(compute_model, FrameworkCompute) else _NO_OVERHEAD
+def framework_comm_overheads(compute_model: ComputeModel | None) -> FrameworkTiming:
+    """Return the training framework's communication overheads, or no overhead if `compute_model` has no framework."""
+    return compute_model.timing if isinstance(compute_model, FrameworkComputeModel) else _NO_OVERHEAD

@@ -9,7 +9,7 @@ import pytest
 
 from geartrain.perf.cluster import Placement, load_cluster
 from geartrain.perf.comm.transfer_times import concurrent_collectives_time, native_collective_cost, transfer_time
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.nodes import MeshCollective, StageSend
 from geartrain.perf.layout import ParallelLayout
 
@@ -35,7 +35,7 @@ def test_bulk_routes_equal_single_routes(cluster):
 @pytest.mark.parametrize("order", [None, tuple(random.Random(0).sample(range(48), 48))], ids=["plain", "shuffled"])
 def test_symmetry_does_not_change_times_or_traffic(cluster, sizes, order):
     layout = ParallelLayout(mesh=tuple(zip(("pp", "dp", "tp"), sizes, strict=True)), rank_order=order)
-    network, placement, nbytes = MeshNetwork(layout, Placement(cluster, 48)), Placement(cluster, 48), 3 << 22
+    network, placement, nbytes = MeshCommCostModel(layout, Placement(cluster, 48)), Placement(cluster, 48), 3 << 22
     for stage, axis, kind in itertools.product((0, 1), ("dp", "tp"), ("all_reduce", "all_gather")):
         node, groups = MeshCollective(kind, (axis,), nbytes, 4), layout.groups((axis,), stage)
         expected = concurrent_collectives_time(placement, kind, nbytes, groups, 4)

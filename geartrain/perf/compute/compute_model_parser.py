@@ -17,7 +17,7 @@ from geartrain.perf.compute.compute_models import (
     Roofline,
 )
 from geartrain.perf.compute.device_profile import ProfiledCompute, load_profile
-from geartrain.perf.compute.timing_table import TimingTable
+from geartrain.perf.compute.op_timing_table import TimingTable
 
 
 def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -> ComputeModel:
@@ -61,10 +61,10 @@ def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -
 def _parse_efficiency(text: str) -> float:
     pairs = parse_key_values(text, f"roofline:{text}", ConfigurationError)
     try:
-        return parse_float(pairs.pop("efficiency")) if len(pairs) == 1 else _raise_invalid_option(text)
+        return parse_float(pairs.pop("efficiency")) if len(pairs) == 1 else _raise_invalid_roofline_option(text)
     except (KeyError, ValueError):
-        return _raise_invalid_option(text)
+        return _raise_invalid_roofline_option(text)
 
 
-def _raise_invalid_option(text: str) -> NoReturn:
+def _raise_invalid_roofline_option(text: str) -> NoReturn:
     raise ConfigurationError(f"'roofline' accepts only 'efficiency=NUMBER', like efficiency=0.5; got {text!r}")

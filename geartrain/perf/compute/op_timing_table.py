@@ -33,7 +33,7 @@ DimSize = Annotated[int, Field(ge=0, le=2**62)]
 
 
 @dataclass(frozen=True)
-class TimingEntry:
+class OpTimingEntry:
     """The measurement of one operator at one set of shapes.
 
     Attributes:
@@ -46,7 +46,7 @@ class TimingEntry:
     nbytes: float
 
 
-def _throughput_class(name: str) -> str:
+def _classify_conv_matmul_or_memory(name: str) -> str:
     """Return an operator's throughput class: "convolution", "product" (matmul) or "memory"."""
     kind = kernel_class(name)
     return {"convolution": "convolution", "product": "product", "attention": "product"}.get(kind, "memory")
@@ -67,7 +67,7 @@ class TimingTable:
     date: str
     num_threads: int
     description: str
-    entries: Mapping[OpSignature, TimingEntry]
+    entries: Mapping[OpSignature, OpTimingEntry]
 
     def to_dict(self) -> dict[str, Any]:
         """Return the table as JSON-compatible data for `from_dict`."""
@@ -81,9 +81,9 @@ class TimingTable:
     @classmethod
     def from_dict(cls, data: Any, location: str = "it") -> TimingTable:
         """Build a table from the output of `to_dict`. Raises `ConfigurationError` if it is invalid."""
-        parsed = validate_data(_TimingFile, data, location, "table of times", ConfigurationError)
+        parsed = validate_data(_TimingFileSchema, data, location, "table of times", ConfigurationError)
         entries = {
-            (row.op, row.shapes, row.dtypes): TimingEntry(row.seconds, row.flop, row.bytes) for row in parsed.entries
+            (row.op, row.shapes, row.dtypes): OpTimingEntry(row.seconds, row.flop, row.bytes) for row in parsed.entries
         }
         return cls(parsed.host, parsed.date, parsed.num_threads, parsed.what, entries)
 
@@ -122,23 +122,23 @@ class TimingTable:
         measured: dict[str, float] = {}
         ideal: dict[str, float] = {}
         for (op, _, _), entry in self.entries.items():
-            kind = _throughput_class(op)
+            kind = _classify_conv_matmul_or_memory(op)
             measured[kind] = measured.get(kind, 0.0) + entry.seconds
             ideal[kind] = ideal.get(kind, 0.0) + self._roofline_seconds(entry.flop, entry.nbytes)
         return {kind: measured[kind] / ideal[kind] for kind in measured if ideal[kind] > 0}
 
-    def estimate(self, name: str, flop: float, nbytes: float, num_kernels: int) -> float | None:
+    def estimate_unmeasured_op(self, name: str, flop: float, nbytes: float, num_kernels: int) -> float | None:
         """Estimate the seconds of an unmeasured operator from a roofline of the best measured FLOP/s and bytes/s.
 
         The roofline time is multiplied by the ratio of measured to roofline time for operators of the same class
         (convolution, matmul or other). Return None if none of them was measured.
         """
-        scale = self.measured_to_roofline_ratios.get(_throughput_class(name))
+        scale = self.measured_to_roofline_ratios.get(_classify_conv_matmul_or_memory(name))
         return None if scale is None else scale * self._roofline_seconds(flop, nbytes, num_kernels)
 
 
 @dataclass(frozen=True)
-class _TimingRow:
+class _TimingEntrySchema:
     """The schema of one entry in a timing table file."""
 
     op: str
@@ -151,7 +151,7 @@ class _TimingRow:
 
 @with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True, kw_only=True)
-class _TimingFile:
+class _TimingFileSchema:
     """The schema of a timing table file."""
 
     format: Literal["geartrain times 1"]
@@ -159,4 +159,4 @@ class _TimingFile:
     date: str
     num_threads: int
     what: str
-    entries: tuple[_TimingRow, ...]
+    entries: tuple[_TimingEntrySchema, ...]

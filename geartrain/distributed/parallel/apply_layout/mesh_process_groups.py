@@ -13,7 +13,7 @@ from geartrain.perf.layout import MeshAxes, ParallelLayout
 from geartrain.training.core.context import Context
 
 
-class LayoutMesh:
+class MeshProcessGroups:
     """Creates this rank's groups along any set of mesh axes. All ranks must first request them in the same order.
 
     Attributes:
@@ -68,7 +68,7 @@ class LayoutMesh:
             self._meshes[axes,] = DeviceMesh.from_group(self.group(axes), self.ctx.device.type, mesh_dim_names=("dim",))
         return self._meshes[axes,]
 
-    def nested_meshes(self, shard: MeshAxes, split: MeshAxes) -> tuple[DeviceMesh, DeviceMesh | None]:
+    def fsdp_and_model_parallel_meshes(self, shard: MeshAxes, split: MeshAxes) -> tuple[DeviceMesh, DeviceMesh | None]:
         """Return the meshes for `fully_shard` and for tensor or expert parallelism, as slices of one parent."""
         if not split:
             return self.device_mesh(shard), None

@@ -12,11 +12,11 @@ from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.async_launch_timing import StreamClocks
+from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks
 from geartrain.perf.compute.compute_models import ComputeModel, OpCost
-from geartrain.perf.compute.offload import HOST_OPS, host_resources_per_rank
-from geartrain.perf.graph.framework_compute import communication_timing
-from geartrain.perf.graph.mesh_network import MeshNetwork
+from geartrain.perf.compute.host_work_cost import HOST_OPS, host_resources_per_rank
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.nodes import (
     Allocate,
     AsyncCollective,
@@ -43,18 +43,18 @@ class StreamBusyTime(NamedTuple):
     device: float
     seconds_if_device_idle: float
 
-    def followed_by(self, other: StreamBusyTime) -> StreamBusyTime:
+    def concatenate(self, other: StreamBusyTime) -> StreamBusyTime:
         """Return the combined host and device times of running these kernels and then those of `other`."""
         from_idle = max(self.seconds_if_device_idle + other.device, self.host + other.seconds_if_device_idle)
         return StreamBusyTime(self.host + other.host, self.device + other.device, from_idle)
 
 
-class DeviceTimer:
+class OpTimeEstimator:
     """Times operators on the device of `rank`, caching the results."""
 
     def __init__(self, placement: Placement, rank: int, compute_model: ComputeModel) -> None:
         self._placement, self._rank, self._compute_model = placement, rank, compute_model
-        self.timing = communication_timing(compute_model)
+        self.timing = framework_comm_overheads(compute_model)
         self._cache = dict[OpCost | Subgraph, StreamBusyTime]()
 
     def __call__(self, node: OpCost | Subgraph) -> StreamBusyTime:
@@ -68,7 +68,7 @@ class DeviceTimer:
         total = StreamBusyTime(0.0, 0.0, 0.0)
         for node in graph.nodes:
             if isinstance(node, (OpCost, Subgraph)):
-                total = total.followed_by(self(node))
+                total = total.concatenate(self(node))
         return total
 
     def _time_op(self, op: OpCost) -> StreamBusyTime:
@@ -76,9 +76,9 @@ class DeviceTimer:
         if op.name in HOST_OPS:
             seconds = host_resources_per_rank(self._placement, self._rank).seconds(op) or 0.0
         elif self._compute_model.is_async:
-            clocks, launches = StreamClocks(), self._compute_model.launches(op, device)
+            clocks, launches = HostAndDeviceClocks(), self._compute_model.launches(op, device)
             for launch in launches:
-                clocks.run(launch)
+                clocks.advance_by_kernel(launch)
             return StreamBusyTime(
                 clocks.host / speed, sum(item.device for item in launches) / speed, clocks.device / speed
             )
@@ -87,7 +87,9 @@ class DeviceTimer:
         return StreamBusyTime(0.0, seconds, seconds)
 
 
-def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network: MeshNetwork | None) -> float:
+def simulate_step_time(
+    graphs: Sequence[Subgraph], timers: Sequence[OpTimeEstimator], network: MeshCommCostModel | None
+) -> float:
     """Return the seconds until the last pipeline stage has finished a step.
 
     Args:
@@ -96,11 +98,11 @@ def schedule(graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network:
     """
     posted = dict[Hashable, float]()  # times of sends, and of arrivals at collectives across stages
     stages = [_PipelineStageSimulator(stage, timer, network, posted) for stage, timer in enumerate(timers)]
-    return _run_stages(stages, graphs, posted)
+    return _simulate_all_stages(stages, graphs, posted)
 
 
-class ScheduledSpan(NamedTuple):
-    """An activity of a pipeline stage, in seconds from the start of the step.
+class StageTimelineSpan(NamedTuple):
+    """An interval on a pipeline stage's predicted timeline, in seconds from the start of the training step.
 
     `kind` is "compute", "exposed" (blocked by a collective), "wait" (for another stage) or "in_flight".
     """
@@ -111,17 +113,17 @@ class ScheduledSpan(NamedTuple):
     end: float
 
 
-def trace_schedule(
-    graphs: Sequence[Subgraph], timers: Sequence[DeviceTimer], network: MeshNetwork
-) -> list[list[ScheduledSpan]]:
-    """Schedule a step like `schedule`, and return the activities of each pipeline stage."""
+def simulate_step_timeline(
+    graphs: Sequence[Subgraph], timers: Sequence[OpTimeEstimator], network: MeshCommCostModel
+) -> list[list[StageTimelineSpan]]:
+    """Schedule a step like `simulate_step_time`, and return the activities of each pipeline stage."""
     posted = dict[Hashable, float]()
-    stages = [_RecordingStageSimulator(stage, timer, network, posted) for stage, timer in enumerate(timers)]
-    _run_stages(stages, graphs, posted)
+    stages = [_TimelineRecordingSimulator(stage, timer, network, posted) for stage, timer in enumerate(timers)]
+    _simulate_all_stages(stages, graphs, posted)
     return [stage.spans for stage in stages]
 
 
-def _run_stages(
+def _simulate_all_stages(
     stages: Sequence[_PipelineStageSimulator], graphs: Sequence[Subgraph], posted: dict[Hashable, float]
 ) -> float:
     """Advance all pipeline stages to the end of the step, and return that time in seconds."""
@@ -140,7 +142,7 @@ class _PipelineStageSimulator:
     """Tracks the predicted time of one pipeline stage's host, compute stream and communication streams."""
 
     def __init__(
-        self, stage: int, timer: DeviceTimer, network: MeshNetwork | None, posted: dict[Hashable, float]
+        self, stage: int, timer: OpTimeEstimator, network: MeshCommCostModel | None, posted: dict[Hashable, float]
     ) -> None:
         self._stage, self._timer, self._network, self._posted = stage, timer, network, posted
         self.now = self._host = 0.0
@@ -160,7 +162,7 @@ class _PipelineStageSimulator:
                 self._host += node.host
             elif isinstance(node, WaitEvent):
                 if node.event in self._receives:
-                    yield from self._receive(*self._receives.pop(node.event))
+                    yield from self._simulate_recv(*self._receives.pop(node.event))
                 self.now = max(self.now, self._events[node.event])
                 if node.blocks_host:
                     self._host = max(self._host, self.now)
@@ -186,7 +188,7 @@ class _PipelineStageSimulator:
     def _comm_seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
         return self._network.seconds(node, stage) / self._timer.timing.collective_efficiency if self._network else 0.0
 
-    def _receive(self, node: StageRecv, posted: float) -> Iterator[bool]:
+    def _simulate_recv(self, node: StageRecv, posted: float) -> Iterator[bool]:
         while node.tag not in self._posted:
             yield True
         start = max(posted, self._posted[node.tag], self._streams[node.stage])
@@ -208,8 +210,8 @@ class _PipelineStageSimulator:
         compute = self._timer(node)
         if self._network is None:
             return compute
-        seconds = sum(count * self._comm_seconds(call, self._stage) for call, count in node.communication.items())
-        host = self._timer.timing.host_time * node.communication.total()
+        seconds = sum(count * self._comm_seconds(call, self._stage) for call, count in node.comm_call_counts.items())
+        host = self._timer.timing.host_time * node.comm_call_counts.total()
         return StreamBusyTime(
             host + compute.host, max(seconds, compute.device), host + max(seconds, compute.seconds_if_device_idle)
         )
@@ -235,17 +237,17 @@ class _PipelineStageSimulator:
             else:
                 part = [self._timer(node) if isinstance(node, OpCost) else node]
             if program and part and isinstance(program[-1], StreamBusyTime) and isinstance(part[0], StreamBusyTime):
-                program[-1:] = [program[-1].followed_by(part[0]), *part[1:]]
+                program[-1:] = [program[-1].concatenate(part[0]), *part[1:]]
             else:
                 program += part
         return program
 
 
-class _RecordingStageSimulator(_PipelineStageSimulator):
+class _TimelineRecordingSimulator(_PipelineStageSimulator):
     """A pipeline stage's clock that also records, in `spans`, what the stage does at which time."""
 
     def _iter_operations(self, graph: Subgraph) -> Iterator[_StreamOperation]:
-        self.spans = list[ScheduledSpan]()
+        self.spans = list[StageTimelineSpan]()
         in_flight = []
         for node in super()._iter_operations(graph):
             start = self.now
@@ -255,22 +257,22 @@ class _RecordingStageSimulator(_PipelineStageSimulator):
                 end, collective = self._events[node.event], node.collective
                 name = f"{collective.kind} over {'+'.join(collective.axes)}"
                 in_flight.append(
-                    ScheduledSpan("in_flight", name, end - self._comm_seconds(collective, self._stage), end)
+                    StageTimelineSpan("in_flight", name, end - self._comm_seconds(collective, self._stage), end)
                 )
             elif isinstance(node, AsyncHostOp):
                 end = self._events[node.event]
-                in_flight.append(ScheduledSpan("in_flight", node.stream, end - self._timer(node.op).device, end))
+                in_flight.append(StageTimelineSpan("in_flight", node.stream, end - self._timer(node.op).device, end))
             elif isinstance(node, StreamBusyTime):
-                self._record("compute", "kernels", start)
+                self._record_timeline_span("compute", "kernels", start)
             elif awaits_stage or isinstance(node, MeshCollective):
-                self._record("wait", "waiting for another stage", start)
+                self._record_timeline_span("wait", "waiting for another stage", start)
             else:
-                self._record("exposed", "waiting for a transfer", start)
+                self._record_timeline_span("exposed", "waiting for a transfer", start)
         self.spans += in_flight
 
-    def _record(self, kind: str, name: str, start: float) -> None:
+    def _record_timeline_span(self, kind: str, name: str, start: float) -> None:
         """Record an activity that lasted from `start` until now, merged with the previous one if of the same kind."""
         if self.now > start:
             if self.spans and self.spans[-1].kind == kind:
                 start = self.spans.pop().start
-            self.spans.append(ScheduledSpan(kind, name, start, self.now))
+            self.spans.append(StageTimelineSpan(kind, name, start, self.now))
