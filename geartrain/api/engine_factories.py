@@ -30,6 +30,9 @@ META_EXECUTION_NOTE = (
     "shapes alone: one walk through the layers is recorded for each number of samples and replayed on every rank"
 )
 
+MAX_HOST_STEAL_FRACTION = 0.02
+"""Fraction of a virtual machine's CPU time lost to the hypervisor above which emulated links are noticeably slow."""
+
 MAX_HOST_CPU_UTILIZATION = 0.8
 """Host CPU utilization above which OS scheduling distorts emulated timings."""
 
@@ -218,6 +221,11 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
         f"host: {busy:.0%} of all cores in use"
         + ("; the times may reflect the host, not the network" * (busy > MAX_HOST_CPU_UTILIZATION))
     )
+    if emulation["host_steal"] > MAX_HOST_STEAL_FRACTION:
+        lines.append(
+            f"hypervisor: this virtual machine waited for its cores {emulation['host_steal']:.0%} of the time, "
+            "so links were probably slower than configured; the guide to emulation has a remedy"
+        )
     if "compute" in emulation:
         devices = emulation["compute"]
         lines.append(

@@ -228,8 +228,9 @@ def _emulation_report(
     return {
         "network_by": privilege,
         "congestion_control": info.congestion_control,
-        "seconds": result.seconds,
-        "host_busy": result.cpu_utilization,
+        "seconds": result.cpu_usage.seconds,
+        "host_busy": result.cpu_usage.busy,
+        "host_steal": result.cpu_usage.steal,
         "links": {link: {**rates, **_link_traffic(rates, link, result)} for link, rates in _rate_limited_links(plan)},
         "delay": {
             "by": info.delay_method,
@@ -261,8 +262,8 @@ def _traffic_shaping_params(rate: float, edge: EmulatedLink) -> dict[str, float]
 
 
 def _link_traffic(rates: dict[str, float], link: str, result: EmulatedRunResult) -> dict[str, float]:
-    nbytes, packets = result.link_traffic[link]
-    utilization = nbytes / (rates["shaped_rate"] * result.seconds) if result.seconds > 0 else 0.0
+    (nbytes, packets), seconds = result.link_traffic[link], result.cpu_usage.seconds
+    utilization = nbytes / (rates["shaped_rate"] * seconds) if seconds > 0 else 0.0
     return {"bytes": nbytes, "packets": packets, "utilisation": utilization}
 
 

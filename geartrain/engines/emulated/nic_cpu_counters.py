@@ -18,23 +18,38 @@ class NicTraffic(NamedTuple):
     received_packets: int
 
 
+class CpuUsage(NamedTuple):
+    """Use of the host's cores, by all processes, during an interval.
+
+    Attributes:
+        seconds: Length of the interval.
+        busy: Fraction of the cores' time that was not idle. Near 1, timings reflect the host and not the network.
+        steal: Fraction of the cores' time in which a virtual machine waited for its hypervisor. It is part of `busy`.
+    """
+
+    seconds: float
+    busy: float
+    steal: float
+
+
 class CpuUsageCounter:
-    """Measures host CPU utilization. Near 100%, timings reflect the host and not the network."""
+    """Measures the use of the host's cores from its creation on."""
 
     def __init__(self) -> None:
         self._start_time, self._start_cpu_times = time.monotonic(), _read_cpu_times()
 
-    def read(self) -> tuple[float, float]:
-        """Return the seconds since creation and the mean utilization of all cores in that time."""
-        (busy, total), (busy_before, total_before) = _read_cpu_times(), self._start_cpu_times
-        return time.monotonic() - self._start_time, (busy - busy_before) / max(total - total_before, 0.01)
+    def read(self) -> CpuUsage:
+        """Return the usage so far."""
+        busy, steal, total = (now - start for now, start in zip(_read_cpu_times(), self._start_cpu_times, strict=True))
+        total = max(total, 0.01)
+        return CpuUsage(time.monotonic() - self._start_time, busy / total, steal / total)
 
 
-def _read_cpu_times() -> tuple[float, float]:
-    """Return (busy, total) CPU seconds since boot, summed over all cores."""
+def _read_cpu_times() -> tuple[float, float, float]:
+    """Return (busy, steal, total) CPU seconds since boot, summed over all cores."""
     times = psutil.cpu_times()
     total = sum(times) - times.guest - times.guest_nice  # Guest time is part of user time.
-    return total - times.idle - times.iowait, total
+    return total - times.idle - times.iowait, times.steal, total
 
 
 class NicCounter:

@@ -156,7 +156,7 @@ class _SupervisedRun:
                 os.close(descriptor)
             while self._ranks:
                 self._wait_for_event(start_socket)
-            (seconds, busy), after = self._cpu_usage.read(), self._network.link_traffic()
+            cpu_usage, after = self._cpu_usage.read(), self._network.link_traffic()
         finally:
             start_socket.close()
             self._kill_all()
@@ -165,7 +165,7 @@ class _SupervisedRun:
             link: (count - self._start_traffic[link][0], packets - self._start_traffic[link][1])
             for link, (count, packets) in after.items()
         }
-        return EmulatedRunResult(self._failed, traffic, self._network.packet_delay_statistics(), seconds, busy)
+        return EmulatedRunResult(self._failed, traffic, self._network.packet_delay_statistics(), cpu_usage)
 
     def _receive_descriptors(self) -> list[int]:
         with socket.socket(fileno=os.dup(self._control.fileno())) as channel:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.engines.emulated.network_plan import NetworkPlan
+from geartrain.engines.emulated.nic_cpu_counters import CpuUsage
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
 
@@ -76,15 +77,13 @@ class EmulatedRunResult:
         failed: Exit status, by index, of the processes that failed first; negative for a signal.
         link_traffic: (bytes, packets) per link since the program started, or since the run started if it never did.
         relay_stats: Statistics of the delay relay, if there is one.
-        seconds: Duration of the program.
-        cpu_utilization: Utilization of the host's cores, by all processes, in that time.
+        cpu_usage: Duration of the program, and use of the host's cores in that time.
     """
 
     failed: Mapping[int, int]
     link_traffic: Mapping[str, tuple[int, int]]
     relay_stats: Mapping[str, float] | None
-    seconds: float
-    cpu_utilization: float
+    cpu_usage: CpuUsage
 
 
 @dataclass(frozen=True)
