@@ -31,7 +31,7 @@ from geartrain.api.user_args import ClusterLike, TaskLike, WorkloadLike
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError
 from geartrain.common.garbage_collection import collect_garbage_less_often
-from geartrain.common.units import format_size, parse_time
+from geartrain.common.units import format_memory, parse_time
 from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
@@ -288,7 +288,7 @@ def _default_worker_limit(cluster: Cluster) -> int:
 
 def _summarize_error(error: ConfigurationError) -> str:
     if isinstance(error, InsufficientMemoryError):
-        return f"does not fit, by {format_size(error.missing_bytes)} per device"
+        return f"does not fit, by {format_memory(error.missing_bytes)} per device"
     return " ".join(str(error).split())
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 
 MAX_INT_OPTION = 2**31 - 1
 """Upper limit for integer options, above any realistic number of steps, samples or rows."""
@@ -44,8 +44,8 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
     free = available_memory_bytes()
     if free is not None and required_bytes > free:
         raise ConfigurationError(
-            f"{label} need at least {_format_binary_size(required_bytes)} of memory, "
-            f"and this machine has {_format_binary_size(free)} free.\n  {advice}"
+            f"{label} need at least {format_memory(required_bytes)} of memory, "
+            f"and this machine has {format_memory(free)} free.\n  {advice}"
         )
 
 
@@ -150,7 +150,3 @@ def _read_lines(path: str | Path) -> list[str]:
         return Path(path).read_text(encoding="utf-8").splitlines()
     except OSError:
         return []
-
-
-def _format_binary_size(nbytes: float) -> str:
-    return format_size(nbytes, binary=True)

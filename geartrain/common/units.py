@@ -291,8 +291,13 @@ def format_time(value: float) -> str:
 
 
 def format_size(value: float, binary: bool = False) -> str:
-    """Format bytes, e.g. 1.2e6 as "1.2 MB". With `binary`, uses units such as GiB."""
+    """Format bytes of traffic or of a file, e.g. 1.2e6 as "1.2 MB". With `binary`, uses units such as MiB."""
     return BYTE_SIZE.format(value, ("B", "KiB", "MiB", "GiB", "TiB", "PiB") if binary else ())
+
+
+def format_memory(value: float) -> str:
+    """Format an amount of memory in binary units, as PyTorch and nvidia-smi do, e.g. 80 * 2**30 as "80 GiB"."""
+    return format_size(value, binary=True)
 
 
 def format_flops(value: float) -> str:

@@ -122,7 +122,7 @@ def test_max_time_adds_gpus():
 
 def test_suggested_device_count_fits():
     options = {"workload": "llama3-8b", "gpu": "a100-40gb", "framework": "transformers"}
-    with pytest.raises(InsufficientMemoryError, match="GB too much") as caught:
+    with pytest.raises(InsufficientMemoryError, match="GiB too much") as caught:
         gt.plan(**options, workers=1)
     enough = int(re.search(r"(\d+) devices would be enough", str(caught.value))[1])
     best = gt.plan(**options, workers=enough).plan.best

@@ -128,7 +128,7 @@ def test_human_readable_formatting():
     assert units.format_time(600) == "10 min"
     assert units.format_time(1e5) == "27.8 h"
     assert units.format_size(1.2e6) == "1.2 MB"
-    assert units.format_size(80 * 2**30, binary=True) == "80 GiB"
+    assert units.format_memory(80 * 2**30) == "80 GiB"
     assert units.format_size(123456e15) == "123000 PB"
     assert units.format_flops(3.12e14) == "312 TFLOP/s"
 

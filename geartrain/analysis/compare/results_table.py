@@ -14,7 +14,7 @@ from geartrain.analysis.compare.winner_summary import describe_winner
 from geartrain.analysis.predict.memory import rank_memory
 from geartrain.analysis.predict.number_format import format_metric, format_number
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.table_format import build_table, choose_time_unit, format_table_time
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
 
@@ -107,7 +107,7 @@ def _throughput_columns(comparison: GridResults) -> _Columns:
         "efficiency": _format_cells(map(comparison.efficiency, results), "{:.0%}".format),
         "sent": _format_cells((r.mean.bytes_sent if r.mean else None for r in results), format_size),
         "messages": _format_cells((r.mean.messages if r.mean else None for r in results), format_number),
-        "residual": _format_cells(residuals, format_size),
+        "residual": _format_cells(residuals, format_memory),
     }
 
 
@@ -253,7 +253,7 @@ def out_of_memory_messages(comparison: GridResults) -> list[str]:
         if shortage := next((rank.shortage for rank in ranks if rank.shortage), None):
             needed, capacity, location = shortage
             shortages.append(
-                f"  {seed_group.cell}: a rank needs {format_size(needed)}, {location} has {format_size(capacity)}"
+                f"  {seed_group.cell}: a rank needs {format_memory(needed)}, {location} has {format_memory(capacity)}"
             )
     num_runs = len(comparison.best_lr_seed_groups)
     headline = f"{len(shortages)} of {num_runs} run(s) would not fit in memory; the times ignore this."

@@ -8,7 +8,7 @@ from typing import Any
 
 from geartrain.analysis.predict.memory import RankMemory, most_memory_constrained_rank
 from geartrain.analysis.report.result_base import Paragraph
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.script_memory_records import PlaceholderEffect, short_source_line
@@ -45,11 +45,10 @@ def describe_memory(record: RunRecord) -> Iterator[Paragraph]:
     if memory is None or not memory.total:
         return
     required, limit, allocated, reserved = (
-        format_size(nbytes or 0, binary=True)
-        for nbytes in (memory.required, memory.limit, memory.total, memory.reserved)
+        format_memory(nbytes or 0) for nbytes in (memory.required, memory.limit, memory.total, memory.reserved)
     )
     categories = ", ".join(
-        f"{category} {format_size(nbytes, binary=True)}"
+        f"{category} {format_memory(nbytes)}"
         for category, nbytes in memory.kinds.items()
         if nbytes >= _MIN_LISTED_FRACTION * memory.total
     )

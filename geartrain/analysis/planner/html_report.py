@@ -16,7 +16,7 @@ from geartrain.analysis.report import charts
 from geartrain.analysis.report.rendering import render_template
 from geartrain.analysis.report.result_base import Paragraph
 from geartrain.analysis.report.template_views import CellView, FigureView, RowView, TableView
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 
 _MAX_CHARTED_LAYOUTS = 6
 
@@ -49,8 +49,8 @@ def render_plan_page(
 def _memory_figure(best: PlanCandidate) -> FigureView:
     memory = best.analytical.peak_memory
     sizes = memory_by_category(memory) | {"free": max(0, (memory.limit or 0) - memory.required)}
-    bars = [(name, size, f"{name}: {format_size(size)}") for name, size in sizes.items()]
-    chart = charts.bar_chart(bars, charts.ChartAxis(title="memory", quantity="size"))
+    bars = [(name, size, f"{name}: {format_memory(size)}") for name, size in sizes.items()]
+    chart = charts.bar_chart(bars, charts.ChartAxis(title="memory", quantity="memory"))
     return FigureView(
         "Memory at its peak",
         f"On the device that uses the most memory; {describe_memory(best.analytical)}.",

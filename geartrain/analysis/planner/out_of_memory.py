@@ -11,7 +11,7 @@ from geartrain.analysis.predict.memory import RankMemory
 from geartrain.analysis.predict.memory_remedy import larger_world_sizes
 from geartrain.analysis.predict.what_if_clusters import with_unlimited_nodes
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 from geartrain.perf.cluster import typical_cluster
 
 _MAX_LISTED_MEMORY_CATEGORIES = 3
@@ -21,7 +21,7 @@ _MAX_LISTED_REJECTIONS = 8
 def describe_memory_shortage(memory: RankMemory) -> str:
     """Describe the memory that a rank needs and the capacity available to it."""
     need, capacity, where = memory.shortage or (memory.required, memory.limit or 0, "its device")
-    return f"{memory.role} {memory.rank} needs {format_size(need)} and {where} has {format_size(capacity)}"
+    return f"{memory.role} {memory.rank} needs {format_memory(need)} and {where} has {format_memory(capacity)}"
 
 
 def weights_and_gradients_fit(request: PlanRequest) -> bool:
@@ -63,9 +63,9 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
     largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_LISTED_MEMORY_CATEGORIES]
     lines = [
         f"{request.workload.name} does not fit on {request.ranks} x {device}",
-        f"the leanest layout needs {format_size(memory.required)} per device, "
-        f"{format_size(memory.required - limit)} too much",
-        ", ".join(f"{kind} {format_size(size)}" for kind, size in largest),
+        f"the leanest layout needs {format_memory(memory.required)} per device, "
+        f"{format_memory(memory.required - limit)} too much",
+        ", ".join(f"{kind} {format_memory(size)}" for kind, size in largest),
         _describe_sufficient_devices(request),
     ]
     if request.workload.recipe.seq_len:

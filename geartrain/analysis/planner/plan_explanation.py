@@ -19,7 +19,7 @@ from geartrain.analysis.planner.search_space import accumulation_steps
 from geartrain.analysis.predict.number_format import format_duration, format_number
 from geartrain.analysis.predict.prediction import Prediction
 from geartrain.common.errors import PlacementError
-from geartrain.common.units import format_bandwidth, format_size
+from geartrain.common.units import format_bandwidth, format_memory, format_size
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 
@@ -79,9 +79,9 @@ def plan_notes(
 def _explain_batch_size(predict: Predictor, best: PlanCandidate, tried: Sequence[BatchPlan]) -> Iterator[str]:
     memory = best.analytical.peak_memory
     usage = (
-        f"{format_size(memory.required)} of {format_size(memory.limit)}"
+        f"{format_memory(memory.required)} of {format_memory(memory.limit)}"
         if memory.limit
-        else format_size(memory.required)
+        else format_memory(memory.required)
     )
     prefix = f"batch: {best.analytical.spec.local_batch_text} for each worker need {usage}"
     larger = next((plan for plan in tried if plan.global_batch_size > best.batch), None)
@@ -92,7 +92,7 @@ def _explain_batch_size(predict: Predictor, best: PlanCandidate, tried: Sequence
     size = next((size for size in candidate_batch_sizes() if size * best.ranks > best.batch), None)
     oversized = predict(best.strategy, best.ranks, size * best.ranks, best.checkpointing) if size else None
     yield (
-        f"{prefix}; {size} do not fit ({format_size(oversized.peak_memory.required)})"
+        f"{prefix}; {size} do not fit ({format_memory(oversized.peak_memory.required)})"
         if oversized
         else f"{prefix}; more were not tried"
     )
@@ -114,7 +114,7 @@ def _suggest_faster_convolutions(best: PlanCandidate) -> Iterator[str]:
     counts = Counter(choice.name for choice in solution.choices)
     text = ", ".join(f"{name} {count}" for name, count in counts.most_common())
     yield (
-        f"convolutions: faster algorithms fit in memory ({text}; {format_size(solution.memory)}), saving "
+        f"convolutions: faster algorithms fit in memory ({text}; {format_memory(solution.memory)}), saving "
         f"up to {format_duration(gemm_time - solution.seconds)} in forward; the step time does not include this"
     )
 

@@ -24,7 +24,7 @@ from geartrain.analysis.predict.number_format import (
 )
 from geartrain.analysis.predict.prediction import describe_memory, describe_memory_breakdown, describe_time_breakdown
 from geartrain.analysis.report.result_base import Paragraph
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 
 _MAX_REJECTIONS_SHOWN = 16
 _MAX_LABEL_WIDTH = 42
@@ -123,7 +123,7 @@ def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Tab
 
 def _format_required_memory(candidate: PlanCandidate) -> str:
     memory = candidate.analytical.peak_memory
-    return ("tight " if memory.verdict == "tight" else "") + format_size(memory.required)
+    return ("tight " if memory.verdict == "tight" else "") + format_memory(memory.required)
 
 
 def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:

@@ -16,7 +16,7 @@ from geartrain.analysis.predict.prediction import Prediction
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.predict.what_if_clusters import get_cluster_value, with_cluster_value, with_faster_devices
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.units import format_bandwidth, format_size
+from geartrain.common.units import format_bandwidth, format_memory
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
@@ -245,9 +245,9 @@ def _describe_memory_shortage(prediction: Prediction) -> str:
     need, capacity, where = worst.shortage or (worst.total, worst.limit or 0, "its device")
     kinds = worst.kinds if where == "its device" else worst.host
     kind, largest = max(kinds.items(), key=lambda item: item[1])
-    excess = format_size(need - capacity)
-    needs = f"{worst.role} {worst.rank} needs {format_size(need)}, {excess} more than {where} has"
-    return f"memory: {needs}; most of it is {kind}, {format_size(largest)}{_describe_max_batch(prediction.spec)}"
+    excess = format_memory(need - capacity)
+    needs = f"{worst.role} {worst.rank} needs {format_memory(need)}, {excess} more than {where} has"
+    return f"memory: {needs}; most of it is {kind}, {format_memory(largest)}{_describe_max_batch(prediction.spec)}"
 
 
 def _describe_max_batch(spec: RunSpec) -> str:

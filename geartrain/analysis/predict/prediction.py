@@ -17,7 +17,7 @@ from geartrain.analysis.predict.number_format import format_dollars, format_dura
 from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.analysis.report.result_base import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.common.terminal_text import wrap_command
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.perf.trace.table_format import build_table, choose_time_unit
 
@@ -265,7 +265,7 @@ def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
 def _describe_memory_shortage(prediction: Prediction) -> str:
     memory = prediction.peak_memory
     needed, capacity, location = memory.shortage or (memory.required, memory.limit or 0, "its device")
-    return f"needs {format_size(needed)}, but {location} has {format_size(capacity)}"
+    return f"needs {format_memory(needed)}, but {location} has {format_memory(capacity)}"
 
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
@@ -308,7 +308,7 @@ def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
             flags.append(f"--ranks {remedy.ranks} --batch {remedy.batch}")
         if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
             flags.append(f"--framework {remedy.framework}")
-        result = f"needs {format_size(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
+        result = f"needs {format_memory(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
         yield Paragraph(f"with these options, it {result}:", "yellow", label="To fit")
         yield Paragraph(wrap_command(" " * 10 + " ".join(flags)), "code")
     elif prediction.verdict != "fits":
@@ -324,9 +324,9 @@ def describe_time_breakdown(prediction: Prediction) -> str:
 
 
 def describe_memory(prediction: Prediction) -> str:
-    """Return whether a run fits in memory and its most loaded device's usage, such as "fits: 61.2 GB of 85 GB"."""
+    """Return whether a run fits in memory and its most loaded device's usage, such as "fits: 61.2 GiB of 80 GiB"."""
     on_host = sum(prediction.peak_memory.host.values())
-    host = f", and {format_size(on_host)} of host memory per device" if on_host else ""
+    host = f", and {format_memory(on_host)} of host memory per device" if on_host else ""
     return f"{prediction.verdict}: {_format_memory(prediction.peak_memory)}{host}"
 
 
@@ -337,9 +337,9 @@ def memory_by_category(memory: RankMemory) -> dict[str, int]:
 
 
 def describe_memory_breakdown(prediction: Prediction) -> str:
-    """Return the memory breakdown of the most loaded device, such as "activations 40.1 GB, optimizer 8.03 GB"."""
+    """Return the memory breakdown of the most loaded device, such as "activations 40.1 GiB, optimizer 8 GiB"."""
     sizes = memory_by_category(prediction.peak_memory)
-    return ", ".join(f"{name} {format_size(size)}" for name, size in sizes.items())
+    return ", ".join(f"{name} {format_memory(size)}" for name, size in sizes.items())
 
 
 def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table:
@@ -357,7 +357,7 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
         "batch": [str(spec.batch) for spec in specs],
         f"step\n{unit}": [format_number(run.step_time / factor) for run in predictions],
         "samples\nper s": [format_number(run.throughput) for run in predictions],
-        "memory": [format_size(run.peak_memory.required) for run in predictions],
+        "memory": [format_memory(run.peak_memory.required) for run in predictions],
         "fits": verdicts,
     }
     if details:
@@ -389,5 +389,5 @@ def _table_title(predictions: Sequence[Prediction]) -> str:
 
 
 def _format_memory(memory: RankMemory) -> str:
-    """Format the memory that a rank needs and its capacity, such as "2.1 GB of 16 GB"."""
-    return format_size(memory.required) + (f" of {format_size(memory.limit)}" if memory.limit else "")
+    """Format the memory that a rank needs and its capacity, such as "2.1 GiB of 16 GiB"."""
+    return format_memory(memory.required) + (f" of {format_memory(memory.limit)}" if memory.limit else "")

@@ -11,7 +11,7 @@ from geartrain.analysis.report.ranking import best_runs, sort_best_first
 from geartrain.analysis.report.run_loader import SavedRun
 from geartrain.analysis.report.summary import format_count, format_workers
 from geartrain.analysis.report.template_views import CellView, RowView, TableView
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.table_format import format_table_time
 
 _Column = tuple[str, Callable[[SavedRun], str | None]]
@@ -27,7 +27,7 @@ _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
     ("codec", lambda run: _format_optional(run.codec, format_table_time)),
     ("in flight", lambda run: _format_optional(run.communication_time, format_table_time)),
     ("hidden comm.", lambda run: _format_optional(run.hidden_communication, format_table_time)),
-    ("residual memory", lambda run: _format_optional(run.residual_bytes, format_size)),
+    ("residual memory", lambda run: _format_optional(run.residual_bytes, format_memory)),
 )
 _DETAIL_TABLE_COLUMNS: tuple[_Column, ...] = (
     ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_count)),

@@ -19,7 +19,15 @@ from geartrain.analysis.predict.what_if_clusters import CLUSTER_SETTERS, with_cl
 from geartrain.common.errors import ConfigurationError, UnitError, closest_name
 from geartrain.common.option_string_parser import parse_float, parse_int
 from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS, check_int_range
-from geartrain.common.units import QUANTITIES, QuantityName, format_bandwidth, format_exact, format_size, format_time
+from geartrain.common.units import (
+    QUANTITIES,
+    QuantityName,
+    format_bandwidth,
+    format_exact,
+    format_memory,
+    format_size,
+    format_time,
+)
 from geartrain.perf.cluster.spec import Cluster
 
 AxisValue = float | int | str
@@ -71,6 +79,11 @@ class SweepAxis:
         return not any(isinstance(value, str) for value in self.values)
 
     @property
+    def is_memory(self) -> bool:
+        """Whether the values are amounts of memory, which are displayed in binary units."""
+        return self.quantity == "size" and self.key.endswith(("memory", "memory_limit"))
+
+    @property
     def is_log_scale(self) -> bool:
         """Whether the values are positive and span at least a factor of 8, which suits a log scale."""
         numbers = [float(value) for value in self.values if not isinstance(value, str)]
@@ -86,7 +99,7 @@ class SweepAxis:
             case "time":
                 return format_time(value)
             case "size":
-                return format_size(value)
+                return format_memory(value) if self.is_memory else format_size(value)
             case None:
                 return f"{value:.6g}"
             case other:

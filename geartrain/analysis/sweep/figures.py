@@ -40,7 +40,8 @@ def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
     if len(slices) > MAX_PLOTTED_SLICES:
         stride = (len(slices) - 1) / (MAX_PLOTTED_SLICES - 1)
         slices = [slices[round(index * stride)] for index in range(MAX_PLOTTED_SLICES)]
-    x = ChartAxis(title=axis.key, quantity=axis.quantity or "number", log=axis.is_log_scale, include_zero=False)
+    quantity = "memory" if axis.is_memory else axis.quantity or "number"
+    x = ChartAxis(title=axis.key, quantity=quantity, log=axis.is_log_scale, include_zero=False)
     figures = []
     for fixed, points in slices:
         suffix = "".join(f", {other.key} {other.format_value(fixed[other.key])}" for other in grid.axes[1:])

@@ -8,7 +8,7 @@ from pathlib import Path
 from geartrain.analysis.run_tables.csv_columns import read_run_table
 from geartrain.analysis.run_tables.predict_rows import RowPrediction, predict_rows, summarize_assumptions
 from geartrain.cli.output import print_json, print_notes, print_text, stderr_progress, stdout_console
-from geartrain.common.units import format_size, format_time
+from geartrain.common.units import format_memory, format_time
 from geartrain.perf.trace.table_format import build_table, print_table
 
 
@@ -29,7 +29,7 @@ def _print_row_predictions(predictions: Sequence[RowPrediction]) -> None:
     rows = [row for row in predictions if row.error is None]
     values = {
         "step time": [format_time(row.step_time) for row in rows],
-        "peak memory": [format_size(row.reserved) for row in rows],
+        "peak memory": [format_memory(row.reserved) for row in rows],
         "fits": ["yes" if row.fits else "no" for row in rows],
     }
     print_text(f"{len(rows)} of {len(predictions)} runs predicted\n", "bold")

@@ -17,7 +17,7 @@ import tomlkit
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.common.input_files import read_text
 from geartrain.common.resource_limits import host_memory
-from geartrain.common.units import POWER, format_bandwidth, format_flops, format_size
+from geartrain.common.units import POWER, format_bandwidth, format_flops, format_memory
 from geartrain.perf.cluster.device import Device, load_device
 from geartrain.perf.cluster.injected_faults import RecoveryTimes
 from geartrain.perf.cluster.nccl_tests_cluster import cluster_from_nccl_tests
@@ -89,7 +89,7 @@ def _format_device_summary(device: Device) -> str:
     """Format a device, e.g. "80 GiB at 3.35 TB/s, fp32 66.9 TFLOP/s, bf16 989.4 TFLOP/s, 700 W"."""
     rates = [f"{dtype} {format_flops(rate)}" for dtype, rate in device.flops.items() if dtype in _TRAINING_DTYPES]
     power = [] if device.power is None else [POWER.format(device.power)]
-    memory = f"{format_size(device.memory, binary=True)} at {format_bandwidth(device.memory_bandwidth, 'B')}"
+    memory = f"{format_memory(device.memory)} at {format_bandwidth(device.memory_bandwidth, 'B')}"
     return ", ".join([memory, *rates, *power])
 
 

@@ -174,7 +174,7 @@ def test_out_of_memory_error_gives_the_shortfall():
     error = caught.value
     assert 256 * builders.MIB < error.required_bytes < 320 * builders.MIB  # one sample's activations, and model state
     assert (error.available_bytes, error.missing_bytes) == (64 * builders.MIB, error.required_bytes - 64 * builders.MIB)
-    assert "activations 268 MB" in str(error)
+    assert "activations 256 MiB" in str(error)
     assert "more devices would not help" in str(error)
     again = pickle.loads(pickle.dumps(error))
     assert (str(again), again.required_bytes, again.available_bytes) == (

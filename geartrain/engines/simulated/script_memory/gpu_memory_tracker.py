@@ -23,7 +23,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook 
 
 from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.autograd_dispatch import tensor_storages
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 from geartrain.common.usercode.stack_frames import SourceLocation, innermost_model_location
 from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.cluster.device import Device
@@ -110,7 +110,7 @@ class GpuMemoryProfile:
         lines += ["  largest allocations:"] if sizes else []
         for key, nbytes in sizes.most_common(_NUM_LISTED_ALLOCATIONS):
             tensors = "1 tensor" if counts[key] == 1 else f"{counts[key]} tensors"
-            lines.append(f"  {format_size(nbytes, binary=True):>11}  {key[0]:<13}  {key[1]} ({tensors})")
+            lines.append(f"  {format_memory(nbytes):>11}  {key[0]:<13}  {key[1]} ({tensors})")
         return "\n".join(lines)
 
     def peak_memory(self) -> PeakGpuMemory:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import available_memory_bytes
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 
 SHAPES_ONLY_ADVICE = "add --shapes-only, which gives step time and GPU memory without storing large tensors"
 
@@ -36,7 +36,7 @@ def guard_host_memory(
             after_poll()
             # Another program may be the cause, in which case stopping would not help.
             if free < reserve and _resident_bytes(pids) > initially_free / 2:
-                left, total = (format_size(nbytes, binary=True) for nbytes in (free, initially_free))
+                left, total = (format_memory(nbytes) for nbytes in (free, initially_free))
                 stop(RunError(f"this machine is running out of memory: {left} of {total} is left\n  change:  {advice}"))
                 return
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
-from geartrain.common.units import format_size
+from geartrain.common.units import format_memory
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.layout import FloatDtype
@@ -82,8 +82,8 @@ class LayoutSearch(Strategy):
             )
         required = min(result.peak_bytes for result in evaluator.results.values())
         raise InsufficientMemoryError(
-            f"the smallest layout that {self.name} finds needs {format_size(required, binary=True)} per device, "
-            f"{format_size(required - limit, binary=True)} more than the limit.\n"
+            f"the smallest layout that {self.name} finds needs {format_memory(required)} per device, "
+            f"{format_memory(required - limit)} more than the limit.\n"
             "  give more workers or a higher memory_limit; `geartrain plan` tries other ways to save memory",
             required_bytes=required,
             available_bytes=limit,
