@@ -69,7 +69,8 @@ def compare(
             end.
         charge_evaluation: Count periodic evaluations as training time.
         checkpoint_every: Steps between checkpoints, which are saved in `out`. 0 disables them.
-        keep_models: Save each run's final model as safetensors, in the subfolder `model` of its folder in `out`.
+        keep_models: Save each run's model as safetensors, in the subfolder `model` of its folder in `out`. It is the
+            model that met the target metric, or else the final one.
         out: Folder for each run's configuration, step log and timeline.
         resume: Resume the comparison in `out`. Finished runs are loaded; the others continue from their last
             checkpoint.

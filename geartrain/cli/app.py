@@ -177,7 +177,11 @@ def compare(
         int, typer.Option(metavar="N", help="Save a checkpoint every N steps, in the --out folder; 0: never.")
     ] = 0,
     keep_models: Annotated[
-        bool, typer.Option("--keep-models", help="Save each run's final model as safetensors, in the --out folder.")
+        bool,
+        typer.Option(
+            "--keep-models",
+            help="Save each run's model in --out: the one that met --target-metric, or else the final one.",
+        ),
     ] = False,
     target_loss: Annotated[
         float | None, typer.Option(metavar="X", help="Stop a run when its loss (mean of 10 steps) is X or lower.")

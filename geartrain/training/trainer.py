@@ -9,13 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from torch import Tensor, nn
+
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, RunError, TaskError
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
+from geartrain.perf.capture.compute_accounting import force_op_timing, time_ops_with, uncharged
 from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.training.checkpoint.final_model import write_final_weights
+from geartrain.training.checkpoint.final_model import write_final_weights, write_unsharded_weights
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager, read_checkpoint_metadata
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
@@ -61,6 +63,8 @@ class Trainer:
         worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
+        target_weights_folder: Where to save the evaluated model whenever it meets the target metric. The final model
+            may miss the target, because the workers stop at least one step later.
         on_step: Called on worker 0 after each step.
 
     Calling it returns an empty dict on a service. On a worker the keys are:
@@ -94,6 +98,7 @@ class Trainer:
     worker_speeds: Sequence[float] | None = None
     task_label: str = ""
     weights_folder: Path | None = None
+    target_weights_folder: Path | None = None
     on_step: StepCallback | None = None
 
     def check(self, num_workers: int, seed: int = 0) -> None:
@@ -293,14 +298,14 @@ class _WorkerLoop:
             return {}
         self._worker.prepare_evaluation()
         if self._is_lowest_live_rank() and not self._ctx.uses_meta_tensors:
-            return self._compute_metrics()
+            with uncharged(), self._worker.evaluation_model() as model:
+                return self._compute_metrics(model)
         return {}
 
-    def _compute_metrics(self) -> dict[str, float]:
+    def _compute_metrics(self, model: nn.Module) -> dict[str, float]:
         if self._worker.distributed_metrics is not None:
             return self._worker.distributed_metrics
-        with uncharged(), self._worker.evaluation_model() as model:
-            return evaluate_metrics(self._trainer.task, model)
+        return evaluate_metrics(self._trainer.task, model)
 
     def _now(self) -> float:
         return self._ctx.clock.now() - self._paused_seconds
@@ -376,13 +381,24 @@ class _WorkerLoop:
         ):
             monitor.process_entries(coordination_log.wait())  # also reports if the evaluating worker is lost
         if self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
-            metrics = self._compute_metrics()
-            timestamp = self._now() if targets.charge_evaluation else end
-            coordination_log.post(
-                make_metric_log_entry(step, self._meets_target(metrics, targets.metric), timestamp, metrics)
-            )
+            with uncharged(), self._worker.evaluation_model() as model:
+                metrics = self._compute_metrics(model)
+                timestamp = self._now() if targets.charge_evaluation else end
+                target_met = self._meets_target(metrics, targets.metric)
+                if target_met:
+                    self._save_target_weights(model)
+            coordination_log.post(make_metric_log_entry(step, target_met, timestamp, metrics))
         if not targets.charge_evaluation:
             self._paused_seconds += ctx.clock.now() - pause_start
+
+    def _save_target_weights(self, model: nn.Module) -> None:
+        if folder := self._trainer.target_weights_folder:
+            with time_ops_with(None):  # takes no virtual time, even if evaluation does
+                state_dict = {  # copying reads the weights that `evaluation_model` loads on demand
+                    name: value.to("cpu", copy=True) if isinstance(value, Tensor) else value
+                    for name, value in model.state_dict().items()
+                }
+                write_unsharded_weights(state_dict, folder)
 
     def _is_lowest_live_rank(self) -> bool:
         """Return whether this worker has the lowest rank among the live workers."""

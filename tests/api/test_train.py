@@ -161,6 +161,22 @@ def test_compare_keeps_models(tmp_path):
         )
 
 
+def test_compare_keeps_the_model_that_met_the_target(tmp_path):
+    expected = train_plain(2)[0].state_dict()
+
+    def is_expected(model, batch):
+        return {"match": float(all(torch.allclose(v, expected[k], atol=1e-6) for k, v in model.state_dict().items()))}
+
+    task = make_task(eval_data=[(INPUTS[0], LABELS[0])], metrics=is_expected)
+    options = {"workers": 2, "batch": 8, "steps": 9, "cluster": "ethernet-10g", "jobs": 1, "evaluate_every": 2}
+    comparison = gt.compare(
+        task=task, strategies=["ddp", "fsdp"], target_metric=1, out=tmp_path, keep_models=True, **options
+    )
+    for result in comparison.results:
+        assert result.steps > 2 and result.metric == 1
+        torch.testing.assert_close(load_file(Path(result.out, "model/model.safetensors")), expected)
+
+
 @pytest.mark.multi
 @pytest.mark.extended
 @pytest.mark.timeout(600)

@@ -97,7 +97,8 @@ class ComparisonGrid:
         overwrite: Whether to delete an earlier comparison in `out`.
         resized_from: Earlier world sizes whose checkpoints may be resumed.
         checkpoint_every: Steps between checkpoints; 0 disables them.
-        keep_models: Save each run's final model as safetensors, in the subfolder `model` of its folder in `out`.
+        keep_models: Save each run's model as safetensors, in the subfolder `model` of its folder in `out`. It is the
+            model that met the target metric, or else the final one.
         targets: Early-stopping targets and evaluation schedule.
         jobs: Number of concurrent simulated runs; above 1, they run in separate processes.
         options: Other options that affect the runs, stored in their records.

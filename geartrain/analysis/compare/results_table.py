@@ -295,20 +295,8 @@ def _strategy_notes(comparison: GridResults) -> Iterator[str]:
                 f"time and traffic are not representative; train for "
                 f"{grid.warmup_steps(strategy) + strategy.steps_per_period} steps or more"
             )
-        if any(_final_model_misses_target(run, grid) for run in seed_group.runs):
-            yield (
-                f"{strategy}: a run reached the target {_metric_name(seed_group.runs)}, but its final model misses it. "
-                "Training ends a step later, and with any averaging that is still due."
-            )
         if len(scales) > 1 and scale in (min(scales), max(scales)):
             yield f"{strategy}: the best learning-rate scale, {scale:g}, is the lowest or highest; widen --lr-scales"
-
-
-def _final_model_misses_target(run: ComparisonRunResult, grid: ComparisonGrid) -> bool:
-    target = grid.targets.metric if grid.targets else None
-    if target is None or run.time_to_target is None or run.metric is None:
-        return False
-    return not grid.task.meets_target(next(iter(run.metrics)), run.metric, target)
 
 
 def _table_title(comparison: GridResults) -> str:

@@ -27,7 +27,12 @@ from geartrain.perf.trace.mean_step_times import MeanStepStatistics, busiest_ran
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import RUN_FILE, RunFolder, read_checksummed_json, to_jsonable
 from geartrain.perf.trace.time_breakdown import RunBreakdown, compute_run_time_breakdown
-from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
+from geartrain.training.checkpoint.final_model import (
+    TARGET_WEIGHTS_DIR,
+    WEIGHTS_DIR,
+    atomic_output_folder,
+    export_final_model,
+)
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
     find_last_valid_checkpoint,
@@ -76,7 +81,8 @@ class ComparisonRunResult:
         steps: Steps that all workers finished.
         lost_workers: Exit reason by rank, for workers that training continued without.
         final_loss: Global-batch loss of the last finished step.
-        metric: The task's main held-out metric; `metrics` has all of them by name.
+        metric: The task's main held-out metric; `metrics` has all of them by name. If the run reached a target
+            metric, they are from the evaluation that met it, and otherwise from the end of training.
         time_to_target: Seconds from the start of training until the targets were reached.
         evaluations: (step, metrics) of each intermediate evaluation.
         loss_curve: The loss of the global batch at each step.
@@ -331,15 +337,33 @@ def _run_on_engine(grid: ComparisonGrid, cell: ComparisonCell, main: Trainer) ->
 
 
 def _run_and_save_weights(grid: ComparisonGrid, cell: ComparisonCell, main: Trainer, folder: RunFolder) -> RunRecord:
+    target_weights = folder.path.absolute() / TARGET_WEIGHTS_DIR
     with atomic_output_folder(folder.path / WEIGHTS_DIR) as weights_folder:
-        record = _run_on_engine(grid, cell, replace(main, weights_folder=weights_folder))
+        main = replace(main, weights_folder=weights_folder, target_weights_folder=target_weights)
+        record = _run_on_engine(grid, cell, main)
         check_finished(record)
+    if not target_weights.exists() and main.checkpoints and main.checkpoints.resume:
+        # The target was met before the number of workers changed, by the run that wrote the checkpoint.
+        target_weights = main.checkpoints.resume.parents[1] / TARGET_WEIGHTS_DIR
     try:
-        export_final_model(main.task, main.seed, folder.path)
+        export_final_model(
+            main.task, main.seed, folder.path, target_weights if _metrics_at_target(grid, record) else None
+        )
     except RunError as error:
         error.record = record  # keep the measurements
         raise
     return record
+
+
+def _metrics_at_target(grid: ComparisonGrid, record: RunRecord | None) -> dict[str, float] | None:
+    """Return the last evaluation that met the target metric, or None unless the run stopped at such a target."""
+    target = grid.targets.metric if grid.targets else None
+    if target is None or _first_worker_result(record, "time_to_target") is None:
+        return None
+    latest_first = (metrics for _, metrics in reversed(_first_worker_result(record, "evaluations") or ()))
+    return next(
+        (metrics for metrics in latest_first if grid.task.meets_target(*next(iter(metrics.items())), target)), None
+    )
 
 
 def _resolve_strategy(grid: ComparisonGrid, cell: ComparisonCell) -> Strategy:
@@ -407,7 +431,7 @@ def _build_result(
         lost_workers=record.lost if record else {},
         mean=mean,
         final_loss=_global_loss(breakdown, finished[-1]) if finished else None,
-        metrics=_first_worker_result(record, "metric") or {},
+        metrics=_metrics_at_target(grid, record) or _first_worker_result(record, "metric") or {},
         time_to_target=_first_worker_result(record, "time_to_target"),
         evaluations=_first_worker_result(record, "evaluations") or (),
         loss_curve=_global_loss_curve(breakdown),

@@ -33,6 +33,9 @@ from geartrain.training.task.definition import Task
 MODEL_DIR, WEIGHTS_DIR = "model", "final-weights"
 """Subfolders of a run with its final model as safetensors, and as the distributed checkpoint that the workers wrote."""
 
+TARGET_WEIGHTS_DIR = "target-weights"
+"""Subfolder of a run with a distributed checkpoint of the model whose evaluation met the target metric."""
+
 
 def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
     """Write the workers' shards of the model to `folder` as a distributed checkpoint. Call on all workers."""
@@ -55,6 +58,17 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
             raise RunError("a worker was lost while the final model was saved; resume the run", rank=ctx.rank)
         if ctx.rank == workers[0]:
             writer.merge(workers)
+
+
+def write_unsharded_weights(state_dict: Mapping[str, Any], folder: Path) -> None:
+    """Replace `folder` by a distributed checkpoint of a whole model. No other rank takes part."""
+    from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
+
+    with atomic_output_folder(folder) as new_folder:
+        writer = DistributedCheckpointWriter(new_folder, rank=0, num_workers=1, state={"model": state_dict})
+        writer.publish_shard_metadata()
+        writer.write([0])
+        writer.merge([0])
 
 
 def read_final_weights(folder: Path) -> dict[str, Any]:
@@ -98,10 +112,11 @@ def _untied_state_dict(model: nn.Module) -> dict[str, Tensor]:
     return tensors
 
 
-def export_final_model(task: Task, seed: int, run_folder: Path) -> None:
-    """Convert the sharded final weights in `run_folder` to an ordinary saved model in its `model` subfolder."""
-    with report_invalid_state(run_folder / WEIGHTS_DIR):
-        model = build_trained_model(task, seed, read_final_weights(run_folder / WEIGHTS_DIR))
+def export_final_model(task: Task, seed: int, run_folder: Path, weights_folder: Path | None = None) -> None:
+    """Convert sharded weights, by default the run's final ones, to an ordinary saved model in `run_folder / "model"`."""
+    weights_folder = weights_folder or run_folder / WEIGHTS_DIR
+    with report_invalid_state(weights_folder):
+        model = build_trained_model(task, seed, read_final_weights(weights_folder))
     with atomic_output_folder(run_folder / MODEL_DIR) as folder:
         save_model(task, model, folder)
         for path in folder.glob("*.safetensors"):
