@@ -122,7 +122,7 @@ class Experiment:
             workers=workers,
             batch=BATCH,
             steps=steps,
-            seed=seed,
+            seeds=[seed],
             target_metric=self.target_loss / math.log(2),  # the main metric is bits per byte
             jobs=1,
         ).results

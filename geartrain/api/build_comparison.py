@@ -41,19 +41,22 @@ Within them, the number covers whole synchronization periods of all compared str
 MAX_PERIOD_COVERED_BY_DEFAULT = 1000
 """Longest synchronization period, in steps, that a comparison's default length is extended to cover."""
 
+MAX_NUM_SEEDS = 100
+"""Largest count that `seeds` accepts. A larger number was probably meant as a seed."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class ComparisonGridOptions:
     """Options shared by all runs of a comparison: steps, stopping criteria and outputs. See `geartrain.compare`.
 
     Args:
+        seeds: At least one valid seed; see `parse_seeds`.
         resized_from: The previous worker counts, when resuming with different ones.
         cli_options: The command-line options, saved in `out` so that resuming need not repeat them.
     """
 
     steps: int | None = None
-    seed: int = 0
-    seeds: Iterable[int] | str | None = None
+    seeds: Sequence[int] = (0,)
     lr_scales: Iterable[float] | str | None = None
     target_loss: float | None = None
     target_metric: float | None = None
@@ -94,12 +97,12 @@ def _comparison_grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGri
     strategies = [run.strategy for run in runs if (run.cluster, run.workers) == (first.cluster, first.workers)]
     batches = {run.workers: run.batch for run in runs}
     model_bytes = _validate_and_estimate_model_bytes(first, task, batches, options)
-    warnings_for_task = validate_task(task, max(batches.values()), options.seed)
+    warnings_for_task = validate_task(task, max(batches.values()), options.seeds[0])
     engine_factory = _make_engine_factory(runs, options)
     return ComparisonGrid(
         task=task,
         subject=task.name,
-        workload=first.workload or task_workload_if_traceable(task, options.seed),
+        workload=first.workload or task_workload_if_traceable(task, options.seeds[0]),
         task_warnings=warnings_for_task,
         meta=first.task is None,
         strategies=strategies,
@@ -109,8 +112,8 @@ def _comparison_grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGri
         engine_name=first.engine,
         steps=_choose_num_steps(first, strategies, options),
         batch=batches,
-        seed=options.seed,
-        seeds=_parse_distinct_values("--seeds", options.seeds, int, "integers, like 0,1,2"),
+        seed=options.seeds[0],
+        seeds=options.seeds if len(options.seeds) > 1 else (),
         lr_scales=_parse_distinct_values("--lr-scales", options.lr_scales, float, "numbers, like 0.3,1,3"),
         uses_default_compute=engine_factory.uses_default_compute,
         # Specialized strategies do other work per step than a plain loop, so that is no baseline for their efficiency.
@@ -131,6 +134,24 @@ def _comparison_grid_from_runs(runs: Sequence[RunConfig], options: ComparisonGri
             "compute": {cluster.name: engine_factory.compute_model_name(cluster) for cluster in clusters},
         },
     )
+
+
+def parse_seeds(given: int | str | Iterable[int]) -> tuple[int, ...]:
+    """Return the seeds for a count, such as 3 or "3", or for a list, such as [4, 7], "4,7" or "7,"."""
+    if isinstance(given, str) and given.isdecimal():
+        given = int(given)
+    if isinstance(given, int):
+        if not 1 <= given <= MAX_NUM_SEEDS:
+            raise ConfigurationError(
+                f"--seeds {given}: give a number of seeds from 1 to {MAX_NUM_SEEDS}\n"
+                f"  for only the seed {given}, give a list: --seeds {given},"
+            )
+        return tuple(range(given))
+    listed = given.removesuffix(",") if isinstance(given, str) else given
+    seeds = _parse_distinct_values("--seeds", listed, int, "integers, like 4,7, or a number of seeds") or (0,)
+    for seed in seeds:
+        check_int_range("--seeds", seed, minimum=0, maximum=MAX_SEED)
+    return seeds
 
 
 def _parse_distinct_values(
@@ -188,12 +209,11 @@ def _validate_and_estimate_model_bytes(
         raise ConfigurationError(
             "--timeout is for real time; a simulated run that cannot continue is ended at once, so leave it out"
         )
-    check_int_range("--seed", options.seed, minimum=0, maximum=MAX_SEED)
     for workers, batch in batches.items():
         if workers <= batch:  # the grid rejects the other case
-            task.batches(0, workers, batch, options.seed)
+            task.batches(0, workers, batch, options.seeds[0])
     return (
-        check_models_fit_in_ram(task, max(batches), "take fewer --ranks, or a smaller model", options.seed)
+        check_models_fit_in_ram(task, max(batches), "take fewer --ranks, or a smaller model", options.seeds[0])
         if run.task
         else 0
     )
@@ -232,7 +252,7 @@ def _make_stopping_targets(task: Task, options: ComparisonGridOptions) -> Stoppi
             raise ConfigurationError("--charge-evaluation has no effect without --target-metric or --evaluate-every")
         return None
     if options.target_metric is not None and not isinstance(task, TimingOnlyTask):
-        _validate_target_metric(task, options.target_metric, options.seed)
+        _validate_target_metric(task, options.target_metric, options.seeds[0])
     return StoppingTargets(
         loss=options.target_loss,
         metric=options.target_metric,

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from geartrain.analysis.compare.runner import Comparison
-from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid, parse_seeds
 from geartrain.api.progress import ProgressOption
 from geartrain.api.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid
 from geartrain.api.run_comparison import run_comparison_on_all_processes
@@ -31,8 +31,7 @@ def compare(
     compute: str | ComputeModel | None = None,
     batch_split: str | None = None,
     steps: int | None = None,
-    seed: int = 0,
-    seeds: Iterable[int] | None = None,
+    seeds: int | Iterable[int] = 1,
     lr_scales: Iterable[float] | None = None,
     target_loss: float | None = None,
     target_metric: float | None = None,
@@ -59,8 +58,8 @@ def compare(
             peer_to_peer and synchronous, or those written for a specialized task such as a graph.
         steps: Number of training steps. Default: 50 for a task, up to 500 with a target, 3 for a workload; more if
             needed to time a whole period of each strategy.
-        seed: Seed for the weights, the data order and the cluster's jitter.
-        seeds: Repeat every run with each of these seeds, and report the mean and the standard deviation.
+        seeds: A number of seeds, which start at 0, or a list of particular ones. A seed determines the weights, the
+            data order and the cluster's jitter. With several, the mean and the standard deviation are reported.
         lr_scales: Search the learning rate. Every strategy trains with each of these multiples of the task's learning
             rate, for the same steps and seeds, and is reported at its best.
         target_loss: Stop a run when its mean loss over 10 steps is at most this.
@@ -94,8 +93,7 @@ def compare(
             raise ConfigurationError("resume continues the comparison in `out`: give its folder")
         options = ComparisonGridOptions(
             steps=steps,
-            seed=seed,
-            seeds=seeds,
+            seeds=parse_seeds(seeds),
             lr_scales=lr_scales,
             target_loss=target_loss,
             target_metric=target_metric,

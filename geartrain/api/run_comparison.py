@@ -13,6 +13,7 @@ from geartrain.api.engine_factories import EmulatedEngineFactory, RealEngineFact
 from geartrain.api.progress import ProgressOption, make_progress
 from geartrain.api.run_config import RunConfig
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.perf.trace.progress import ProgressReporter
 
 
@@ -27,8 +28,9 @@ def train_single_run(
 ) -> Comparison:
     """Execute one run, without the single-worker baseline that `compare` adds to compute efficiency."""
     with use_argument_names_in_errors():
+        check_int_range("--seed", seed, minimum=0, maximum=MAX_SEED)
         options = ComparisonGridOptions(
-            steps=steps, seed=seed, out=None if out is None else Path(out), overwrite=overwrite
+            steps=steps, seeds=(seed,), out=None if out is None else Path(out), overwrite=overwrite
         )
         return run_comparison_on_all_processes(
             replace(build_comparison_grid(lambda: [training_run], options), single=None), progress

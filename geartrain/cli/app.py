@@ -83,7 +83,7 @@ def _print_version_or_help(
     epilog=(
         "Examples:\n\n"
         "geartrain compare --task my_task.py:task --cluster ethernet-1g --ranks 4 --strategies ddp,local_sgd,powersgd "
-        "--target-metric 0.9 --seeds 0,1,2 --plot accuracy.pdf --keep-models --out runs/a\n\n"
+        "--target-metric 0.9 --seeds 3 --plot accuracy.pdf --keep-models --out runs/a\n\n"
         "geartrain compare --task digits --engine real --ranks 2,4 --steps 100\n\n"
         "geartrain compare --resume runs/a\n\n"
         "geartrain compare --workload resnet50 --cluster ethernet-1g,ethernet-10g "
@@ -138,11 +138,14 @@ def compare(
             help="Global batch size, over all workers; the same in all runs. (default: 32 per worker)",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 0,
     seeds: Annotated[
-        str | None,
-        typer.Option(metavar="LIST", help="Repeat every run with these seeds, like 0,1,2, and report the spread."),
-    ] = None,
+        str,
+        typer.Option(
+            metavar="N|LIST",
+            help="Repeat every run with seeds 0 to N-1, and report the spread. A list names the seeds: 4,7 or, for "
+            "only one, 7,",
+        ),
+    ] = "1",
     lr_scales: Annotated[
         str | None,
         typer.Option(metavar="LIST", help="Try these multiples of the learning rate; report each strategy's best."),
@@ -235,7 +238,6 @@ def compare(
         engine=engine,
         steps=steps,
         batch=batch,
-        seed=seed,
         seeds=seeds,
         lr_scales=lr_scales,
         plot=plot,

@@ -28,8 +28,8 @@ def run_cli(capsys, *args):
 @pytest.mark.parametrize(
     ("args", "words"),
     [
-        ([*ONE, "--seed", "-1"], "--seed -1: give an integer from 0 to 4,294,967,295"),
-        ([*ONE, "--seed", "9" * 30], "--seed 999"),
+        ([*ONE, "--seeds", "-1"], "--seeds -1: give an integer from 0 to 4,294,967,295"),
+        ([*ONE, "--seeds", "9" * 30], "--seeds 999"),
         ([*ONE, "--steps", "9" * 30], "--steps 999"),
         ([*ONE, "--batch", "9" * 30], "999"),
         ([*ONE, "--ranks", "9" * 30], "is not a list of integers"),

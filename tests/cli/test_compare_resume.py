@@ -102,9 +102,9 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
         capsys, *again, "--json", "--out", str(tmp_path)
     )
     with pytest.raises(SystemExit) as left:
-        main([*again, "--seed", "3", "--steps", "5"])
+        main([*again, "--seeds", "3", "--steps", "5"])
     err = " ".join(capsys.readouterr().err.split())
-    assert left.value.code == 2 and "--seed 3, there 0" in err and "--steps 5, there 2" in err
+    assert left.value.code == 2 and "--seeds 3, there 1" in err and "--steps 5, there 2" in err
 
 
 def test_resume_reuses_measured_op_timings(capsys, tmp_path):

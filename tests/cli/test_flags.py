@@ -61,7 +61,6 @@ FLAGS = {
         "--plot",
         "--ranks",
         "--resume",
-        "--seed",
         "--seeds",
         "--steps",
         "--strategies",

@@ -75,7 +75,7 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
         ("simulate --nproc_per_node 2 train.py", "--ranks N"),
         ("simulate --rank 2 train.py", "Possible options: --ranks"),
         ("compare --task mine.py", "mine.py:NAME"),
-        ("compare --task digits --seeds 3", "--seeds 0,1,2"),
+        ("compare --task digits --seeds 0", "--seeds 0,"),
         ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),
         ("predict --workload phi-99", "hf:ID"),
         ("predict --workload llama3-8b:lora", "llama3-8b:tuning=lora"),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
+from geartrain.common.resource_limits import check_can_start_ranks, check_int_range
 from geartrain.distributed.cost_terms import set_node_speeds
 from geartrain.engines.base import Engine, check_faults_supported
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -214,7 +214,7 @@ class ComparisonGrid:
             for strategy in self.strategies:
                 check_batch_size(strategy, ranks, self.global_batch_size(ranks))
         self._check_int_ranges()
-        self._check_seeds_and_lr_scales()
+        self._check_lr_scales()
         self._check_run_options()
         for name, count in Counter(cell.folder_name for cell in self.cells).items():
             if count > 1:
@@ -231,15 +231,10 @@ class ComparisonGrid:
     def _check_int_ranges(self) -> None:
         check_int_range("--steps", self.steps)
         check_int_range("--batch", max(map(self.global_batch_size, self.ranks)))
-        check_int_range("--seed", self.seed, minimum=0, maximum=MAX_SEED)
 
-    def _check_seeds_and_lr_scales(self) -> None:
-        if self.seeds and self.seed:
-            raise ConfigurationError("--seed and --seeds exclude each other; give only one of them")
+    def _check_lr_scales(self) -> None:
         if self.lr_scales and self.meta:
             raise ConfigurationError("a workload does not learn, so --lr-scales has no effect; compare a task")
-        for seed in self.seeds:
-            check_int_range("--seeds", seed, minimum=0, maximum=MAX_SEED)
         for scale in self.lr_scales:
             if not 0 < scale < math.inf:
                 raise ConfigurationError(f"--lr-scales holds {scale}; give positive multipliers, like 0.3, 1 and 3")

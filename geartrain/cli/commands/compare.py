@@ -20,7 +20,7 @@ from geartrain.analysis.compare.results_table import (
 from geartrain.analysis.compare.runner import Comparison
 from geartrain.analysis.report.html_report import write_report
 from geartrain.analysis.report.result_base import print_display_items
-from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid
+from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid, parse_seeds
 from geartrain.api.compare import DEFAULT_STRATEGIES
 from geartrain.api.run import Run, expand_run_grid
 from geartrain.api.run_comparison import run_comparison_and_close_engine
@@ -47,7 +47,6 @@ class CompareOptions:
     engine: str
     steps: int | None
     batch: int | None
-    seed: int
     compute: str | None
     out: Path | None
     resume: Path | None = None
@@ -63,7 +62,7 @@ class CompareOptions:
     max_restarts: int = 0
     resized_from: str | None = None
     batch_split: str | None = None
-    seeds: str | None = None
+    seeds: str = "1"
     lr_scales: str | None = None
     plot: Path | None = None
 
@@ -83,11 +82,6 @@ def compare(options: CompareOptions, as_json: bool, details: bool, explicit_flag
 
 
 def _compare(options: CompareOptions, as_json: bool, details: bool, explicit_flags: Collection[str]) -> int:
-    if options.seeds and options.seeds.isdigit():
-        raise ConfigurationError(
-            f"--seeds {options.seeds} is not a list\n"
-            f"  for three seeds give --seeds 0,1,2, and for one --seed {options.seeds}"
-        )
     folder = resolve_run_folder(options.out, options.resume)
     if folder and options.out and not options.overwrite and not (folder / COMPARISON_CONFIG_FILE).exists():
         options = replace(options, resume=None)
@@ -175,8 +169,7 @@ def grid_from_options(options: CompareOptions) -> ComparisonGrid:
     """Build the grid of runs to compare from the CLI options. Raises `ConfigurationError` if they are invalid."""
     grid_options = ComparisonGridOptions(
         steps=options.steps,
-        seed=options.seed,
-        seeds=options.seeds,
+        seeds=parse_seeds(options.seeds),
         lr_scales=options.lr_scales,
         target_loss=options.target_loss,
         target_metric=options.target_metric,

@@ -10,6 +10,7 @@ import torch
 import geartrain as gt
 from geartrain.analysis.compare.learning_curve_plot import write_plot
 from geartrain.analysis.compare.runner import run_grid
+from geartrain.api.build_comparison import parse_seeds
 from geartrain.cli import main
 from geartrain.common.errors import ConfigurationError
 from tests.analysis.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
@@ -38,7 +39,7 @@ def search(tmp_path_factory):
 
 
 def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search):
-    losses = [compare(lr=0.1, seed=seed).results[0].final_loss for seed in (1, 2)]
+    losses = [compare(lr=0.1, seeds=[seed]).results[0].final_loss for seed in (1, 2)]
     selected = [row for row in search.records() if row["selected"]]
     assert [(row["lr_scale"], row["seed"]) for row in selected] == [(10, 1), (10, 2)]
     assert selected[0]["final_loss_mean"] == pytest.approx(np.mean(losses))
@@ -75,11 +76,15 @@ def test_command_line_repeats_runs_and_plots(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    "options", [{"seeds": 3}, {"seeds": []}, {"seeds": [1, 1]}, {"seeds": [1], "seed": 2}, {"lr_scales": [0]}], ids=str
+    "options", [{"seeds": 0}, {"seeds": []}, {"seeds": [1, 1]}, {"seeds": [-1]}, {"lr_scales": [0]}], ids=str
 )
 def test_invalid_lists_raise(options):
     with pytest.raises(ConfigurationError, match=next(iter(options))):
         compare(**options)
+
+
+def test_seeds_are_a_count_or_a_list():
+    assert [parse_seeds(given) for given in (3, "2", "4,7", "7,", [7])] == [(0, 1, 2), (0, 1), (4, 7), (7,), (7,)]
 
 
 @pytest.mark.parametrize(("period", "steps"), [(60, None), (4, 8)])
