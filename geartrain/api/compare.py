@@ -72,7 +72,7 @@ def compare(
             model that met the target metric, or else the final one.
         out: Folder for each run's configuration, step log and timeline.
         resume: Resume the comparison in `out`. Finished runs are loaded; the others continue from their last
-            checkpoint.
+            checkpoint. `steps` may be raised, which extends the runs that have not reached their target.
         overwrite: Delete an earlier comparison in `out`. Without this or `resume`, finding one is an error.
         jobs: Number of simulated runs to execute in parallel processes. Default: the number of cores.
         timeout: Abort a real run that makes no progress for this long, e.g. "5 min". Default: 8 s.

@@ -173,7 +173,7 @@ def compare(
         typer.Option(
             metavar="[DIR]",
             help="Resume the comparison in DIR, or in --out, with its options: finished runs are kept, others start "
-            "from their last checkpoint.",
+            "from their last checkpoint. More --steps extend the runs that have not reached their target.",
         ),
     ] = None,
     checkpoint_every: Annotated[

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -102,9 +103,28 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
         capsys, *again, "--json", "--out", str(tmp_path)
     )
     with pytest.raises(SystemExit) as left:
-        main([*again, "--seeds", "3", "--steps", "5"])
+        main([*again, "--seeds", "3", "--batch", "6"])
     err = " ".join(capsys.readouterr().err.split())
-    assert left.value.code == 2 and "--seeds 3, there 1" in err and "--steps 5, there 2" in err
+    assert left.value.code == 2 and "--seeds 3, there 1" in err and "--batch 6, there" in err
+
+
+def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp_path):
+    start = [*GRID, "--strategies", "synchronous", "--lr-scales", "1e-9,1", "--evaluate-every", "2"]
+    command = [*start, "--target-metric", "0.3", "--out", str(tmp_path)]
+
+    def error_of(*args):
+        with pytest.raises(SystemExit, match=r"^2$"):
+            main(list(args))
+        return " ".join(capsys.readouterr().err.split())
+
+    stuck, reached = run_cli_json(capsys, *command, "--steps", "12")
+    assert stuck["time_to_target"] is None and reached["time_to_target"]
+    assert "--resume" not in error_of(*command, "--steps", "12", "--target-metric", "0.2")
+    assert "--resume to continue" in error_of(*command, "--steps", "14")
+    saved_at = Path(reached["out"], "run.json").stat().st_mtime_ns
+    extended = run_cli_json(capsys, *command, "--steps", "14", "--resume")
+    assert extended[0]["steps"] == 14 and Path(reached["out"], "run.json").stat().st_mtime_ns == saved_at
+    assert "give --steps 14 or more" in error_of("compare", "--resume", str(tmp_path), "--steps", "13")
 
 
 def test_resume_reuses_measured_op_timings(capsys, tmp_path):

@@ -286,3 +286,8 @@ class ComparisonGrid:
             "targets": None if self.targets is None else asdict(self.targets),
             **self.options,
         }
+
+
+def without_step_limit(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's configuration without the entries that depend on its number of steps."""
+    return {key: value for key, value in config.items() if key not in ("steps", "warm_up_steps")}

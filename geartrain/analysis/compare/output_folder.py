@@ -15,11 +15,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.compare.comparison_grid import ComparisonGrid
+from geartrain.analysis.compare.comparison_grid import ComparisonGrid, without_step_limit
 from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
 from geartrain.analysis.report.file_schemas import ComparisonGridSchema, NonNegative
 from geartrain.analysis.report.html_report import REPORT_FILE
-from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
 from geartrain.perf.trace.run_files import RUN_FILE, checksummed_json, pretty_json, read_checksummed_json, to_jsonable
 
@@ -44,10 +44,41 @@ def open_comparison_folder(grid: ComparisonGrid) -> Iterator[ComparisonFolder | 
     ]
     if grid.out is not None and os.path.isdir(grid.out):
         names += [path.name for path in grid.out.glob("*--*--[0-9]*") if _is_run_folder(path)]
-    with output_folder(grid.out, names, resume=grid.resume, overwrite=grid.overwrite):
+    resume = grid.resume or (False if _can_resume(grid) else None)  # an error suggests resuming only if it would work
+    with output_folder(grid.out, names, resume=resume, overwrite=grid.overwrite):
         if grid.out is not None and grid.overwrite:
             remove_outputs(grid.out, names)
         yield None if grid.out is None else ComparisonFolder(grid.out, grid)
+
+
+def _can_resume(grid: ComparisonGrid) -> bool:
+    """Return whether the output folder has a comparison that `grid` could continue."""
+    if grid.out is None or grid.overwrite:
+        return False
+    try:
+        saved = read_comparison_config(grid.out)
+        _check_resumable(grid.out, saved, grid)
+    except GeartrainError:
+        return False
+    # The command line also rejects options that differ only in spelling, or that it would restore from the folder.
+    return not grid.asked or {**saved["asked"], "steps": None} == {**grid.asked, "steps": None}
+
+
+def _check_resumable(folder: Path, saved: Mapping[str, Any], grid: ComparisonGrid) -> None:
+    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other world sizes."""
+    _check_user_files_unchanged(folder, saved["files"], grid.files)
+    saved_steps = max(config["steps"] for config in saved["cells"].values())
+    if grid.steps < saved_steps:
+        raise ConfigurationError(
+            f"the comparison in {str(folder)!r} has {saved_steps} steps, and resuming cannot shorten it to {grid.steps}\n"
+            f"  give --steps {saved_steps} or more, or start a new one in another folder"
+        )
+    if saved["asked"].get("resized_from") == grid.asked.get("resized_from"):
+        _check_same_config(
+            folder,
+            {name: without_step_limit(config) for name, config in saved["cells"].items()},
+            {cell.folder_name: without_step_limit(to_jsonable(grid.config(cell))) for cell in grid.cells},
+        )
 
 
 def _is_run_folder(path: Path) -> bool:
@@ -55,7 +86,7 @@ def _is_run_folder(path: Path) -> bool:
 
 
 class ComparisonFolder:
-    """The output folder of a strategy comparison. On resume, it checks that the configuration is unchanged.
+    """The output folder of a strategy comparison. On resume, it checks that the configuration is compatible.
 
     Attributes:
         problems: Write errors, which do not stop the comparison.
@@ -69,10 +100,8 @@ class ComparisonFolder:
         content = {"format": FORMAT_VERSION, "asked": grid.asked, "files": grid.files, "cells": cells}
         if grid.resume:
             saved = read_comparison_config(self.path)
-            _check_user_files_unchanged(self.path, saved["files"], grid.files)
-            if saved["asked"].get("resized_from") == grid.asked.get("resized_from"):
-                _check_same_config(self.path, saved["cells"], to_jsonable(cells))
-            else:  # resuming with new world sizes; save them for later resumes
+            _check_resumable(self.path, saved, grid)
+            if saved["cells"] != to_jsonable(cells):  # save the new steps or world sizes for later resumes
                 write_files_atomically({self.path / COMPARISON_CONFIG_FILE: checksummed_json(content)})
             self.baselines = read_checksummed_json(
                 self.path / BASELINES_FILE, "list of baselines", dict[str, NonNegative | None]

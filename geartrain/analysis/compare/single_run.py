@@ -8,7 +8,12 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.compare.comparison_grid import SINGLE_WORKER_BASELINE_STEPS, ComparisonCell, ComparisonGrid
+from geartrain.analysis.compare.comparison_grid import (
+    SINGLE_WORKER_BASELINE_STEPS,
+    ComparisonCell,
+    ComparisonGrid,
+    without_step_limit,
+)
 from geartrain.analysis.compare.fault_impact import (
     FAULT_IMPACT_FIELDS,
     FaultImpact,
@@ -506,7 +511,10 @@ def load_saved_result(grid: ComparisonGrid, cell: ComparisonCell) -> ComparisonR
     folder = grid.out / cell.folder_name
     try:
         run = read_checksummed_json(folder / RUN_FILE, "record of a run", RunSchema)
-        if run["config"] != to_jsonable(grid.config(cell)) or run["summary"]["error"] is not None:
+        saved, current = run["config"], to_jsonable(grid.config(cell))
+        if run["summary"]["time_to_target"] is not None:  # with more steps, it would stop at its target again
+            saved, current = without_step_limit(saved), without_step_limit(current)
+        if saved != current or run["summary"]["error"] is not None:
             return None
         return _result_from_saved_summary(grid, cell, run["summary"], folder)
     except (KeyError, TypeError, ValueError, GeartrainError):

@@ -127,7 +127,8 @@ def write_html_report(grid: ComparisonGrid, comparison: Comparison) -> None:
 def restore_options(options: CompareOptions, explicit_flags: Collection[str]) -> CompareOptions:
     """Load the saved options of the comparison to resume. Raises `ConfigurationError` if a flag conflicts.
 
-    The number of workers may change, in which case the global batch size is kept.
+    The number of workers may change, in which case the global batch size is kept. So may the number of steps, which
+    the output folder checks.
     """
     assert options.resume is not None, "there is a folder to continue with"
     grid = read_comparison_config(options.resume)
@@ -151,6 +152,8 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
         batch_per_worker = get_task(task_name).batch_per_worker if task_name else DEFAULT_BATCH_PER_WORKER
         batch = saved["batch"] or batch_per_worker * max(parse_worker_counts(saved["ranks"]))
         saved = {**saved, "ranks": options.ranks, "batch": batch, "resized_from": saved["ranks"]}
+    if "steps" in explicit_flags:
+        saved = {**saved, "steps": options.steps}
     conflicts = [
         f"--{name.replace('_', '-')} {current[name]}, there {'nothing' if saved.get(name) is None else saved[name]}"
         for name in current
@@ -159,7 +162,7 @@ def restore_options(options: CompareOptions, explicit_flags: Collection[str]) ->
     if conflicts:
         raise ConfigurationError(
             f"the grid in {str(options.resume)!r} was started with other options: {'; '.join(conflicts)}\n"
-            f"  continue with --resume {options.resume} alone, or start a new one in another folder"
+            "  leave these options out to resume it, or start a new one in another folder"
         )
     restored = {name: saved.get(name, value) for name, value in current.items()}
     return replace(options, **restored, out=options.resume)
