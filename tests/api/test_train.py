@@ -167,7 +167,7 @@ def test_compare_keeps_the_model_that_met_the_target(tmp_path):
     def is_expected(model, batch):
         return {"match": float(all(torch.allclose(v, expected[k], atol=1e-6) for k, v in model.state_dict().items()))}
 
-    task = make_task(eval_data=[(INPUTS[0], LABELS[0])], metrics=is_expected)
+    task = make_task(metrics=is_expected)
     options = {"workers": 2, "batch": 8, "steps": 9, "cluster": "ethernet-10g", "jobs": 1, "evaluate_every": 2}
     comparison = gt.compare(
         task=task, strategies=["ddp", "fsdp"], target_metric=1, out=tmp_path, keep_models=True, **options

@@ -65,12 +65,12 @@ def _can_resume(grid: ComparisonGrid) -> bool:
 
 
 def _check_resumable(folder: Path, saved: Mapping[str, Any], grid: ComparisonGrid) -> None:
-    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other world sizes."""
+    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other ranks."""
     _check_user_files_unchanged(folder, saved["files"], grid.files)
-    saved_steps = max(config["steps"] for config in saved["cells"].values())
+    saved_steps = max(config.get("steps", 0) for config in saved["cells"].values())
     if grid.steps < saved_steps:
         raise ConfigurationError(
-            f"the comparison in {str(folder)!r} has {saved_steps} steps, and resuming cannot shorten it to {grid.steps}\n"
+            f"the comparison in {str(folder)!r} has {saved_steps} steps, so it cannot resume with {grid.steps}\n"
             f"  give --steps {saved_steps} or more, or start a new one in another folder"
         )
     if saved["asked"].get("resized_from") == grid.asked.get("resized_from"):

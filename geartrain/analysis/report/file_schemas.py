@@ -76,6 +76,7 @@ class RunSummarySchema(_AllowExtraKeysSchema, total=False):
 class _RunConfigSchema(_AllowExtraKeysSchema, total=False):
     subject: str
     batch: Required[_NonNegativeInt]
+    steps: _NonNegativeInt
     seed: int
     targets: dict[str, Any] | None
 

@@ -113,7 +113,7 @@ def _untied_state_dict(model: nn.Module) -> dict[str, Tensor]:
 
 
 def export_final_model(task: Task, seed: int, run_folder: Path, weights_folder: Path | None = None) -> None:
-    """Convert sharded weights, by default the run's final ones, to an ordinary saved model in `run_folder / "model"`."""
+    """Convert a run's sharded weights, by default the final ones, to a plain model in its `model` subfolder."""
     weights_folder = weights_folder or run_folder / WEIGHTS_DIR
     with report_invalid_state(weights_folder):
         model = build_trained_model(task, seed, read_final_weights(weights_folder))

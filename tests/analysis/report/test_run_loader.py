@@ -23,13 +23,13 @@ def test_saved_run_round_trips(tmp_path):
 
 
 def test_compression_columns_appear_only_with_a_codec(tmp_path):
-    summary = {"codec": 0.001, "communication": 0.002, "hidden_communication": 0.0005, "residual_memory": 2000}
+    summary = {"codec": 0.001, "communication": 0.002, "hidden_communication": 0.0005, "residual_memory": 2048}
     runs = [
         read_run(write_run(tmp_path / "a", make_record(2), **summary)),
         read_run(write_run(tmp_path / "b", make_record(2))),
     ]
     assert "<th" in runs_table_html(runs[1:]) and "codec" not in runs_table_html(runs[1:])
-    for expected in ("codec", "1 ms", "in flight", "2 ms", "hidden comm.", "500 us", "residual memory", "2 kB"):
+    for expected in ("codec", "1 ms", "in flight", "2 ms", "hidden comm.", "500 us", "residual memory", "2 KiB"):
         assert f">{expected}<" in runs_table_html(runs)
 
 
