@@ -106,14 +106,10 @@ def _propose_no_sync(group: _TransferGroup) -> CandidateFix | None:
     removed: dict[OpKey, float | None] = {}
     num_passes = 1
     for (_, step, _), batch in group.batches.items():
-        bytes_by_pass: dict[int, int] = defaultdict(int)
-        for transfer in batch:
-            bytes_by_pass[transfer.site.backward_pass] += transfer.op.size
-        if len(set(bytes_by_pass.values())) == 1:
-            last_pass = batch[-1].site.backward_pass
-            removed |= {item.op.key: None for item in batch if item.site.backward_pass != last_pass}
+        for passes in _passes_by_reduced_gradients(batch):
+            removed |= {transfer.op.key: None for transfers in passes[:-1] for transfer in transfers}
             if group.run.window.stop and step in group.run.window:
-                num_passes = max(num_passes, len(bytes_by_pass))
+                num_passes = max(num_passes, len(passes))
     if num_passes == 1:
         return None
     fix = "no_sync() must enclose forward and backward of every micro-batch but the last"
@@ -121,6 +117,19 @@ def _propose_no_sync(group: _TransferGroup) -> CandidateFix | None:
         fix = "call set_requires_gradient_sync(False) until the last micro-batch, if unsharded gradients fit"
     candidate = group.make_candidate_fix("redundant_gradient_sync", "repeated gradient exchanges", fix, removed)
     return replace(candidate, detail=f"{num_passes} per step where 1 is enough")
+
+
+def _passes_by_reduced_gradients(batch: Sequence[RecordedTransfer]) -> list[list[list[RecordedTransfer]]]:
+    """Split operations into backward passes, and group the passes that reduce the same gradients."""
+    by_pass: dict[int, list[RecordedTransfer]] = defaultdict(list)
+    for transfer in batch:
+        by_pass[transfer.site.backward_pass].append(transfer)
+    by_gradients: dict[object, list[list[RecordedTransfer]]] = defaultdict(list)
+    for transfers in by_pass.values():
+        # Size alone would confuse two models of equal size.
+        ids = frozenset(transfer.site.gradients_id for transfer in transfers)
+        by_gradients[ids, sum(transfer.op.size for transfer in transfers)].append(transfers)
+    return list(by_gradients.values())
 
 
 def _propose_exposed_communication_fixes(group: _TransferGroup, collective_seconds: _CollectiveSeconds) -> CandidateFix:

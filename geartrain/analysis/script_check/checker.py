@@ -79,6 +79,8 @@ class ScriptChecker:
         yield from parameter_rules.check_training_loop(self.run)
         yield from file_and_metric_rules.check_file_races(self.run)
         yield from file_and_metric_rules.check_printed_metrics(self.run, reference, equal_steps)
+        if self.run.hid_gpus:
+            self.notes.append("The script uses all GPUs of a node, so it was run with one visible GPU per rank.")
         if self.run.has_truncated_epoch:
             self.notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; --steps N keeps them whole.")
         if self.run.stop_reason == "CUDA graph":

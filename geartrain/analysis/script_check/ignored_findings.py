@@ -60,5 +60,6 @@ def _merge_findings(findings: list[Finding]) -> tuple[Finding, ...]:
         key = finding.rule, finding.location, finding.fix
         first = merged.get(key, finding)
         ranks, tensors = sorted({*first.ranks, *finding.ranks}), dict.fromkeys((*first.tensors, *finding.tensors))
-        merged[key] = replace(first, ranks=tuple(ranks), tensors=tuple(tensors))
+        modules = dict.fromkeys((*first.modules, *finding.modules))
+        merged[key] = replace(first, ranks=tuple(ranks), tensors=tuple(tensors), modules=tuple(modules))
     return tuple(merged.values())

@@ -9,8 +9,8 @@ from itertools import pairwise
 
 from geartrain.analysis.script_check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.analysis.script_check.replica_groups import LocalParameter, ReplicaGroups, have_equal_gradients
-from geartrain.engines.simulated.training_recorder.records import ScriptStep
-from geartrain.perf.trace.script_findings import Finding
+from geartrain.engines.simulated.training_recorder.records import ParameterRecord, ScriptStep
+from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 
 _DRIFT_TOLERANCE = 1e-3
 """Share of their total update by which replicas may differ, since ranks may add in different orders."""
@@ -99,6 +99,9 @@ def _describe_divergence(
             "equally on them. Tensor-parallel ranks also need the same inputs and dropout masks."
         )
         location = cause.backward_location or location
+    is_unmanaged = first.record.replica_key is None and not first.record.sharded
+    if is_unmanaged and any(record.synced_by_ddp for record in first.owner.parameters.values()) and not synced:
+        fix = "DistributedDataParallel does not cover these parameters: add them to the model before wrapping it."
     ranks, names = (first.owner.rank, second.owner.rank), (first.record.name, second.record.name)
     return Finding(
         rule="replicas-differ",
@@ -107,8 +110,15 @@ def _describe_divergence(
         ranks=ranks,
         step=cause.index,
         tensors=names,
+        modules=_describe_module(first.record) if is_unmanaged else (),
         location=location,
     )
+
+
+def _describe_module(record: ParameterRecord) -> tuple[str, ...]:
+    """Return the class of a parameter's module and the line that created it, or nothing if it has no module."""
+    created = f" created at {format_file_and_line(record.layer_location)}" if record.layer_location else ""
+    return (record.layer_type + created,) if record.layer_type else ()
 
 
 def _check_weights_averaged_not_summed(parameter: LocalParameter, num_ranks: int) -> Iterator[Finding]:
@@ -270,6 +280,7 @@ def _check_unchanged_parameter(rank: RankRecording, name: str, others_updated: b
             message="Trainable parameters get gradients, but no optimizer updates them.",
             fix="Create the optimizer after sharding, moving or extending the model. To freeze a parameter, call "
             "requires_grad_(False).",
+            modules=_describe_module(rank.parameters[name]),
             location=step.location,
         )
     elif in_optimizer and not has_gradient and any(state.affects_loss for state in states):

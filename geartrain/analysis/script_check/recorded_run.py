@@ -67,12 +67,16 @@ class RankRecording:
 
 @dataclass(frozen=True)
 class ScriptRecording:
-    """The records of all ranks, the simulator's own findings, and the error message if the script failed."""
+    """The records of all ranks, the simulator's own findings, and the error message if the script failed.
+
+    `hid_gpus` says whether the script was restarted with one visible GPU per rank.
+    """
 
     ranks: list[RankRecording]
     options: RecordingOptions
     findings: list[Finding]
     error: str | None
+    hid_gpus: bool = False
 
     @property
     def num_steps(self) -> int:
@@ -122,15 +126,30 @@ def record_script(
     """Simulate a script with recording, and undo its changes to files. Termination raises `KeyboardInterrupt`."""
     main.check()
     error: str | None = None
+    hid_gpus = False
     with (
         tempfile.TemporaryDirectory(prefix="geartrain-check-") as folder,
         raise_on_signals(),
         restore_files_on_exit() as journal,
     ):
         observer = partial(record_training, options, Path(folder), journal)
+
+        def discard_first_attempt() -> None:
+            nonlocal hid_gpus
+            hid_gpus = True
+            for records_file in Path(folder).iterdir():
+                records_file.unlink()
+
         try:
             record: object = simulate_script(
-                main.name, main.arguments, cluster, num_ranks, seed=seed, module=main.is_module, observer=observer
+                main.name,
+                main.arguments,
+                cluster,
+                num_ranks,
+                seed=seed,
+                module=main.is_module,
+                observer=observer,
+                on_restart=discard_first_attempt,
             )
         except RunError as failure:
             record, error = failure.record, f"{type(failure).__name__}: {failure}"
@@ -144,4 +163,4 @@ def record_script(
     exits = [rank.exit for rank in ranks if rank.exit]
     if any(end.stopped for end in exits) and all(end.reason != "error" for end in exits):
         error = None  # the other ranks were left waiting for the one that stopped
-    return ScriptRecording(ranks, options, record.findings if isinstance(record, RunRecord) else [], error)
+    return ScriptRecording(ranks, options, record.findings if isinstance(record, RunRecord) else [], error, hid_gpus)

@@ -13,7 +13,7 @@ from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.simulated.simulation_state import format_ranks
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 
-_MAX_LISTED_TENSORS = 3
+_MAX_LISTED_NAMES = 3
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)
@@ -91,12 +91,17 @@ class ScriptCheckReport(Result):
         return render_result_page(f"Check of {self.script}", self.display_items())
 
 
+def _list_first(names: tuple[str, ...]) -> str:
+    listed, rest = names[:_MAX_LISTED_NAMES], names[_MAX_LISTED_NAMES:]
+    return ", ".join(listed) + (f" and {len(rest)} more" if rest else "")
+
+
 def _display_finding(finding: Finding) -> Iterator[Paragraph]:
     yield Paragraph("\n" + wrap_text(f"{finding.rule}: {finding.message}"), "red")
-    listed, rest = finding.tensors[:_MAX_LISTED_TENSORS], finding.tensors[_MAX_LISTED_TENSORS:]
-    tensors = ", ".join(listed) + (f" and {len(rest)} more" if rest else "")
-    position = filter(None, (format_ranks(finding.ranks), f"step {finding.step}", tensors))
+    position = filter(None, (format_ranks(finding.ranks), f"step {finding.step}", _list_first(finding.tensors)))
     yield Paragraph("; ".join(position), label="  Where")
+    if finding.modules:
+        yield Paragraph(_list_first(finding.modules), label="  Module")
     if finding.location:
         yield Paragraph(f"{format_file_and_line(finding.location)}: {finding.source_line}", label="  Line")
     yield Paragraph(finding.fix, label="  Fix")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -64,3 +65,16 @@ def has_comm_hook(ddp_module: Any) -> bool:
 def is_flattened_by_fsdp(parameter: Tensor) -> bool:
     """Return whether `parameter` is a flat parameter of FSDP1 or a view of one."""
     return bool(getattr(parameter, "_is_flat_param", False) or getattr(parameter, "_fsdp_flattened", False))
+
+
+def reduced_gradients_id(frame: FrameType | None) -> int:
+    """Return a number that identifies the gradients that DDP or FSDP is reducing in `frame`, or 0 if unknown.
+
+    It is the `id` of FSDP2's parameter group, or else of the parameter whose gradient hook is running.
+    """
+    while frame is not None:
+        if frame.f_code.co_name == "post_backward" and frame.f_globals["__name__"].endswith("._fsdp_param_group"):
+            return id(frame.f_locals["self"])
+        frame = frame.f_back
+    parameter = getattr(torch._C._current_autograd_node(), "variable", None)
+    return 0 if parameter is None else id(parameter)

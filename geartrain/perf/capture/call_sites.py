@@ -12,6 +12,7 @@ from typing import Literal
 import torch
 
 from geartrain.common.torch_compat.autograd_dispatch import current_graph_task_id
+from geartrain.common.torch_compat.introspection import reduced_gradients_id
 from geartrain.common.usercode.stack_frames import is_geartrain_file, is_user_file
 from geartrain.perf.trace.script_timing_events import CommCallSite, SourceLine
 
@@ -85,7 +86,8 @@ def current_comm_call_site() -> CommCallSite:
     origin = None
     while frame is not None and origin is None:
         origin, frame = _comm_origin_for_module_name(str(frame.f_globals.get("__name__"))), frame.f_back
-    return CommCallSite(current_script_line(), origin or "script", current_graph_task_id())
+    gradients_id = reduced_gradients_id(frame) if origin in ("gradient_hook", "fsdp") else 0
+    return CommCallSite(current_script_line(), origin or "script", current_graph_task_id(), gradients_id)
 
 
 @cache

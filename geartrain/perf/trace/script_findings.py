@@ -41,6 +41,7 @@ class Finding:
         ranks: The affected ranks.
         step: The number of optimizer steps before the violation.
         tensors: The affected parameters, tensors or files.
+        modules: The modules that DDP or the optimizer misses, each as its class and the line that created it.
         location: File, line and function in the script, if known.
     """
 
@@ -50,6 +51,7 @@ class Finding:
     ranks: tuple[int, ...]
     step: int
     tensors: tuple[str, ...] = ()
+    modules: tuple[str, ...] = ()
     location: tuple[str, int, str] | None = None
 
     @property
@@ -63,7 +65,12 @@ class Finding:
     def as_json(self) -> dict[str, Any]:
         """Return the finding as plain values."""
         file, line, _ = self.location or (None, None, None)
-        position = {"ranks": list(self.ranks), "step": self.step, "tensors": list(self.tensors)}
+        position = {
+            "ranks": list(self.ranks),
+            "step": self.step,
+            "tensors": list(self.tensors),
+            "modules": list(self.modules),
+        }
         return {"rule": self.rule, "message": self.message, **position, "file": file, "line": line, "fix": self.fix}
 
     def __str__(self) -> str:

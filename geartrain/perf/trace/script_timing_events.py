@@ -71,11 +71,13 @@ class CommCallSite(NamedTuple):
         line: The script's line.
         origin: "gradient_hook" (as in DDP), "fsdp", "tensor_parallel", "pipeline", or "script" for any other call.
         backward_pass: Identifies the enclosing call to `backward`; -1 outside of one.
+        gradients_id: Equal for a rank's operations that reduce the same gradients; 0 if unknown.
     """
 
     line: SourceLine | None = None
     origin: str = "script"
     backward_pass: int = -1
+    gradients_id: int = 0
 
 
 class HostActivityInterval(NamedTuple):

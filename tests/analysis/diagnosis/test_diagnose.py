@@ -67,6 +67,30 @@ def test_predicted_gain_matches_repaired_script(problem, cluster, kind, straggle
     assert max(map(len, str(slow).splitlines())) <= 80
 
 
+TWO_MODELS = """\
+import os, sys, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl")
+wrap = fully_shard if sys.argv[1] == "fsdp" else torch.nn.parallel.DistributedDataParallel
+models = [wrap(torch.nn.Linear(512, 512).cuda()) for _ in range(2)]
+optimizer = torch.optim.SGD([p for model in models for p in model.parameters()], lr=0.01)
+for _ in range(5):
+    for model in models * int(sys.argv[2]):
+        model(torch.ones(4, 512, device="cuda")).mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", pytest.param("fsdp", marks=pytest.mark.extended)])
+def test_two_models_of_equal_size_are_not_gradient_accumulation(wrapper):
+    Path("two.py").write_text(TWO_MODELS)
+    once, twice = (simulate_repeatably(wrapper, passes, script="two.py", cluster="ethernet-10g") for passes in (1, 2))
+    assert "redundant_gradient_sync" not in [cause.kind for cause in once.diagnosis.causes]
+    assert find_cause(twice, "redundant_gradient_sync").detail == "2 per step where 1 is enough"
+
+
 def test_summary_json_and_trace_agree_and_repeat():
     runs = [simulate_repeatably("storage") for _ in range(2)]
     assert str(runs[0]).splitlines()[0].endswith(" ms per step, slowed most by sleeping on rank 1")

@@ -137,6 +137,31 @@ def test_replica_groups_are_found_among_four_ranks():
     assert (finding.rule, finding.ranks, finding.step) == ("replicas-differ", (0, 2, 3), 0)
 
 
+SPAWNED_WITH_LAYER_OUTSIDE_DDP = """\
+import torch, torch.distributed as dist, torch.multiprocessing as mp
+def train(rank, world):
+    dist.init_process_group("nccl", "tcp://127.0.0.1:29500", rank=rank, world_size=world)
+    torch.manual_seed(0)
+    body = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(4, 4)).to(rank))
+    head = torch.nn.Linear(4, 4).to(rank)
+    optimizer = torch.optim.SGD([*body.parameters(), *head.parameters()], lr=0.1)
+    for batch in torch.randn(3, 8, 4).to(rank):
+        optimizer.zero_grad()
+        head(body(batch[rank::world])).square().mean().backward()
+        optimizer.step()
+if __name__ == "__main__":
+    mp.spawn(train, (torch.cuda.device_count(),), torch.cuda.device_count())
+"""
+
+
+def test_layer_outside_ddp_is_named_and_restart_is_noted_once(capfd):
+    Path("train.py").write_text(SPAWNED_WITH_LAYER_OUTSIDE_DDP)
+    report = gt.check_script("train.py")
+    assert report.findings[0].modules == ("Linear created at train.py:6",), report
+    assert "Module  Linear created at" in str(report) and "DistributedDataParallel" in report.findings[0].fix
+    assert str(report).count("one visible GPU") == 1 and capfd.readouterr() == ("", "")
+
+
 def test_script_sees_gpus_by_default(tmp_path):
     """Without them, Transformers' Trainer would train a separate model on each rank."""
     script = tmp_path / "train.py"

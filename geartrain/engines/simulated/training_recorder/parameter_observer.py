@@ -9,7 +9,9 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.weak import WeakIdKeyDictionary
 
 from geartrain.common.torch_compat.introspection import has_comm_hook, is_flattened_by_fsdp
 from geartrain.engines.simulated.training_recorder.forward_observer import ForwardObserver
@@ -18,6 +20,7 @@ from geartrain.engines.simulated.training_recorder.records import (
     ParameterSnapshot,
     RecordWriter,
     ScriptStep,
+    current_script_location,
 )
 from geartrain.engines.simulated.training_recorder.tensor_dependencies import GRADIENT, MODEL, TensorDependencyTracker
 from geartrain.engines.simulated.training_recorder.tensor_summary import (
@@ -52,6 +55,16 @@ class ParameterObserver:
         self._by_slot: dict[tuple[int, str], _TrackedParameter] = {}
         self._names: set[str] = set()
         self._prefixes: dict[int, str] = {}
+        self._layer_locations = WeakIdKeyDictionary()
+
+    def install(self) -> None:
+        """Remember the line at which each module gets its first parameter."""
+
+        def record_location(layer: nn.Module, name: str, parameter: nn.Parameter) -> None:
+            if layer not in self._layer_locations:
+                self._layer_locations[layer] = current_script_location()
+
+        register_module_parameter_registration_hook(record_location)
 
     def tensors(self) -> list[Tensor]:
         """Return all tracked parameters."""
@@ -164,6 +177,7 @@ class ParameterObserver:
             name=name,
             shape=initial.shape,
             layer_type="" if layer is None else type(layer).__name__,
+            layer_location=None if layer is None else self._layer_locations.get(layer),
             checksum=sketcher.checksum,
             constant=sketcher.constant,
             replica_key=_replica_group_key(tensor, ddp),

@@ -119,6 +119,7 @@ class TrainingRecorder:
         mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._on_forward_start
         os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
         self._forward.install()
+        self._parameters.install()
         self._loaders.install()
         self._comm.install()
         observe_shuffles(self._tracker, self._writer)

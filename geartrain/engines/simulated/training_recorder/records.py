@@ -22,6 +22,7 @@ class ParameterRecord:
 
     Attributes:
         layer_type: Class name of the module that owns it, or "" if none does.
+        layer_location: The line that created that module, if known.
         checksum: Hash of the initial values. The checksums of shards add up to that of the full tensor.
         constant: Whether all initial values are equal, so that they do not identify the parameter.
         replica_key: Equal on the ranks that DDP or DTensor declares to be replicas. Otherwise None.
@@ -33,6 +34,7 @@ class ParameterRecord:
     name: str
     shape: tuple[int, ...]
     layer_type: str
+    layer_location: SourceLocation | None
     checksum: int
     constant: bool
     replica_key: object

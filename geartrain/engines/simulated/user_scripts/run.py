@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -45,6 +45,7 @@ def simulate_script(
     shapes_only: bool = False,
     share_ranks: bool = True,
     observer: ScriptObserver | None = None,
+    on_restart: Callable[[], None] | None = None,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -67,6 +68,8 @@ def simulate_script(
         share_ranks: With `shapes_only`, run one process for each class of equivalent ranks.
         measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
         observer: Observes the script in each rank's process. It must be picklable.
+        on_restart: Called, instead of printing a message, before a script that needs a rank for every GPU of a node is
+            restarted with the unused GPUs hidden.
 
     Raises:
         ScriptError: If the script cannot be simulated.
@@ -108,6 +111,9 @@ def simulate_script(
     except GeartrainError as error:
         if not is_too_few_ranks_error(error) or nodes.count(0) >= cluster.node(0)[0].devices_per_node:
             raise
+    if on_restart:
+        on_restart()
+    else:
         write_output("stderr", "The script uses all GPUs of a node. Restarting it with one visible GPU per rank.\n")
     return call_in_forkable_process(partial(simulate, _hide_unused_gpus(program)))
 
