@@ -1,4 +1,4 @@
-"""Rewrites command-line flags in error messages as keyword arguments for Python callers.
+"""Rewrites command-line flags in errors and results as keyword arguments for Python callers.
 
 --checkpoint-every needs a folder to write to       on the command line
 checkpoint_every needs a folder to write to         from Python
@@ -13,8 +13,28 @@ from contextvars import ContextVar
 
 from geartrain.common.errors import GeartrainError
 
-_CLI_FLAG_PATTERN = re.compile(r"(?<![\w-])--([a-z]+(?:-[a-z]+)*)")
-_ARGUMENT_BY_FLAG = {"ranks": "workers", "overwrite": "overwrite=True", "resume": "resume=True", "details": "details()"}
+_FLAG = r"(?<![\w-])--(?P<flag>[a-z]+(?:-[a-z]+)*)"
+_WORD_VALUES = "real|simulated|emulated|speed|geartrain|torchtitan|deepspeed|accelerate|megatron"
+# A flag may also be followed by the next word of its sentence. A value is quoted, a placeholder, a known word, or has
+# a digit or a separator in it. Its final punctuation belongs to the sentence, except for the comma of a one-item list.
+_VALUE = (
+    rf"""'[^']*'|[\d,]+,\Z|(?:[A-Z]+|{_WORD_VALUES}|-?[\w./=:,+-]*(?:\d|[_/=:]\w)[\w./=:,+-]*)(?<![.,:])(?![\w-])"""
+)
+_COMMAND = r"`(?:geartrain )?[a-z]+ [^`]*`|geartrain [a-z]+ --.*"
+_COMMAND_OR_FLAG = re.compile(rf"{_COMMAND}|{_FLAG}(?:\s(?!--)(?P<value>{_VALUE}))?")
+_NUMBER = re.compile(r"-?(?:\d+(?:\.\d+)?(?:e[+-]?\d+)?|inf|nan)")
+
+_ARGUMENT_BY_FLAG = {"ranks": "workers"}
+_PYTHON_BY_SWITCH = {
+    "details": "details()",
+    "json": "as_json()",
+    "no-fake-cuda": "fake_cuda=False",
+    "no-share-ranks": "share_ranks=False",
+    **{
+        flag: f"{flag.replace('-', '_')}=True"
+        for flag in ("charge-evaluation", "keep-models", "overwrite", "resume", "shapes-only", "simulate")
+    },
+}
 
 _in_cli: ContextVar[bool] = ContextVar("flags_known", default=False)
 
@@ -35,16 +55,55 @@ def use_argument_names_in_errors() -> Iterator[None]:
     try:
         yield
     except GeartrainError as error:
-        if not _in_cli.get():
-            error.args = (cli_flags_to_python_names(str(error)), *error.args[1:])
+        error.args = (cli_flags_to_python_names(str(error)), *error.args[1:])
         raise
 
 
 def cli_flags_to_python_names(text: str) -> str:
-    """Replace flags such as `--checkpoint-every` in `text` with argument names such as `checkpoint_every`."""
+    """Rewrite the flags in a message as keyword arguments, unless a CLI command is running. Whole commands are kept.
 
-    def argument(flag: re.Match[str]) -> str:
-        name = flag[1].replace("-", "_")
-        return _ARGUMENT_BY_FLAG.get(name, name)
+    >>> cli_flags_to_python_names("--ranks is too low; give --ranks 8 --emit megatron, or change --price")
+    'workers is too low; give workers=8, emit="megatron", or change price=...'
+    """
 
-    return _CLI_FLAG_PATTERN.sub(argument, text)
+    def rewrite(match: re.Match[str]) -> str:
+        flag, value = match["flag"], match["value"]
+        if flag is None:
+            return match[0]
+        if flag in _PYTHON_BY_SWITCH:
+            return _PYTHON_BY_SWITCH[flag] + match[0].removeprefix(f"--{flag}")
+        if value is None and match.start() == 0:  # the subject of a message
+            return _argument_name(flag)
+        separator = "," if text.startswith(" --", match.end()) else ""
+        return f"{_argument_name(flag)}={_python_value(value)}{separator}"
+
+    return text if _in_cli.get() else _COMMAND_OR_FLAG.sub(rewrite, text)
+
+
+def cli_options_to_python_arguments(options: str) -> str:
+    """Rewrite shell words that consist only of flags and their values as keyword arguments, one per line.
+
+    Other text, such as a whole command or a file, is kept, and so is all text while a CLI command runs.
+    """
+    if _in_cli.get() or not re.match(rf" *{_FLAG}", options):
+        return options
+    indent = options[: len(options) - len(options.lstrip())]
+    arguments = [
+        _PYTHON_BY_SWITCH.get(flag) or f"{_argument_name(flag)}={_python_value(value)}"
+        for flag, value in re.findall(rf"{_FLAG}(?:\s+(?!--)(\S+))?", options.replace("\\\n", ""))
+    ]
+    return ",\n".join(indent + argument for argument in arguments)
+
+
+def _argument_name(flag: str) -> str:
+    return _ARGUMENT_BY_FLAG.get(flag, flag.replace("-", "_"))
+
+
+def _python_value(value: str | None) -> str:
+    """Return a flag's value as a Python literal, or "..." if it is missing or a placeholder such as DIR."""
+    if not value or re.fullmatch("[A-Z]+", value):
+        return "..."
+    if value.startswith("'") or _NUMBER.fullmatch(value):
+        return value
+    items = value.removesuffix(",").split(",")
+    return f"[{', '.join(items)}]" if all(map(_NUMBER.fullmatch, items)) else f'"{value}"'

@@ -14,7 +14,11 @@ from rich.console import Console
 from rich.table import Table
 
 from geartrain.analysis.report.rendering import render_template
-from geartrain.common.cli_flags_in_errors import cli_flags_to_python_names, use_argument_names_in_errors
+from geartrain.common.cli_flags_in_errors import (
+    cli_flags_to_python_names,
+    cli_options_to_python_arguments,
+    use_argument_names_in_errors,
+)
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.output_files import (
     check_output_files,
@@ -150,12 +154,11 @@ def as_text(parts: Iterable[DisplayItem]) -> str:
 
 
 def _cli_flags_to_argument_names(part: DisplayItem) -> DisplayItem:
-    """Reword a message for Python users by replacing CLI flags with argument names. Tables and code are kept."""
-    return (
-        part
-        if isinstance(part, Table) or part.style == "code"
-        else replace(part, text=cli_flags_to_python_names(part.text))
-    )
+    """Reword a message for Python users by replacing CLI flags with arguments. Tables and commands are kept."""
+    if isinstance(part, Table):
+        return part
+    rewrite = cli_options_to_python_arguments if part.style == "code" else cli_flags_to_python_names
+    return replace(part, text=rewrite(part.text))
 
 
 def as_html(parts: Iterable[DisplayItem]) -> str:
