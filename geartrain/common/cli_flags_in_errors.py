@@ -14,12 +14,11 @@ from contextvars import ContextVar
 from geartrain.common.errors import GeartrainError
 
 _FLAG = r"(?<![\w-])--(?P<flag>[a-z]+(?:-[a-z]+)*)"
-_WORD_VALUES = "real|simulated|emulated|speed|geartrain|torchtitan|deepspeed|accelerate|megatron"
+_WORD_VALUES = "real|simulated|emulated|speed|geartrain|torchtitan|deepspeed|accelerate|megatron|roofline|digits"
 # A flag may also be followed by the next word of its sentence. A value is quoted, a placeholder, a known word, or has
 # a digit or a separator in it. Its final punctuation belongs to the sentence, except for the comma of a one-item list.
-_VALUE = (
-    rf"""'[^']*'|[\d,]+,\Z|(?:[A-Z]+|{_WORD_VALUES}|-?[\w./=:,+-]*(?:\d|[_/=:]\w)[\w./=:,+-]*)(?<![.,:])(?![\w-])"""
-)
+_NON_WORD_VALUE = r"[\w./=:,+-]*(?:\d|[_/=:]\w)[\w./=:,+-]*"
+_VALUE = rf"""'[^']*'|"[^"]*"|[\d,]+,\Z|(?:[A-Z]+|{_WORD_VALUES}|{_NON_WORD_VALUE})(?<![.,:])(?![\w-])"""
 _COMMAND = r"`(?:geartrain )?[a-z]+ [^`]*`|geartrain [a-z]+ --.*"
 _COMMAND_OR_FLAG = re.compile(rf"{_COMMAND}|{_FLAG}(?:\s(?!--)(?P<value>{_VALUE}))?")
 _NUMBER = re.compile(r"-?(?:\d+(?:\.\d+)?(?:e[+-]?\d+)?|inf|nan)")
@@ -55,15 +54,19 @@ def use_argument_names_in_errors() -> Iterator[None]:
     try:
         yield
     except GeartrainError as error:
-        error.args = (cli_flags_to_python_names(str(error)), *error.args[1:])
+        error.args = (cli_flags_to_python_names(str(error), bare_names=True), *error.args[1:])
         raise
 
 
-def cli_flags_to_python_names(text: str) -> str:
+def cli_flags_to_python_names(text: str, *, bare_names: bool = False) -> str:
     """Rewrite the flags in a message as keyword arguments, unless a CLI command is running. Whole commands are kept.
 
-    >>> cli_flags_to_python_names("--ranks is too low; give --ranks 8 --emit megatron, or change --price")
-    'workers is too low; give workers=8, emit="megatron", or change price=...'
+    Args:
+        bare_names: Write a flag without a value as `price`, as Python's errors do, instead of `price=...`.
+
+    Example:
+        >>> cli_flags_to_python_names("give --ranks 8 --emit megatron, or change --price")
+        'give workers=8, emit="megatron", or change price=...'
     """
 
     def rewrite(match: re.Match[str]) -> str:
@@ -72,7 +75,7 @@ def cli_flags_to_python_names(text: str) -> str:
             return match[0]
         if flag in _PYTHON_BY_SWITCH:
             return _PYTHON_BY_SWITCH[flag] + match[0].removeprefix(f"--{flag}")
-        if value is None and match.start() == 0:  # the subject of a message
+        if value is None and bare_names:
             return _argument_name(flag)
         separator = "," if text.startswith(" --", match.end()) else ""
         return f"{_argument_name(flag)}={_python_value(value)}{separator}"
@@ -103,7 +106,7 @@ def _python_value(value: str | None) -> str:
     """Return a flag's value as a Python literal, or "..." if it is missing or a placeholder such as DIR."""
     if not value or re.fullmatch("[A-Z]+", value):
         return "..."
-    if value.startswith("'") or _NUMBER.fullmatch(value):
+    if value.startswith(("'", '"')) or _NUMBER.fullmatch(value):
         return value
     items = value.removesuffix(",").split(",")
     return f"[{', '.join(items)}]" if all(map(_NUMBER.fullmatch, items)) else f'"{value}"'

@@ -111,7 +111,7 @@ def test_resume_reuses_finished_runs(tmp_path):
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"workers": [2, 0]}, "workers 0: a run needs at least 1 worker"),
+        ({"workers": [2, 0]}, "workers=0: a run needs at least 1 worker"),
         ({"workers": []}, "workers is empty"),
         ({"strategies": ["dear", gt.DeAR()]}, "twice; leave one of them"),
         ({"batch": 3, "workers": 4}, "give a batch of 4 or more, or fewer workers"),

@@ -29,7 +29,7 @@ def test_plan_report_explains_choice(found, tmp_path):
 
 
 def test_invalid_or_infeasible_request_raises():
-    with pytest.raises(ConfigurationError, match="efficiency 2 is out of range"):
+    with pytest.raises(ConfigurationError, match="efficiency=2 is out of range"):
         gt.plan(workload="alexnet", min_efficiency=2)
     with pytest.raises(InsufficientMemoryError):
         gt.plan(workload="alexnet", cluster=builders.cluster(memory="64 MiB"), workers=2, batch=200)

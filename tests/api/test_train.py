@@ -138,7 +138,7 @@ def test_earlier_run_is_only_replaced_on_request(tmp_path):
         ({"checkpoint_every": 2}, "need a folder"),
         ({"resume": "runs/a"}, "True or False"),
         ({"task": "alexnet"}, "workload"),
-        ({"max_restarts": 1}, "only to engine real"),
+        ({"max_restarts": 1}, 'only to engine="real"'),
     ],
 )
 def test_invalid_arguments_raise(options, message):
