@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
@@ -109,22 +108,23 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
 
 
 def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp_path):
-    start = [*GRID, "--strategies", "synchronous", "--lr-scales", "1e-9,1", "--evaluate-every", "2"]
-    command = [*start, "--target-metric", "0.3", "--out", str(tmp_path)]
+    start = "compare --task digits --cluster ethernet-1g --ranks 1 --strategies single --lr-scales 1e-9,2 --jobs 1"
+    command = [*start.split(), "--target-metric", "0.3", "--out", str(tmp_path), "--json"]
 
     def error_of(*args):
         with pytest.raises(SystemExit, match=r"^2$"):
             main(list(args))
         return " ".join(capsys.readouterr().err.split())
 
-    stuck, reached = run_cli_json(capsys, *command, "--steps", "12")
+    stuck, reached = run_cli_json(capsys, *command, "--steps", "31")
     assert stuck["time_to_target"] is None and reached["time_to_target"]
-    assert "--resume" not in error_of(*command, "--steps", "12", "--target-metric", "0.2")
-    assert "--resume to continue" in error_of(*command, "--steps", "14")
-    saved_at = Path(reached["out"], "run.json").stat().st_mtime_ns
-    extended = run_cli_json(capsys, *command, "--steps", "14", "--resume")
-    assert extended[0]["steps"] == 14 and Path(reached["out"], "run.json").stat().st_mtime_ns == saved_at
-    assert "give --steps 14 or more" in error_of("compare", "--resume", str(tmp_path), "--steps", "13")
+    assert "--resume" not in error_of(*command, "--steps", "31", "--target-metric", "0.2")
+    assert "--resume to continue" in error_of(*command, "--steps", "33")
+    (kept,) = tmp_path.glob("*lr_scale-2*/run.json")
+    saved_at = kept.stat().st_mtime_ns
+    extended = run_cli_json(capsys, *command, "--steps", "33", "--resume")
+    assert extended[0]["steps"] == 33 and kept.stat().st_mtime_ns == saved_at
+    assert "give --steps 33 or more" in error_of("compare", "--resume", str(tmp_path), "--steps", "32")
 
 
 def test_resume_reuses_measured_op_timings(capsys, tmp_path):
