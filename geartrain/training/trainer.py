@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, RunError, TaskError
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
-from geartrain.perf.capture.compute_accounting import force_op_timing, time_ops_with, uncharged
+from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
 from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
@@ -393,7 +393,7 @@ class _WorkerLoop:
 
     def _save_target_weights(self, model: nn.Module) -> None:
         if folder := self._trainer.target_weights_folder:
-            with time_ops_with(None):  # takes no virtual time, even if evaluation does
+            with force_op_timing(False), uncharged():  # takes no virtual time, even if evaluation does
                 state_dict = {  # copying reads the weights that `evaluation_model` loads on demand
                     name: value.to("cpu", copy=True) if isinstance(value, Tensor) else value
                     for name, value in model.state_dict().items()

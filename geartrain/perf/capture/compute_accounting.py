@@ -145,9 +145,12 @@ def uncharged() -> Iterator[None]:
 
 
 @contextmanager
-def force_op_timing() -> Iterator[None]:
-    """Make the enclosed operators advance the simulated clock, even if nested code turns that off."""
-    previous, _thread_state.force_charging = _thread_state.force_charging, True
+def force_op_timing(enabled: bool = True) -> Iterator[None]:
+    """Make the enclosed operators advance the simulated clock, even if nested code turns that off.
+
+    With `enabled=False`, lift the effect of an enclosing call.
+    """
+    previous, _thread_state.force_charging = _thread_state.force_charging, enabled
     try:
         yield
     finally:
