@@ -365,10 +365,11 @@ def _metrics_at_target(grid: ComparisonGrid, record: RunRecord | None) -> dict[s
     target = grid.targets.metric if grid.targets else None
     if target is None or _first_worker_result(record, "time_to_target") is None:
         return None
-    latest_first = (metrics for _, metrics in reversed(_first_worker_result(record, "evaluations") or ()))
-    return next(
-        (metrics for metrics in latest_first if grid.task.meets_target(*next(iter(metrics.items())), target)), None
-    )
+    for _, metrics in reversed(_first_worker_result(record, "evaluations") or ()):
+        name, value = next(iter(metrics.items()))
+        if grid.task.meets_target(name, value, target):
+            return dict(metrics)
+    return None
 
 
 def _resolve_strategy(grid: ComparisonGrid, cell: ComparisonCell) -> Strategy:
