@@ -40,7 +40,7 @@ def test_report_shows_winners_and_failures(found):
 
 def test_flags_become_argument_names_except_in_code():
     shown = [Paragraph("give --batch-per-worker"), Paragraph("geartrain compare --batch 8", "code")]
-    assert as_text(shown) == "give batch_per_worker\ngeartrain compare --batch 8"
+    assert as_text(shown) == "give batch_per_worker=...\ngeartrain compare --batch 8"
 
 
 def test_save_and_report(found, tmp_path):

@@ -64,7 +64,7 @@ def test_a_run_of_another_configuration_is_not_read(tmp_path):
 @pytest.mark.parametrize(
     ("values", "words"),
     [
-        ({"steps": 5}, "steps: there 4, here 5"),
+        ({"steps": 3}, "has 4 steps, so it cannot resume with 3"),
         ({"seed": 1}, "seed: there 0, here 1"),
         ({"ranks": (4,)}, "only here: fake-time-1-nbytes-1000--ethernet-1g--4"),
         ({"strategies": (FakeTimedStrategy(comm=0.5),)}, r"strategy_fields.comm: there 0.25, here 0.5"),
