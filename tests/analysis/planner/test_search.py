@@ -190,7 +190,7 @@ def test_model_too_large_for_one_device_selects_fsdp():
     large = dataclasses.replace(builders.block_workload(numel=2**24, activation=builders.MIB), blocks=parts)
     found = plan(builders.plan_request(workload=large, cluster=builders.cluster(memory="704 MiB"), batch=8))
     assert found.best.strategy.name == "fsdp"
-    assert "needs 8" in dict(found.rejected)["synchronous"]
+    assert "needs 776 MiB" in dict(found.rejected)["synchronous"]
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
