@@ -11,7 +11,7 @@ caches are cold, and a core may be asleep or running another rank. Back-to-back 
 Rounds without collectives use means rather than medians: with more ranks than cores, most operations run undisturbed
 and a few wait for a core.
 
-Results are medians over several trials, each started when the host is quiet (`calibration.idle_host_wait`).
+Results are medians over several trials, each started when the host is quiet (`calibration.wait_for_idle_cpu`).
 """
 
 from __future__ import annotations

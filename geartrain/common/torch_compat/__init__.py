@@ -3,10 +3,10 @@
 If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fails first.
 
 * `process_groups`: a Python process group that DDP, FSDP2, DTensor and pipelining accept.
-* `group_tables`: per-rank process group tables for simulated ranks, and groups outside the user's default world.
+* `process_group_registry`: per-rank group tables for simulated ranks, and groups outside the user's default world.
 * `autograd_dispatch`: autograd internals, dispatch modes, flash attention on meta tensors, DTensor and FSDP state.
 * `compiler`: hooks into `torch.compile`.
-* `sharding`: module calls, operator schemas and FSDP units.
+* `fsdp_and_module_internals`: module calls, operator schemas and FSDP units.
 """
 
 from torch._C._distributed_c10d import Store as Store

@@ -1,7 +1,7 @@
 """Makes PyTorch Geometric layers compute on a subgraph what they would compute on the whole graph.
 
 The subgraph is a sampled neighborhood, or a partition whose nodes may have replicas on other ranks. Only aggregation
-over edges is replaced. `subgraph_verification` tests whether that is enough for a given model.
+over edges is replaced. `gnn_subgraph_output_check` tests whether that is enough for a given model.
 """
 
 from __future__ import annotations
