@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import importlib
-import subprocess
 import sys
 import traceback
 from collections.abc import Sequence
@@ -51,9 +50,6 @@ def select_benchmarks(patterns: Sequence[str]) -> list[Benchmark]:
 def run_benchmark(benchmark: Benchmark, quick: bool, input_path: Path | None) -> None:
     """Run a benchmark, print its rows as they arrive, and publish them unless `quick` is set."""
     arguments = (*benchmark.arguments, *([input_path.resolve()] if input_path else []))
-    if benchmark.is_script:
-        subprocess.run([sys.executable, ROOT / "benchmarks" / benchmark.target, *arguments], check=True)
-        return
     import torch
 
     torch.set_num_threads(1)
@@ -93,9 +89,6 @@ def main(argv: Sequence[str] | None = None) -> int:
             parser.error(f"{benchmark.name} takes no --input")
     failed = []
     for benchmark in benchmarks:
-        if options.quick and benchmark.is_script:
-            print(f"\n## {benchmark.name}: skipped, because it has no quick size")
-            continue
         print(f"\n## {benchmark.name}", flush=True)
         try:
             run_benchmark(benchmark, options.quick, options.input)

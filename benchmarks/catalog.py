@@ -10,7 +10,7 @@ class Benchmark:
     """A benchmark, which publishes its tables in the region of the same name.
 
     Attributes:
-        target: A generator as `package.module:function`, or a script with its own options, which only prints.
+        target: A generator as `package.module:function`.
         minutes: Approximate CPU time.
         arguments: Positional arguments of the function.
         timed: Whether it measures elapsed time, so that other load on the machine changes the results.
@@ -26,16 +26,12 @@ class Benchmark:
     needs: str = ""
 
     @property
-    def is_script(self) -> bool:
-        return self.target.endswith(".py")
-
-    @property
     def takes_input(self) -> bool:
         return self.needs.startswith("--input")
 
     @property
     def group(self) -> str:
-        return "scripts" if self.is_script else self.target.partition(".")[0]
+        return self.target.partition(".")[0]
 
 
 def _against_baselines(name: str, minutes: float, summary: str) -> Benchmark:
@@ -123,28 +119,35 @@ BENCHMARKS = (
         needs="--input RUNS.csv; see fit_frameworks.py",
     ),
     Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
+    Benchmark(
+        "full-size",
+        "accuracy.full_size:torchtitan_runs",
+        10,
+        "torchtitan's Llama 3 against published runs",
+        needs="`make .venv-frameworks/.all`",
+    ),
+    Benchmark(
+        "pytorch-tests",
+        "accuracy.pytorch_tests:pass_rate",
+        4,
+        "PyTorch's own tests on simulated GPUs",
+        needs="`pip install expecttest`",
+    ),
+    Benchmark("speed-plan", "speed.plan:cpu_times", 2.5, "CPU time of large plans"),
     Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions, sweeps and large simulations"),
     Benchmark(
         "speed-simulated-training", "speed.simulator:training_overhead", 2, "simulated training against plain loops"
     ),
     Benchmark("speed-strategies", "speed.strategies:step_times", 1, "strategies against PyTorch's own", timed=True),
+    Benchmark(
+        "speed-diloco",
+        "speed.diloco_torchft:step_times",
+        0.3,
+        "DiLoCo against torchft's",
+        timed=True,
+        needs="`pip install torchft==0.2.0`",
+    ),
     Benchmark("speed-train", "speed.training:step_times", 1.5, "gt.train against DDP and FSDP2 loops", timed=True),
     Benchmark("report-figures", "figures.report:screenshots", 1, "screenshots of a report", needs="Chromium"),
     Benchmark("study-figures", "figures.studies:figures", 1, "plots of the scaling studies"),
-    Benchmark(
-        "full-size",
-        "full_size.py",
-        8,
-        "torchtitan's Llama 3 against published runs",
-        needs="the environment .venv-frameworks",
-    ),
-    Benchmark("plan", "plan.py", 2.5, "CPU time of large plans"),
-    Benchmark(
-        "pytorch-tests",
-        "pytorch_test_suite.py",
-        10,
-        "PyTorch's own tests on simulated GPUs",
-        ("--sample", "5"),
-        needs="--input PYTORCH_CHECKOUT, and .venv-cuda",
-    ),
 )

@@ -16,9 +16,6 @@ PAGES = [path.read_text(encoding="utf-8") for path in (ROOT / "README.md", *list
 
 def test_every_benchmark_imports():
     for benchmark in BENCHMARKS:
-        if benchmark.is_script:
-            assert (ROOT / "benchmarks" / benchmark.target).is_file()
-            continue
         module, _, name = benchmark.target.partition(":")
         function = getattr(importlib.import_module(f"benchmarks.{module}"), name)
         inspect.signature(function).bind(*benchmark.arguments, *["input"] * benchmark.takes_input, quick=True)
@@ -26,7 +23,7 @@ def test_every_benchmark_imports():
 
 def test_every_table_has_one_region_that_names_its_command():
     regions = [region for page in PAGES for region in REGION.findall(page)]
-    with_tables = [benchmark.name for benchmark in BENCHMARKS if benchmark.group not in ("figures", "scripts")]
+    with_tables = [benchmark.name for benchmark in BENCHMARKS if benchmark.group != "figures"]
     assert Counter(name for name, _ in regions) == Counter(with_tables)
     assert not [name for name, text in regions if f"`python -m benchmarks {name}`" not in text]
 

@@ -21,9 +21,14 @@ class Seconds(NamedTuple):
     cpu: float
 
 
+def children_cpu_seconds() -> float:
+    """Return the CPU time of the child processes that this process has waited for."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
 def _now() -> Seconds:
-    children = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return Seconds(time.perf_counter(), time.process_time() + children.ru_utime + children.ru_stime)
+    return Seconds(time.perf_counter(), time.process_time() + children_cpu_seconds())
 
 
 def time_call(function: Callable[[], object]) -> Seconds:

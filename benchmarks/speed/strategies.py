@@ -77,6 +77,7 @@ class RepeatedBatch:
 class PyTorchDDP:
     """A hand-written DDP loop, which subclasses extend to match `worker`."""
 
+    label = "DDP"
     bucket_cap_mb = 1
 
     def __init__(self, worker: Worker, group: dist.ProcessGroup, batch: Batch, seed: int) -> None:
@@ -98,6 +99,7 @@ class PyTorchDDP:
 
 
 class PyTorchPowerSGD(PyTorchDDP):
+    label = "`powerSGD_hook`"
     bucket_cap_mb = 25
 
     def match(self, worker: Worker, group: dist.ProcessGroup) -> None:
@@ -114,6 +116,7 @@ class PyTorchPowerSGD(PyTorchDDP):
 
 
 class PyTorchPostLocalSGD(PyTorchDDP):
+    label = "post-local SGD"
     bucket_cap_mb = 25
 
     def match(self, worker: Worker, group: dist.ProcessGroup) -> None:
@@ -130,9 +133,9 @@ class PyTorchPostLocalSGD(PyTorchDDP):
 
 
 REFERENCES = {
-    "synchronous:bucket_size=1MiB": ("DDP", PyTorchDDP),
-    "powersgd:rank=2,bucket_size=25MiB": ("`powerSGD_hook`", PyTorchPowerSGD),
-    f"local_sgd:period={PERIOD},warmup={SYNCHRONOUS_STEPS}": ("post-local SGD", PyTorchPostLocalSGD),
+    "synchronous:bucket_size=1MiB": PyTorchDDP,
+    "powersgd:rank=2,bucket_size=25MiB": PyTorchPowerSGD,
+    f"local_sgd:period={PERIOD},warmup={SYNCHRONOUS_STEPS}": PyTorchPostLocalSGD,
 }
 
 
@@ -141,6 +144,7 @@ class AlternatingTimer:
     """A rank's entry point that returns both sides' seconds per step in each round, and their loss difference."""
 
     strategy: str
+    reference_class: type
     rounds: int
     steps: int = 20
 
@@ -150,7 +154,7 @@ class AlternatingTimer:
         batches = task.batches(ctx.rank, ctx.num_workers, LOCAL_BATCH * ctx.num_workers, ctx.seed)
         gloo = ctx.workers.inner  # PyTorch's side should not pay for geartrain's logging
         add_group_to_world(gloo, "plain", "gloo", range(ctx.num_workers))
-        reference = REFERENCES[self.strategy][1](worker, gloo, batches.take(), ctx.seed)
+        reference = self.reference_class(worker, gloo, batches.take(), ctx.seed)
         sides = (lambda: worker.step(batches).loss, reference.step)
         # The first round warms up. Later, rounding differences grow, so only its losses are compared.
         ours, theirs = ([step() for _ in range(self.steps)] for step in sides)
@@ -166,13 +170,17 @@ class AlternatingTimer:
         return (time.perf_counter() - start) / self.steps
 
 
-def step_times(quick: bool) -> Outputs:
+def compare_with_references(reference_by_strategy: dict[str, type], quick: bool) -> Outputs:
     yield Header(
-        "strategy", "PyTorch's", "our step", "theirs", "median ratio (target: 1.05)", "largest loss difference"
+        "strategy", "reference", "our step", "theirs", "median ratio (target: 1.05)", "largest loss difference"
     )
-    for strategy, (label, _) in REFERENCES.items():
-        timer = AlternatingTimer(strategy, 1 if quick else 8)
+    for strategy, reference_class in reference_by_strategy.items():
+        timer = AlternatingTimer(strategy, reference_class, 1 if quick else 8)
         rounds, difference = RealEngine("cpu").run(timer, load_cluster("local"), workers=2).results[0]
         medians = (format_ms(median(seconds)) for seconds in zip(*rounds, strict=True))
         ratio = median(ours / theirs for ours, theirs in rounds)
-        yield f"`{strategy}`", label, *medians, f"{ratio:.2f}", f"{difference:.1e}"
+        yield f"`{strategy}`", reference_class.label, *medians, f"{ratio:.2f}", f"{difference:.1e}"
+
+
+def step_times(quick: bool) -> Outputs:
+    yield from compare_with_references(REFERENCES, quick)

@@ -1,7 +1,7 @@
 """Runs PyTorch's own CUDA and NCCL tests on simulated GPUs, and prints the pass rate of each file.
 
     pip install expecttest
-    python benchmarks/pytorch_test_suite.py [PYTORCH_CHECKOUT] --sample 20 --log results.jsonl
+    python benchmarks/accuracy/pytorch_test_runner.py [PYTORCH_CHECKOUT] --sample 20 --log results.jsonl
 
 Without a checkout, it runs the tests of collectives and DDP that are installed with PyTorch.
 
