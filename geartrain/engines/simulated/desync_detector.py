@@ -28,7 +28,10 @@ _REDUCTIONS = ("all_reduce", "reduce", "reduce_scatter")
 
 
 def infer_collective_purpose(kind: str, frame: FrameType) -> CollectivePurpose:
-    """Return the purpose of the collective that `frame` issues. A "copy" may distribute updated weights."""
+    """Classify the collective that `frame` issues, from its kind and its callers.
+
+    "copy" is a broadcast or gather outside the model's forward and backward, such as one of updated weights.
+    """
     if is_called_from_file(frame, "distributed", "algorithms", "join.py"):
         return "join"
     if kind in _REDUCTIONS:

@@ -46,7 +46,7 @@ def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on
 
 
 def _not_attachable_message(strategy: Strategy, num_workers: int) -> str:
-    """Return a message that explains why `strategy` cannot be attached and lists alternatives."""
+    """Return a message that explains why `strategy` cannot run in a user's training loop, and lists alternatives."""
     services = strategy.roles(num_workers).services
     reason = strategy.attach_unsupported_reason or (
         f"it needs {len(services)} {services[0].name}(s), which store the weights and run the optimizer, "

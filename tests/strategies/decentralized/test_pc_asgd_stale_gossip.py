@@ -98,7 +98,7 @@ def test_prediction_is_exact_with_curvature_and_second_order_without():
 
 def test_theta_zero_ignores_stale_models(monkeypatch):
     clean = history("pc_asgd:delay=2,theta=0.0", FOUR, 5, cluster=PAIRS)
-    take = stale_models._PeerChannel.receive_stale_weights_and_update
+    take = stale_models._PeerChannel.receive_stale_peer_state
 
     def poisoned(link):
         step = take(link)
@@ -106,7 +106,7 @@ def test_theta_zero_ignores_stale_models(monkeypatch):
             step.model = [torch.full_like(flat, float("nan")) for flat in step.model]
         return step
 
-    monkeypatch.setattr(stale_models._PeerChannel, "receive_stale_weights_and_update", poisoned)
+    monkeypatch.setattr(stale_models._PeerChannel, "receive_stale_peer_state", poisoned)
     assert same(history("pc_asgd:delay=2,theta=0.0", FOUR, 5, cluster=PAIRS), clean)
     assert history("pc_asgd:delay=2,theta=0.5", FOUR, 5, cluster=PAIRS).x[0][-1].isnan().all()
 

@@ -24,7 +24,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.fsdp_and_module_internals import has_gradient_hooks, mutated_arguments
 from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import (
     MIN_PAGED_BYTES,
-    LazyStorageManager,
+    EvictingStorageManager,
     ParameterReplacer,
     WeightLoader,
     is_plain_tensor,
@@ -206,7 +206,7 @@ def _run_op_zeroing_uninitialized_memory(func: Any, args: Any, kwargs: Any) -> A
     return result.zero_() if "empty" in func.__name__ and not result.is_meta else result
 
 
-class _InitOpRecorder(LazyStorageManager):
+class _InitOpRecorder(EvictingStorageManager):
     """Records the operators that initialize a model, so that large CPU tensors can be freed and later recomputed."""
 
     def __init__(self) -> None:

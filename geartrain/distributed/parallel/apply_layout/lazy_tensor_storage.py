@@ -45,7 +45,7 @@ def tensor_storages_in(value: Any) -> list[UntypedStorage]:
     return [tensor.untyped_storage() for tensor in dense]
 
 
-class LazyStorageManager(DispatchMode):
+class EvictingStorageManager(DispatchMode):
     """Frees the least recently used storages, and restores each one before an operator uses it.
 
     Args:
@@ -130,7 +130,7 @@ class LazyStorageManager(DispatchMode):
 
 
 class _PageInOnRawMemoryAccess(TorchFunctionMode):
-    def __init__(self, pager: LazyStorageManager) -> None:
+    def __init__(self, pager: EvictingStorageManager) -> None:
         self._pager = pager
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -179,7 +179,7 @@ def lazily_loaded_parameters(
         dtypes: Dtypes that differ from the model's, by parameter name.
     """
     slots = ParameterReplacer(model)
-    pager = LazyStorageManager(torch.cuda.mem_get_info(device)[0] // 2 if device.type == "cuda" else 0)
+    pager = EvictingStorageManager(torch.cuda.mem_get_info(device)[0] // 2 if device.type == "cuda" else 0)
     originals = dict(model.named_parameters())
     for name, meta in originals.items():
         slots[name] = _make_lazily_loaded_tensor(
@@ -202,7 +202,7 @@ def lazily_loaded_parameters(
 
 
 def _make_lazily_loaded_tensor(
-    pager: LazyStorageManager, load: WeightLoader, shape: torch.Size, dtype: torch.dtype, device: torch.device
+    pager: EvictingStorageManager, load: WeightLoader, shape: torch.Size, dtype: torch.dtype, device: torch.device
 ) -> Tensor:
     tensor = torch.empty(shape, dtype=dtype, device=device)
     if tensor.nbytes < MIN_PAGED_BYTES:

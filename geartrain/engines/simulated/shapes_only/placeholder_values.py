@@ -24,7 +24,7 @@ placeholder_uses: dict[PlaceholderUse, None] = {}
 
 
 def record_placeholder_use(effect: PlaceholderEffect) -> None:
-    """Record that a placeholder has `effect` at the calling line of the script or its framework."""
+    """Record the script's line at which a made-up value of a tensor without data had `effect`, for the summary."""
     if not is_called_from_file(sys._getframe(), "torch", "nn", "init.py"):  # rejection sampling affects no step
         placeholder_uses[_locate_placeholder_use(effect)] = None
 

@@ -45,7 +45,7 @@ def pick_faster_collective(seconds: Mapping[CollectiveImplementation, float]) ->
     return "ring" if seconds["ring"] < _MAX_RING_TO_NATIVE_TIME_RATIO * seconds["native"] else "native"
 
 
-def _make_collective_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
+def _make_ring_or_backend_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
     """Return a function that picks ring or backend collectives by message size, identically on all workers."""
     if exchange != "measured":
         return lambda nbytes: exchange
@@ -121,7 +121,7 @@ class DeARReducer(DeferredUpdateReducer):
     ) -> None:
         super().__init__(ctx, model, optimizer)
         self._bucket_size, self._modules_per_bucket, self.tuner = bucket_size, modules_per_bucket, tuner
-        self._select_implementation = _make_collective_selector(exchange, ctx)
+        self._select_implementation = _make_ring_or_backend_selector(exchange, ctx)
         group = ctx.group(range(ctx.num_workers))
         assert group is not None, "every worker is in it"
         self._queue = BackgroundCollectives(ctx, group, _ring_reduce_scatter, "halves")

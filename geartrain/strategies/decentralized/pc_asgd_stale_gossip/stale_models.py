@@ -98,7 +98,7 @@ class _PeerChannel:
         )
         return received
 
-    def receive_stale_weights_and_update(self) -> _PeerWeightsAndUpdate | None:
+    def receive_stale_peer_state(self) -> _PeerWeightsAndUpdate | None:
         """Wait for the model and update that the peer sent `age` steps ago. Return None if it had sent none yet."""
         while len(self.steps) > self.age + 1:
             self.steps.popleft().wait()
@@ -166,7 +166,7 @@ class StaleModelExchange:
         compute_time = self._now() - self._last_take_time
         for link in self._links:
             wait_start = self._now()
-            step = link.receive_stale_weights_and_update()
+            step = link.receive_stale_peer_state()
             if step is not None and link.receives:
                 age = len(link.steps) - 1
                 neighbours.append(
