@@ -85,7 +85,7 @@ def _print_version_or_help(
         "geartrain compare --task my_task.py:task --cluster ethernet-1g --ranks 4 --strategies ddp,local_sgd,powersgd "
         "--target-metric 0.9 --seeds 3 --plot accuracy.pdf --keep-models --out runs/a\n\n"
         "geartrain compare --task digits --engine real --ranks 2,4 --steps 100\n\n"
-        "geartrain compare --resume runs/a\n\n"
+        "geartrain compare --resume runs/a --trust --plot accuracy.pdf\n\n"
         "geartrain compare --workload resnet50 --cluster ethernet-1g,ethernet-10g "
         "--strategies parameter_server:servers=4,overlap=true,ddp:exchange=ring\n\n"
         "A strategy is NAME or NAME:KEY=VALUE,KEY=VALUE; between commas, an item with = and no : before it belongs to "
@@ -172,8 +172,8 @@ def compare(
         Path | None,
         typer.Option(
             metavar="[DIR]",
-            help="Resume the comparison in DIR, or in --out, with its options: finished runs are kept, others start "
-            "from their last checkpoint. More --steps extend the runs that have not reached their target.",
+            help="Resume the comparison in DIR, or in --out, with its options except --plot: finished runs are kept, "
+            "others start from their last checkpoint. More --steps extend the runs that have not reached their target.",
         ),
     ] = None,
     checkpoint_every: Annotated[

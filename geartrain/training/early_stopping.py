@@ -35,7 +35,7 @@ class StoppingTargets:
         loss: Stop when the smoothed loss is at most this.
         metric: Stop when the task's main metric is at least this (at most, if it is in `Task.lower_is_better`).
         evaluate_every: Steps between evaluations on worker 0. 0 means only after the last step, or every 10 steps if
-            `metric` is set.
+            `metric` is set. `metric` is always checked after the last step too.
         charge_evaluation: Count evaluation time. Otherwise it takes no virtual time; on a real clock all workers pause
             for it, and it is excluded from the time to target.
     """

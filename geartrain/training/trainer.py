@@ -357,7 +357,8 @@ class _WorkerLoop:
             return
         end = self._now()
         coordination_log.post(make_step_log_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
-        if targets.eval_interval and (step + 1) % targets.eval_interval == 0:
+        is_last_chance = targets.metric is not None and step + 1 == self._trainer.steps
+        if is_last_chance or (targets.eval_interval and (step + 1) % targets.eval_interval == 0):
             with force_op_timing() if targets.charge_evaluation else uncharged():
                 self._evaluate(step, end, targets)
         monitor.process_entries(coordination_log.read())

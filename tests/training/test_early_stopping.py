@@ -132,6 +132,12 @@ def test_metric_target_respects_lower_is_better():
     assert run("synchronous", StoppingTargets(metric=0.0), task=Lossy(), steps=12).results[0]["time_to_target"] is None
 
 
+def test_metric_target_is_checked_after_the_last_step():
+    record = run("synchronous", StoppingTargets(metric=0.0, evaluate_every=100), steps=3)
+    assert [step for step, _ in record.results[0]["evaluations"]] == [2]
+    assert record.results[0]["time_to_target"] is not None
+
+
 def test_metric_target_without_metric_raises():
     with pytest.raises(TaskError, match="'curve' has no metric"):
         run("single", StoppingTargets(metric=0.5, evaluate_every=1), workers=1, task=CurveFitTask(), batch=8)

@@ -134,9 +134,12 @@ def _seed_statistics_table(comparison: GridResults) -> Table:
         values = [seed_group.statistics(quantity) for seed_group in seed_groups]
         return [value.format(format_value) if value else missing for value in values]
 
+    times = format_statistics("time_to_target", format_table_time, "")
+    times = [time or _describe_missed_target(group.runs) for time, group in zip(times, seed_groups, strict=True)]
+
     has_target = bool(_describe_targets(comparison.grid.targets))
     columns = {
-        "time to target": format_statistics("time_to_target", format_table_time, "not reached") if has_target else [],
+        "time to target": times if has_target else [],
         "step": format_statistics("step_time", format_table_time, "failed"),
         "loss": [] if has_target else format_statistics("final_loss", format_metric),
         _metric_name(comparison.results): format_statistics("metric", format_metric),
@@ -144,6 +147,11 @@ def _seed_statistics_table(comparison: GridResults) -> Table:
     return build_table(
         _run_label_columns([seed_group.cell for seed_group in seed_groups]), columns, _table_title(comparison)
     )
+
+
+def _describe_missed_target(runs: Sequence[ComparisonRunResult]) -> str:
+    num_reached = sum(run.time_to_target is not None for run in runs)
+    return f"only {num_reached} of {len(runs)} seeds" if num_reached else "not reached"
 
 
 def _format_cells(
@@ -295,8 +303,20 @@ def _strategy_notes(comparison: GridResults) -> Iterator[str]:
                 f"time and traffic are not representative; train for "
                 f"{grid.warmup_steps(strategy) + strategy.steps_per_period} steps or more"
             )
+        if any(_only_final_model_meets_target(run, grid) for run in seed_group.runs):
+            yield (
+                f"{strategy}: a run met the target {_metric_name(seed_group.runs)} only after the averaging that ends "
+                "training, which is not timed; raise --steps"
+            )
         if len(scales) > 1 and scale in (min(scales), max(scales)):
             yield f"{strategy}: the best learning-rate scale, {scale:g}, is the lowest or highest; widen --lr-scales"
+
+
+def _only_final_model_meets_target(run: ComparisonRunResult, grid: ComparisonGrid) -> bool:
+    targets = grid.targets
+    if targets is None or targets.metric is None or targets.loss is not None or run.metric is None:
+        return False
+    return run.time_to_target is None and grid.task.meets_target(next(iter(run.metrics)), run.metric, targets.metric)
 
 
 def _table_title(comparison: GridResults) -> str:
