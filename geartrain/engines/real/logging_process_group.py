@@ -165,7 +165,7 @@ class RecordingGroup(ForwardingGroup):
     def _log_operation(self, op: CommOp) -> None:
         log = self.recorder.log
         if log.activity is not None:
-            log.activity.call_sites[len(log.ops)] = current_comm_call_site()
+            log.activity.call_sites[len(log.ops)] = current_comm_call_site(log.activity)
         log.ops.append(op)
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:

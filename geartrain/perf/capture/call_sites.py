@@ -14,7 +14,7 @@ import torch
 from geartrain.common.torch_compat.autograd_dispatch import current_graph_task_id
 from geartrain.common.torch_compat.introspection import reduced_gradients_id
 from geartrain.common.usercode.stack_frames import is_geartrain_file, is_user_file
-from geartrain.perf.trace.script_timing_events import CommCallSite, SourceLine
+from geartrain.perf.trace.script_timing_events import CommCallSite, ScriptActivity, SourceLine
 
 _TORCH_FOLDER = Path(torch.__file__).resolve().parent
 _PACKAGE_FOLDERS = [Path(sysconfig.get_path(name)).resolve() for name in ("purelib", "platlib")]
@@ -80,13 +80,15 @@ def is_user_script_frame(frame: FrameType | None) -> bool:
     return reached_script
 
 
-def current_comm_call_site() -> CommCallSite:
-    """Describe the code that is starting a communication operation in this thread."""
+def current_comm_call_site(activity: ScriptActivity) -> CommCallSite:
+    """Describe the code that is starting a communication operation in this thread, for `activity`."""
     frame: FrameType | None = sys._getframe(1)
     origin = None
     while frame is not None and origin is None:
         origin, frame = _comm_origin_for_module_name(str(frame.f_globals.get("__name__"))), frame.f_back
     gradients_id = reduced_gradients_id(frame) if origin in ("gradient_hook", "fsdp") else 0
+    if gradients_id:
+        gradients_id = activity.gradient_numbers.setdefault(gradients_id, len(activity.gradient_numbers) + 1)
     return CommCallSite(current_script_line(), origin or "script", current_graph_task_id(), gradients_id)
 
 

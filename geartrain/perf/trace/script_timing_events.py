@@ -101,6 +101,7 @@ class ScriptActivity:
         host_intervals: Host work, in time order.
         high_priority_streams: The CUDA streams that preempt others.
         measured: Seconds of each category that were measured on this machine instead of modeled.
+        gradient_numbers: Numbers the `id`s of reduced gradients in order of first use, so that records are repeatable.
     """
 
     events: list[ActivityEvent] = field(default_factory=list)
@@ -109,6 +110,7 @@ class ScriptActivity:
     host_intervals: list[HostActivityInterval] = field(default_factory=list)
     high_priority_streams: set[tuple[int, int]] = field(default_factory=set)
     measured: dict[TimeCategory, float] = field(default_factory=dict)
+    gradient_numbers: dict[int, int] = field(default_factory=dict, compare=False, repr=False)
 
 
 class DataLoaderPrefetchModel:

@@ -155,9 +155,9 @@ def test_single_host_and_loopback_detection():
 
 
 def test_busy_host_adds_warning():
-    assert any("load 1.5 on 2 cores" in note for note in make_data(FakeRunner(), load=1.5).notes())
-    assert not any("busy" in note for note in make_data(FakeRunner(), load=0.9).notes())
-    assert not any("busy" in note for note in make_data(FakeRunner(exact=True), load=9.0).notes())
+    assert any("load 1.5 on 2 cores" in note for note in make_data(FakeRunner(), load=1.5).measurement_notes())
+    assert not any("busy" in note for note in make_data(FakeRunner(), load=0.9).measurement_notes())
+    assert not any("busy" in note for note in make_data(FakeRunner(exact=True), load=9.0).measurement_notes())
 
 
 def test_loopback_always_fits_uniform_star():

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.api.engine_factories import describe_emulation
+from geartrain.api.engine_factories import describe_emulation_accuracy
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.engines.emulated.engine import EmulatedEngine, emulate_script
 from geartrain.perf.cluster import InjectedFault, LinkSpec, NodeOverride, ServicePlacement, Star, TwoLevelTopology
@@ -61,7 +61,7 @@ def test_groups_and_results_match_real_engine():
     assert told["links"]["node-0.up"]["mtu"] == 1500
     assert 0 <= told["host_steal"] <= told["host_busy"] + 1e-9
     for steal, warns in ((0.01, False), (0.1, True)):
-        assert any("hypervisor" in line for line in describe_emulation({**told, "host_steal": steal})) == warns
+        assert any("hypervisor" in line for line in describe_emulation_accuracy({**told, "host_steal": steal})) == warns
 
 
 @pytest.mark.parametrize("program", [programs.collectives, programs.messages, programs.deadlines])

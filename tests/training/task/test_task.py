@@ -139,7 +139,7 @@ def test_workers_steps_and_seeds_draw_different_numbers():
             return cross_entropy(model, batch)
 
         numbers = []
-        compare(make_task(loss=loss), batch=10, steps=2, seed=seed)
+        compare(make_task(loss=loss), batch=10, steps=2, seeds=[seed])
         return numbers
 
     first = draws(0)

@@ -137,7 +137,7 @@ class SimulatedHost:
         begin = self.thread.now
         self.thread.now += launch_seconds
         if self._recording:
-            site = self.activity.call_sites[work_id] = current_comm_call_site()
+            site = self.activity.call_sites[work_id] = current_comm_call_site(self.activity)
             event = ActivityEvent("post", TimeCategory.COMMUNICATION, site.line, launch_seconds, 0.0, stream, work_id)
             self.record_event(event, begin)
 
