@@ -52,11 +52,11 @@ BENCHMARKS = (
     _against_baselines("delayed-sgd", 1, "the same and Pipe-SGD, without momentum"),
     _against_baselines("sasg", 3, "SASG and top-k"),
     _against_baselines("dreamddp", 2, "DreamDDP and local SGD"),
-    _against_baselines("gossipfl", 20, "GossipFL on fourteen sites"),
+    _against_baselines("gossipfl", 10, "GossipFL on fourteen sites"),
     Benchmark("baseline-step-times", "convergence.baselines:step_times", 1, "predicted steps of ResNet-50 and GPT-2"),
     Benchmark("abs-sgd", "claims.abs_sgd:delayed_gradients", 0.5, "what a delay of one step costs"),
     Benchmark("adascale", "claims.adascale:accuracy", 2, "accuracy at larger batches"),
-    Benchmark("ampnet-samples", "claims.ampnet:samples", 10, "samples to a target accuracy"),
+    Benchmark("ampnet-samples", "claims.ampnet:samples", 3, "samples to a target accuracy"),
     Benchmark("ampnet-throughput", "claims.ampnet:throughput", 0.5, "simulated throughput"),
     Benchmark("async-sgd", "claims.async_sgd:generalization", 1.5, "staleness and generalization"),
     Benchmark("bytescheduler", "claims.bytescheduler:step_times", 0.5, "priorities against bucketed all-reduce"),
@@ -95,7 +95,7 @@ BENCHMARKS = (
     Benchmark(
         "data-loader", "accuracy.data_loader:epoch_times", 0.3, "simulated against real data loaders", timed=True
     ),
-    Benchmark("device-time", "accuracy.device_time:step_times", 20, "predicted against real CPU steps", timed=True),
+    Benchmark("device-time", "accuracy.device_time:step_times", 24, "predicted against real CPU steps", timed=True),
     Benchmark(
         "emulated-links",
         "accuracy.emulated_links:link_errors",
@@ -114,7 +114,7 @@ BENCHMARKS = (
     Benchmark(
         "gpu-runs",
         "accuracy.fit_frameworks:held_out_errors",
-        30,
+        8,
         "predicted against published GPU runs",
         needs="--input RUNS.csv; see fit_frameworks.py",
     ),
@@ -145,7 +145,7 @@ BENCHMARKS = (
         0.3,
         "DiLoCo against torchft's",
         timed=True,
-        needs="`pip install torchft==0.2.0`",
+        needs="`pip install torchft==0.2.0 opentelemetry-sdk==1.39.0`",
     ),
     Benchmark("speed-train", "speed.training:step_times", 1.5, "gt.train against DDP and FSDP2 loops", timed=True),
     Benchmark("report-figures", "figures.report:screenshots", 1, "screenshots of a report", needs="Chromium"),
