@@ -138,7 +138,7 @@ def run_attached(strategy, rank, workers, device):
 def main(mode, workers, texts):
     rank = int(os.environ["RANK"])
     run = {"attach": run_attached, "trainer": run_trainer, "resume": run_resumed}[mode]
-    rng.Generator.run_kernel = draw_as_on_cpu
+    rng.Generator.run_random_kernel = draw_as_on_cpu
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     if mode != "attach" and rank < workers:
         dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.FileStore("workers"), rank=rank, world_size=workers)
