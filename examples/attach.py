@@ -21,7 +21,7 @@ from geartrain.strategies import parse
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Two spirals, a small network.")
-    parser.add_argument("--strategy", default="synchronous", help="name:key=value,...")
+    parser.add_argument("--strategy", default="ddp", help="name:key=value,...")
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--batch", type=int, default=32, help="samples of a worker in a backward")
     parser.add_argument("--accumulate", type=int, default=1, help="backwards in a step")

@@ -13,8 +13,8 @@ def main() -> None:
     plan = gt.plan(workload="alexnet", cluster="ethernet-10g", workers=8, batch=8192)
     print(plan)
     best = plan.run.predict()
-    plain = replace(plan.run, strategy="synchronous").predict()
-    print(f"\n{plan.run}: {plain.step_time / best.step_time:.2f} times as fast as synchronous with the same workers")
+    plain = replace(plan.run, strategy="ddp").predict()
+    print(f"\n{plan.run}: {plain.step_time / best.step_time:.2f} times as fast as ddp with the same workers")
 
 
 if __name__ == "__main__":

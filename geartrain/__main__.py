@@ -1,6 +1,6 @@
 """`python -m geartrain` is the command line."""
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 
 if __name__ == "__main__":
     main()

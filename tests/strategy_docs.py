@@ -6,7 +6,6 @@ page is written by hand. To update the pages, run
     GEARTRAIN_REWRITE_DOCS=1 pytest tests/test_docs.py -k generated_strategy_docs
 """
 
-import inspect
 import re
 import textwrap
 from collections.abc import Mapping
@@ -61,8 +60,8 @@ def strategy_index() -> str:
 
 def source_path(strategy_class: type) -> str:
     """Return the strategy's module or package, relative to the repository."""
-    is_package = inspect.getfile(strategy_class).endswith("__init__.py")
-    return strategy_class.__module__.replace(".", "/") + ("/" if is_package else ".py")
+    path = strategy_class.__module__.replace(".", "/") + ".py"
+    return path.removesuffix("strategy.py")
 
 
 def docstring_to_markdown(text: str) -> str:

@@ -66,7 +66,7 @@ def checked_files() -> list[Path]:
     # The fake CUDA device has to patch PyTorch's internals.
     exempt = {
         PACKAGE / "common/torch_compat",
-        PACKAGE / "engines/simulated/fake_cuda",
+        PACKAGE / "scripts/fake_cuda",
         compat_tests / "test_private_api.py",
     }
     return [path for path in sources(*folders) if exempt.isdisjoint({path, *path.parents})]

@@ -24,11 +24,11 @@ import torch
 import typer
 
 import geartrain
-from geartrain.analysis.report.glossary import TERMS
-from geartrain.cli import main
 from geartrain.cli.app import app
+from geartrain.cli.main import main
 from geartrain.common import errors
 from geartrain.perf.cluster import list_presets, load_cluster, parse_cluster
+from geartrain.report.glossary import TERMS
 from geartrain.strategies import STRATEGY_REGISTRY, parse_list
 from geartrain.training import strategy_api
 from tests import strategy_docs

@@ -17,7 +17,8 @@ MODULES = sorted(
     for path in PACKAGE.rglob("*.py")
     if RUNNABLE_EXAMPLE.search(path.read_text(encoding="utf-8"))
 )
-MARKS = {f"geartrain.api.{name}": pytest.mark.extended for name in ("check", "plan", "predict")}
+SLOW_MODULES = ("geartrain.run.conformance.check", "geartrain.planning.plan", "geartrain.run.predict.predict")
+MARKS = dict.fromkeys(SLOW_MODULES, pytest.mark.extended)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in MODULES])
@@ -28,5 +29,5 @@ def test_docstring_examples(name, workdir):
 
 def test_strategies_and_public_functions_have_examples():
     strategies = {entry.kind.__module__ for entry in STRATEGY_REGISTRY.values()}
-    api = {f"geartrain.api.{name}" for name in ("check", "compare", "plan", "predict", "run", "sweep")}
+    api = {*SLOW_MODULES, "geartrain.run.compare.compare", "geartrain.run.run", "geartrain.planning.sweep.sweep"}
     assert {"geartrain.strategies", *strategies, *api} <= set(MODULES)

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tasks.workload_cache import cached_task_workload
 
 SLOW = {"altair", "pandas", "scipy", "sklearn", "transformers"}
@@ -11,7 +11,7 @@ SLOW = {"altair", "pandas", "scipy", "sklearn", "transformers"}
 
 COMMANDS = """
 import sys
-from geartrain.cli import main
+from geartrain.cli.main import main
 
 def loaded(*words):
     try:
@@ -65,7 +65,7 @@ def test_commands_and_simulated_ranks_avoid_slow_imports(tmp_path):
 digits = "--task", "digits", "--cluster", "ethernet-10g", "--ranks", "2"
 for words in (
     ("predict", *digits),
-    ("compare", *digits, "--steps", "1", "--strategies", "synchronous"),
+    ("compare", *digits, "--steps", "1", "--strategies", "ddp"),
     ("simulate", "--ranks", "2", sys.argv[1]),
 ):
     assert not loaded(*words), (words, loaded(*words))

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import geartrain as gt
-from geartrain.cli import main
+from geartrain.cli.main import main
 from tests.test_docs import BLOCK, PAGES, prepare
 
 pytestmark = [pytest.mark.extended, pytest.mark.multi]

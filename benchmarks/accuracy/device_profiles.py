@@ -9,11 +9,11 @@
     each of them     FIXED more; and HOST seconds of the host before it
 
 SHARE and HALF are fitted on ResNet-50 on one V100, with 16 and 64 samples
-(geartrain/analysis/studies/universal-perf.toml checks them against other batches, devices and models). HOST is an
+(geartrain/papers/studies/universal-perf.toml checks them against other batches, devices and models). HOST is an
 estimate from the share of a DLRM step on V100 that the authors found outside kernels.
 
 Source: peaks, caches and steps measured by the code of Lin and others (2024, arXiv 2404.12674), as they stand in
-`geartrain.analysis.validation`; data sheets for what they did not measure.
+`geartrain.papers.validation`; data sheets for what they did not measure.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import get_args
 
-from geartrain.analysis.studies.gpu_roofline_fit import PEAK_FLOPS_AND_BANDWIDTH
+from geartrain.papers.studies.roofline_fit import PEAK_FLOPS_AND_BANDWIDTH
 from geartrain.perf.cluster import load_device
 from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR, DeviceProfile, HostOverheads
-from geartrain.perf.compute.kernel_classification import COMPUTE_BOUND, KernelClass
-from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
+from geartrain.perf.compute.kernel_classes import COMPUTE_BOUND, KernelClass
+from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 
 SHARE, HALF = 0.658, 1000.0
 HOST, LAUNCH = 40e-6, 4e-6

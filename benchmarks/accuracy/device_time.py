@@ -30,20 +30,20 @@ import torch
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from benchmarks.common.timing import format_ms
-from geartrain.analysis.calibration.host_contention import ContentionBenchmark, fit_contention
-from geartrain.analysis.calibration.kernel_benchmark import measure_device_profile
-from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
-from geartrain.analysis.calibration.op_benchmark import measure_operations, merge_min_timings
-from geartrain.analysis.calibration.training_step_recorder import record_step
-from geartrain.analysis.calibration.wait_for_idle_cpu import IdleHostWaiter
-from geartrain.analysis.predict.analytical import predict
-from geartrain.analysis.predict.run_spec import RunSpec
+from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
+from geartrain.calibration.cpu_load import IdleHostWaiter
+from geartrain.calibration.host_contention import ContentionBenchmark, fit_contention
+from geartrain.calibration.kernel_benchmark import measure_device_profile
+from geartrain.calibration.op_benchmark import measure_operations, merge_min_timings
+from geartrain.calibration.step_recorder import record_step
 from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import local_cluster
 from geartrain.perf.cluster.measurements import Measurements
 from geartrain.perf.compute.device_profile import DeviceProfile, ProfiledCompute
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
@@ -94,7 +94,7 @@ CASES: Mapping[str, Case] = {
 
 
 def training(case: Case, ranks: int, steps: int) -> Trainer:
-    strategy = parse("single" if ranks == 1 else "synchronous")
+    strategy = parse("single" if ranks == 1 else "ddp")
     return Trainer(strategy=strategy, task=case.task(), steps=steps, batch=case.batch * ranks, evaluate=False)
 
 

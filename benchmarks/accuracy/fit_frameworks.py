@@ -20,18 +20,18 @@ from rich.progress import track
 from scipy.optimize import least_squares
 
 from benchmarks.common.results import File, Header
-from geartrain.analysis.predict.analytical import estimate_step_cost, predict
-from geartrain.analysis.predict.derived_metrics import loop_and_overlap_overhead, memory_pressure_overhead
-from geartrain.analysis.run_tables.accuracy_scores import (
+from geartrain.perf.graph.framework_profiles import FRAMEWORKS_DIR, FrameworkTiming, with_framework_options
+from geartrain.planning.run_tables.columns import RunSettings, read_run_table
+from geartrain.planning.run_tables.predictions import predict_row, sort_for_cache_reuse
+from geartrain.planning.run_tables.row_spec import build_run_spec
+from geartrain.planning.run_tables.scores import (
     ALL_SOURCES,
     BASELINE_MFU,
     accuracy_by_data_source,
     rows_with_reliable_measurements,
 )
-from geartrain.analysis.run_tables.csv_columns import RunSettings, read_run_table
-from geartrain.analysis.run_tables.predict_rows import predict_row, sort_for_cache_reuse
-from geartrain.analysis.run_tables.row_to_spec import build_run_spec
-from geartrain.perf.graph.framework_profiles import FRAMEWORKS_DIR, FrameworkTiming, with_framework_options
+from geartrain.run.predict.analytical import estimate_step_cost, predict
+from geartrain.run.predict.metrics import loop_and_overlap_overhead, memory_pressure_overhead
 
 DEFAULT_TIMING = asdict(FrameworkTiming())
 PRIOR_LOG_STDDEV = {

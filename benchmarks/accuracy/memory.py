@@ -12,12 +12,12 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from geartrain.common.units import format_size
 from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.capture.memory_tracker import measure_peak_bytes
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.memory import total_bytes
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
@@ -40,7 +40,7 @@ class Case:
 
 
 TWO_WORKER_STRATEGIES = (
-    "synchronous", "powersgd", "top_k", "parameter_server", "diloco", "dpsgd", "async_sgd", "fsdp", "tensor_parallel",
+    "ddp", "powersgd", "top_k", "parameter_server", "diloco", "dpsgd", "async_sgd", "fsdp", "tensor_parallel",
     "pipeline", "gear",
 )  # fmt: skip
 CASES = [

@@ -33,8 +33,8 @@ import torch.distributed.fsdp
 
 from geartrain.common.errors import GeartrainError
 from geartrain.engines.launch.loopback import default_to_loopback
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.scripts.ranks.run import simulate_script
 
 GPUS_BY_FILE = {
     "test_cuda.py": 2,

@@ -9,8 +9,8 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tuning import best_rate
 from examples import dynamic_models
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.evaluation import evaluate_metrics

@@ -27,7 +27,7 @@ from torch.nn import functional as F
 from benchmarks.common.results import Header, Outputs
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies.servers.async_sgd import AsyncSGD
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Service

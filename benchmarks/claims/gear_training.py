@@ -12,16 +12,16 @@ from torch import nn
 
 import geartrain as gt
 from benchmarks.common.results import File, Header, Outputs
-from geartrain.analysis.compare.seed_aggregation import SeedGroup
-from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
-from geartrain.analysis.report.rendering import render_svg
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster import Cluster, Placement
-from geartrain.perf.cluster.load import parse_cluster
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.cluster.files import parse_cluster
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.trace.rank_log import RankLog
+from geartrain.report.charts import ChartAxis, LineSeries, line_chart
+from geartrain.report.rendering import render_svg
+from geartrain.run.compare.seed_aggregation import SeedGroup
 from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
@@ -112,7 +112,7 @@ def draw_accuracy(trials: Sequence[SeedGroup], bandwidth: str) -> alt.LayerChart
             accuracies = [metrics["accuracy"] for _, metrics in evaluations]
             points.append((seconds, fmean(accuracies)))
             band.append((seconds, min(accuracies), max(accuracies)))
-        name = trial.cell.strategy.name.replace("synchronous", "ddp")
+        name = trial.cell.strategy.name.replace("ddp", "ddp")
         series.append(LineSeries(name=name, points=points, band=band, color=color))
     axes = ChartAxis(title="training time", quantity="time", log=True), ChartAxis(title="test accuracy")
     return line_chart(series, *axes, f"{bandwidth}: mean and range of three seeds").properties(width=680, height=260)
@@ -175,7 +175,7 @@ def time_to_accuracy(quick: bool) -> Outputs:
     slow_trials, fast_trials = compare_strategies(slow, quick), compare_strategies(fast, quick)
     yield Header("strategy", "100 Mbit/s", "ms per step", "1 Gbit/s", "ms per step")
     for on_slow, on_fast in zip(slow_trials, fast_trials, strict=True):
-        name = on_slow.cell.strategy.name.replace("synchronous", "ddp")
+        name = on_slow.cell.strategy.name.replace("ddp", "ddp")
         yield f"`{name}`", *format_trial(on_slow), *format_trial(on_fast)
     gear = gt.Gear().resolve_options(task_workload(EncoderAndHead()), Placement(fast, WORKERS), BATCH)
     yield File("docs/images/gear-accuracy-100mbit.svg", render_svg(draw_accuracy(slow_trials, "100 Mbit/s")))

@@ -7,8 +7,8 @@ import torch
 
 import geartrain as gt
 from benchmarks.common.results import Header
-from geartrain.analysis.studies.gnn_step_phases import measure_step_phases
 from geartrain.models.tasks.graph.debian_packages import load_packages_graph
+from geartrain.papers.studies.gnn_phases import measure_step_phases
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
 
 PHASES = ("sample", "gather", "copy", "compute", "wait", "transfer")

@@ -11,7 +11,7 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import median_time
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.zoo.googlenet import Inception
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.strategy_api import Context, Worker
 

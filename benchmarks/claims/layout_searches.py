@@ -9,7 +9,7 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.uniform_layouts import LayoutExperiment
 from geartrain.perf.cluster import load_cluster, typical_cluster
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout
-from geartrain.strategies.model_parallel.layout_search_space import LayoutSearchSpace
+from geartrain.strategies.model_parallel.search_space import LayoutSearchSpace
 
 QUICK_MODEL = "gpt2:num_layers=2,hidden_size=128,num_heads=8,vocab_size=512,seq_len=32"
 

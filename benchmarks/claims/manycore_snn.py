@@ -8,9 +8,9 @@ import geartrain as gt
 from benchmarks.common.accuracy_curves import accuracy_table_and_figure, train_tuned_seeds
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms
-from geartrain.analysis.studies.spiking_step_time import SpikingStepShape
 from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
+from geartrain.papers.studies.manycore_snn import SpikingStepShape
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.device import load_device
 from geartrain.training.task.pickling import CloudpickleMixin

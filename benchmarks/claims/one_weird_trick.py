@@ -5,9 +5,9 @@ import itertools
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tuning import format_mean, tuned_metric
-from geartrain.models import get_workload
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.models.workloads import get_workload
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 

@@ -15,8 +15,8 @@ from benchmarks.common.accuracy_curves import accuracy_table_and_figure, train_t
 from benchmarks.common.results import Header
 from benchmarks.common.timing import format_ms, time_call
 from geartrain.engines.real.engine import RealEngine
-from geartrain.models.tasks import get_task
-from geartrain.models.tasks.sparse_linear.libsvm_task import load_package_word_counts
+from geartrain.models.tasks.registry import get_task
+from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.training.task.pickling import CloudpickleMixin

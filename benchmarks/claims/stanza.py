@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import geartrain as gt
 from benchmarks.common.results import Header, Outputs
-from geartrain.models import get_workload
+from geartrain.models.workloads import get_workload
 from geartrain.perf.cluster import Placement
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 
 GLOBAL_BATCH_SIZES = {"alexnet": 7 * 128, "vgg16": 7 * 64, "resnet50": 7 * 64}

@@ -12,7 +12,7 @@ from benchmarks.common.tuning import TEST_SEEDS, best_rate
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.rng import fork_rng

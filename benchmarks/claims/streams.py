@@ -6,9 +6,9 @@ import math
 import statistics
 
 from benchmarks.common.results import Header, Outputs
-from geartrain.analysis.studies.krasulina_streaming_pca import KrasulinaPCATask
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.papers.studies.streaming_pca import KrasulinaPCATask
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.task.definition import Task

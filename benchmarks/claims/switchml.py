@@ -17,8 +17,8 @@ from benchmarks.common.timing import format_ms, slowest_worker_seconds, time_aft
 from geartrain.distributed.collectives.ring import ring_all_reduce
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.perf.cluster import LinkSpec, Placement, ServicePlacement
-from geartrain.strategies.servers.switchml import SwitchML
 from geartrain.strategies.servers.switchml.protocol.transport import SwitchAllReduce, run_switch
+from geartrain.strategies.servers.switchml.strategy import SwitchML
 from geartrain.training.core.context import Context
 
 SWITCH = (ServicePlacement("switch", "switch"),)

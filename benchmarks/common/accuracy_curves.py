@@ -5,8 +5,8 @@ from statistics import fmean
 import geartrain as gt
 from benchmarks.common.results import File, Header
 from benchmarks.common.tuning import format_mean
-from geartrain.analysis.report.charts import ChartAxis, LineSeries, line_chart
-from geartrain.analysis.report.rendering import render_svg
+from geartrain.report.charts import ChartAxis, LineSeries, line_chart
+from geartrain.report.rendering import render_svg
 
 
 def train_tuned_seeds(task, lr_scales, **options):

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.analysis.validation.predicted_metrics import resolve_cluster
 from geartrain.models.tasks.character_lm import CharacterLMTask
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.resnet import resnet18
+from geartrain.papers.validation.predicted_metrics import resolve_cluster
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource

@@ -12,7 +12,7 @@ import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.strategy_api import Context
 from geartrain.training.trainer import Trainer

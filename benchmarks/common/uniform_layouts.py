@@ -7,14 +7,14 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 
-from geartrain.analysis.predict.run_spec import RunSpec
 from geartrain.common.errors import StrategyError
-from geartrain.models import get_workload
+from geartrain.models.workloads import get_workload
 from geartrain.perf.cluster import Cluster
+from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch, default_memory_limit
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
-from geartrain.strategies.model_parallel.layout_search_space import CandidateLayout, LayoutSearchSpace, divisors
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace, divisors
 
 
 class LayoutExperiment:

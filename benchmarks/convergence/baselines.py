@@ -13,21 +13,21 @@ from statistics import fmean
 from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.common.tasks import DigitsMLP, DigitsWithLR, SmallCharacters, cpu_cluster
 from benchmarks.common.tuning import TEST_SEEDS, best_rate
-from geartrain.analysis.planner.plan_types import PlanCandidate, PlanRequest
-from geartrain.analysis.planner.predictor import Predictor
-from geartrain.analysis.planner.search import plan, search
-from geartrain.analysis.planner.simulation_rerank import rerank_by_simulation
-from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.validation.predicted_metrics import resolve_cluster
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models import get_workload
 from geartrain.models.tracing.tracer import task_workload
+from geartrain.models.workloads import get_workload
+from geartrain.papers.validation.predicted_metrics import resolve_cluster
 from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.planning.predictor import Predictor
+from geartrain.planning.reranking import rerank_by_simulation
+from geartrain.planning.search import plan, search
+from geartrain.planning.types import PlanCandidate, PlanRequest
+from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
 from geartrain.training.task.definition import Task
@@ -238,9 +238,9 @@ def find_exact_baselines(comparison: Comparison) -> list[PlanCandidate]:
     )
     predictor = Predictor(request)
     candidates = search(predictor, request.ranks, [])
-    ddp = next(candidate for candidate in candidates if candidate.strategy.name == "synchronous")
+    ddp = next(candidate for candidate in candidates if candidate.strategy.name == "ddp")
     if comparison.private_data:
-        data_parallel = ("synchronous", "dear", "mg_wfbp", "peer_to_peer", "parameter_server", "pbox")
+        data_parallel = ("ddp", "dear", "mg_wfbp", "peer_to_peer", "parameter_server", "pbox")
         candidates = [candidate for candidate in candidates if candidate.strategy.name in data_parallel]
     fastest = rerank_by_simulation(candidates, predictor, lambda message: None)[0]
     return [ddp, fastest] if comparison.private_data else [ddp, fastest, plan(request).best]
@@ -281,7 +281,7 @@ def time_to_target(name: str, quick: bool) -> Outputs:
             comparison, steps=2, workers=min(comparison.workers, 4), strategies=comparison.strategies[-1:]
         )
     reference = comparison if comparison.private_data else replace(comparison, workers=1)
-    exact_rate, exact_runs = run_tuned_trials(reference, "synchronous")
+    exact_rate, exact_runs = run_tuned_trials(reference, "ddp")
     baselines = [(str(candidate.strategy), candidate.ranks) for candidate in find_exact_baselines(comparison)]
     rows = dict.fromkeys([*baselines, *((text, comparison.workers) for text in comparison.strategies)])
     yield Header("strategy", "workers", "learning rate", "steps", "seconds (range)", "MB sent per worker")
@@ -314,7 +314,7 @@ def step_times(quick: bool) -> Outputs:
         yield f"`{name}` on `{cluster.name}`, global batch {batch}:"
         yield Header("strategy", "workers", "step ms", "speedup")
         yield f"`{best.strategy}` (baseline)", best.ranks, f"{best.analytical.step_time * 1e3:.0f}", "1.00"
-        for text in ("synchronous", *strategies):
+        for text in ("ddp", *strategies):
             prediction = predictor(parse(text), workers, batch, "")
             assert prediction is not None, predictor.rejected
             speedup = best.analytical.step_time / prediction.step_time

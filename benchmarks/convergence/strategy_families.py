@@ -23,8 +23,8 @@ import geartrain as gt
 from benchmarks.common.results import ROOT, File, Header, Outputs
 from benchmarks.common.tasks import SmallCharacters, cpu_cluster
 from benchmarks.common.tuning import TEST_SEEDS, best_rate
-from geartrain.analysis.report.charts import COLORS, PALETTE
-from geartrain.analysis.report.rendering import render_svg
+from geartrain.report.charts import COLORS, PALETTE
+from geartrain.report.rendering import render_svg
 from geartrain.strategies import parse
 
 WORKERS, BATCH = 4, 16
@@ -164,8 +164,8 @@ class Experiment:
         return FamilyResult(strategy, rate, [run.steps_to(self.target_loss) for run in runs], probe.step_time())
 
     def exact_results(self, families: Sequence[str], networks: Sequence[str]) -> dict[str, list[FamilyResult]]:
-        rate = self.tune("synchronous", 0.004)
-        runs = self.train_seeds("synchronous", rate)
+        rate = self.tune("ddp", 0.004)
+        runs = self.train_seeds("ddp", rate)
 
         def fastest(family: str, network: str) -> FamilyResult:
             candidates = [(text, 1 if text == "single" else WORKERS) for text in EXACT_FAMILIES[family]]

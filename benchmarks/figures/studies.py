@@ -1,6 +1,6 @@
 """Plots for docs/explanation/studies, drawn with the prediction functions of `geartrain validate`.
 
-Published values come from geartrain/analysis/studies/*.toml.
+Published values come from geartrain/papers/studies/*.toml.
 """
 
 from __future__ import annotations
@@ -9,19 +9,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from benchmarks.common.results import ROOT, File, Outputs
-from geartrain.analysis.planner import scaling_bounds
-from geartrain.analysis.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
-from geartrain.analysis.report.rendering import render_svg
-from geartrain.analysis.studies import (
-    convolution_choice,
-    gpu_roofline_fit,
-    interconnects,
-    llm_scaling,
-    parameter_server_scaling,
-)
-from geartrain.analysis.studies.llm_scaling import predict_step
-from geartrain.analysis.validation.predicted_metrics import bus_bandwidth
-from geartrain.analysis.validation.published_results import PublishedResult, load_published_results
+from geartrain.papers.studies import convolution_choice, interconnects, llm_scaling, roofline_fit, server_scaling
+from geartrain.papers.studies.llm_scaling import predict_step
+from geartrain.papers.validation.predicted_metrics import bus_bandwidth
+from geartrain.papers.validation.published_results import PublishedResult, load_published_results
+from geartrain.planning import scaling_bounds
+from geartrain.report.charts import ChartAxis, LineSeries, auto_axis, line_chart
+from geartrain.report.rendering import render_svg
 
 RANKS = [8 << n for n in range(9)]
 
@@ -31,7 +25,7 @@ Lines = list[tuple[str, Points]]
 
 def published(paper: str, function: str) -> Iterator[PublishedResult]:
     """Return the paper's published values that a function predicts."""
-    for result in load_published_results(ROOT / "geartrain" / "analysis" / "studies" / f"{paper}.toml").figure:
+    for result in load_published_results(ROOT / "geartrain" / "papers" / "studies" / f"{paper}.toml").figure:
         if result.predict.endswith(f":{function}"):
             yield result
 
@@ -159,7 +153,7 @@ def lemma_1() -> str:
         (
             "20 %, simulated",
             [
-                (n, 100 * parameter_server_scaling.simulated_scaling_efficiency(devices=n, overhead=0.2))
+                (n, 100 * server_scaling.simulated_scaling_efficiency(devices=n, overhead=0.2))
                 for n in counts
                 if n <= 16
             ],
@@ -173,14 +167,13 @@ def lemma_1() -> str:
 def lemma_2() -> str:
     lines: Lines = []
     for workload, title, workers in (("alexnet", "AlexNet, 4 workers", 4), ("vgg16", "VGG-16, 8 workers", 8)):
-        size = parameter_server_scaling.parameter_bytes(workload=workload)
+        size = server_scaling.parameter_bytes(workload=workload)
         options = {"workers": workers, "bandwidth": 1.25e9, "compute": 1.0}
         counts = range(1, workers + 1)
         bounds = [(n, scaling_bounds.push_pull_round_time(size, workers, n, 1.25e9, 1.0)) for n in counts]
         lines.append((f"{title}, lemma", bounds))
         predicted = [
-            (float(n), parameter_server_scaling.simulated_round_time(workload=workload, servers=n, **options))
-            for n in counts
+            (float(n), server_scaling.simulated_round_time(workload=workload, servers=n, **options)) for n in counts
         ]
         lines.append((f"{title}, simulated", predicted))
     return render_plot(
@@ -231,7 +224,7 @@ def kernels_alone() -> str:
 def resnet50() -> str:
     lines: Lines = []
     figures = [result for result in published("universal-perf", "step_time") if result.args["workload"] == "resnet50"]
-    for device in gpu_roofline_fit.PEAK_FLOPS_AND_BANDWIDTH:
+    for device in roofline_fit.PEAK_FLOPS_AND_BANDWIDTH:
         selected = [result for result in figures if result.args["device"] == device]
         lines.append(
             (f"{device}, predicted", [(result.args["batch"], 1e3 * result.compute_prediction()) for result in selected])

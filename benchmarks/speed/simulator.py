@@ -14,26 +14,26 @@ import torch.distributed as dist
 
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
-from geartrain.analysis.predict.analytical import predict
-from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.predict.what_if_clusters import with_cluster_value
-from geartrain.analysis.sweep.axis import parse_sweep_axis
-from geartrain.analysis.sweep.runner import run_sweep
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.models import get_workload
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.workload_options import WorkloadOptions
+from geartrain.models.workloads import get_workload
 from geartrain.models.zoo.llama import LlamaSize, llama_preset
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, Roofline
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.planning.sweep.axis import parse_sweep_axis
+from geartrain.planning.sweep.runner import run_sweep
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.run.predict.what_if import with_cluster_value
+from geartrain.scripts.ranks.run import simulate_script
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.trainer import Trainer
 
 BATCH = 32
-STRATEGIES = ("synchronous", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
+STRATEGIES = ("ddp", "local_sgd:period=8", "diloco:period=16", "top_k", "powersgd", "adpsgd")
 CLUSTER = load_cluster("ethernet-10g")
 
 SCRIPT = """

@@ -133,7 +133,7 @@ class PyTorchPostLocalSGD(PyTorchDDP):
 
 
 REFERENCES = {
-    "synchronous:bucket_size=1MiB": PyTorchDDP,
+    "ddp:bucket_size=1MiB": PyTorchDDP,
     "powersgd:rank=2,bucket_size=25MiB": PyTorchPowerSGD,
     f"local_sgd:period={PERIOD},warmup={SYNCHRONOUS_STEPS}": PyTorchPostLocalSGD,
 }

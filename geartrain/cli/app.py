@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from geartrain.cli.commands import calibrate, check, plan, predict, sweep, train
-from geartrain.cli.error_reporting import CommandGroup
+from geartrain.cli.errors import CommandGroup
 from geartrain.cli.help_layout import GroupedHelpCommand
 from geartrain.cli.output import DetailsFlag, JsonFlag, OverwriteFlag
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
@@ -106,7 +106,7 @@ def compare(
         str | None,
         typer.Option(
             metavar="LIST",
-            help="Strategies, comma-separated. (default: parameter_server, peer_to_peer and synchronous, or those "
+            help="Strategies, comma-separated. (default: parameter_server, peer_to_peer and ddp, or those "
             "of a specialized task)",
         ),
     ] = None,
@@ -223,7 +223,7 @@ def compare(
 
     Exit code 1 if a run failed (the others continue), 2 if the request is invalid, 130 after Ctrl-C.
     """
-    from geartrain.cli.import_torch import import_torch_with_gc_paused
+    from geartrain.cli.startup import import_torch_with_gc_paused
 
     import_torch_with_gc_paused()
     from geartrain.cli.commands.compare import CompareOptions
@@ -565,9 +565,9 @@ def export(
     overwrite: OverwriteFlag = False,
 ) -> None:
     """Send finished runs to an experiment tracker, or write them as tables. Prints their names."""
-    from geartrain.api.integrations import experiment_trackers
+    from geartrain.report import trackers
 
-    for name in experiment_trackers.export(folders, to, overwrite=overwrite):
+    for name in trackers.export(folders, to, overwrite=overwrite):
         typer.echo(name)
 
 

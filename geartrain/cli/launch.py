@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from geartrain.common.errors import RunError
 from geartrain.engines.launch.launcher_env import detect_launcher
-from geartrain.engines.launch.multinode.run_command import is_multiprocess_launch, run_multinode_command
+from geartrain.engines.launch.multinode.command import is_multiprocess_launch, run_multinode_command
 
 
 def run_on_rank_zero(command: Callable[[], int]) -> int:

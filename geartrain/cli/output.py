@@ -16,10 +16,10 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from geartrain.api.progress import console_progress
 from geartrain.common.errors import OutputError, TaskError
 from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.trace.progress import ProgressReporter
+from geartrain.report.progress import console_progress
 
 DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]

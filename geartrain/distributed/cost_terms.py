@@ -19,10 +19,10 @@ from geartrain.perf.comm import p2p_collectives, transfer_times
 from geartrain.perf.comm.transfer_times import TransferSpec as TransferSpec
 from geartrain.perf.comm.transfer_times import arrival_times as arrival_times
 from geartrain.perf.comm.transfer_times import transfer_time as transfer_time
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
-from geartrain.perf.compute.compute_models import ComputeModel as ComputeModel
-from geartrain.perf.compute.compute_models import OpCost as OpCost
-from geartrain.perf.compute.compute_models import StepTimes, optimizer_step_op_cost, step_times
+from geartrain.perf.compute.models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
+from geartrain.perf.compute.models import ComputeModel as ComputeModel
+from geartrain.perf.compute.models import OpCost as OpCost
+from geartrain.perf.compute.models import StepTimes, optimizer_step_op_cost, step_times
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.memory import server_memory as server_memory
 from geartrain.perf.memory import worker_memory as worker_memory

@@ -23,8 +23,8 @@ from geartrain.common.units import format_time
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange, list_fault_events
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.merge_elastic_restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.perf.trace.rank_log import Restart, RunRecord
+from geartrain.perf.trace.restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
     CheckpointMetadata,

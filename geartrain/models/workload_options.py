@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
-from geartrain.common.option_string_parser import parse_float, parse_int, parse_key_values
+from geartrain.common.option_strings import parse_float, parse_int, parse_key_values
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.workload.low_precision import MATMUL_FORMATS
 from geartrain.perf.workload.transforms import CHECKPOINTING_MODES, DTYPES, is_checkpointing_mode

@@ -22,7 +22,7 @@ from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointMa
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
-from geartrain.training.core.step_rng_and_batch_norm import StepRngAndSyncBatchNorm
+from geartrain.training.core.step_scope import StepRngAndSyncBatchNorm
 from geartrain.training.core.strategy import (
     OnLostWorker,
     Strategy,

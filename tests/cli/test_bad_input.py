@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 
 DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--steps", "2"]
-ONE = [*DIGITS, "--strategies", "synchronous"]
+ONE = [*DIGITS, "--strategies", "ddp"]
 FAULTS = str(Path(__file__).parents[2] / "examples" / "clusters" / "faults.toml")
 PREDICT = ["predict", "--workload", "alexnet", "--cluster", "ethernet-1g"]
 
@@ -140,10 +140,10 @@ def test_non_numeric_metric_is_reported(value, capsys, workdir):
 
 STRATEGY = """
 from dataclasses import dataclass
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 
 @dataclass(frozen=True, kw_only=True)
-class Mine(Synchronous):
+class Mine(DDP):
     name = "mine"
 
     def {method}(self, *args, **kwargs):
@@ -154,7 +154,7 @@ class Mine(Synchronous):
 @pytest.mark.parametrize("method", ["cost", "resolve_options", "bind"])
 def test_failing_strategy_does_not_affect_other_runs(method, capsys, workdir):
     (workdir / "own.py").write_text(STRATEGY.format(method=method))
-    code, out, err = run_cli(capsys, *DIGITS, "--strategies", "synchronous,own.py:Mine", "--json")
+    code, out, err = run_cli(capsys, *DIGITS, "--strategies", "ddp,own.py:Mine", "--json")
     assert code == 1 and [row["steps"] for row in json.loads(out)] == [2, 0]
     assert "own.py:10" in err and "ValueError: not like this" in err
 
@@ -172,7 +172,7 @@ def test_resume_with_modified_task_file_is_rejected(capsys, workdir):
 
 
 def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
-    assert run_cli(capsys, *DIGITS, "--strategies", "synchronous,dear", "--out", "runs")[0] == 0
+    assert run_cli(capsys, *DIGITS, "--strategies", "ddp,dear", "--out", "runs")[0] == 0
     path = next(workdir.glob("runs/dear*/run.json"))
     path.write_text(path.read_text().replace('"steps": 2', '"steps": 3'))
     steps = next(workdir.glob("runs/sync*/steps.jsonl"))

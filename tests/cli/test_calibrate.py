@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from geartrain.analysis.calibration.benchmark_runners import BenchmarkInterrupted, EngineBenchmarkRunner
+from geartrain.calibration.benchmark_runners import BenchmarkInterrupted, EngineBenchmarkRunner
 from geartrain.perf.cluster import find_provenance, load_cluster
 from tests.cli.test_commands import run_cli
 from tests.printed_text import unwrapped
@@ -83,7 +83,7 @@ def test_options_conflicting_with_launcher_are_rejected(monkeypatch, capsys):
     for name, value in {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(
-        "geartrain.engines.real.user_script_context.script_context", lambda: type("Ctx", (), {"num_workers": 2})()
+        "geartrain.engines.real.script_context.script_context", lambda: type("Ctx", (), {"num_workers": 2})()
     )
     code, _, told = run_cli(capsys, "calibrate", "--ranks", "3")
     assert code == 2 and "the launcher started 2" in told

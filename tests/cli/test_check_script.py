@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 
 pytestmark = pytest.mark.multi
 

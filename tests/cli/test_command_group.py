@@ -8,10 +8,10 @@ import time
 
 import pytest
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 from tests.printed_text import unwrapped
 
-COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "synchronous", "--ranks", "2")
+COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "ddp", "--ranks", "2")
 FILE = """
 import os, sys, threading
 from geartrain.models.tasks.digits import Digits
@@ -65,7 +65,7 @@ def test_exit_in_simulated_rank_is_reported(leave, workdir, capsys):
 @pytest.mark.multi
 @pytest.mark.parametrize("seconds", [0.3, 1.5])
 def test_ctrl_c_while_modules_are_loaded(seconds):
-    ready = "import sys; print('ready', flush=True); from geartrain.cli import main; main(sys.argv[1:])"
+    ready = "import sys; print('ready', flush=True); from geartrain.cli.main import main; main(sys.argv[1:])"
     command = [sys.executable, "-c", ready, "compare", "--task", "digits", "--engine", "real", "--steps", "100000"]
     with subprocess.Popen(
         command,
@@ -85,7 +85,7 @@ def test_ctrl_c_while_modules_are_loaded(seconds):
 def test_ctrl_c_that_a_native_module_would_swallow():
     program = """
 import contextlib, signal, sys, types
-from geartrain import cli
+from geartrain.cli import main as cli
 
 def load(words):
     sys.modules["numpy"] = types.ModuleType("numpy")

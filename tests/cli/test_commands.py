@@ -5,14 +5,14 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.analysis.compare.single_run import RESULT_KEYS
-from geartrain.cli import main
 from geartrain.cli.commands import compare
+from geartrain.cli.main import main
 from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.perf.trace.rank_log import BlockedInterval
-from tests.analysis.compare.fakes import FakeEngine, grid
+from geartrain.run.compare.single_run import RESULT_KEYS
 from tests.perf.trace.logs import rank, record, straggler_run
 from tests.printed_text import unwrapped
+from tests.run.compare.fakes import FakeEngine, grid
 
 BASE = ["compare", "--task", "digits"]
 
@@ -43,7 +43,7 @@ def test_lists_give_a_line_and_a_source_each(name, capsys):
 
 def test_strategy_list_shows_lost_worker_behavior(capsys):
     rows = {row["name"]: row["lost worker"] for row in json.loads(run_cli(capsys, "strategies", "--json")[1])}
-    assert (rows["adpsgd"], rows["synchronous"]) == ("survives", "restarts from checkpoint")
+    assert (rows["adpsgd"], rows["ddp"]) == ("survives", "restarts from checkpoint")
 
 
 def test_cluster_list_includes_devices(capsys):
@@ -75,7 +75,7 @@ def test_workload_list_shows_parameter_count(capsys):
         (["compare", "--workload", "digits"], "unknown workload 'digits'"),
         ([*BASE, "--strategies", "ring"], "unknown strategy 'ring'"),
         ([*BASE, "--strategies", "peer_to_peer:sort=sharded"], "'sort'"),
-        ([*BASE, "--strategies", "synchronous:bucket_size=25"], "unit"),
+        ([*BASE, "--strategies", "ddp:bucket_size=25"], "unit"),
         ([*BASE, "--cluster", "ethernet-9g"], "did you mean"),
         ([*BASE, "--cluster", "none.toml"], "cannot read cluster file"),
         ([*BASE, "--ranks", "2,four"], "write it like --ranks 2,4,8"),
@@ -113,7 +113,7 @@ def test_user_error_prints_one_message(args, words, capsys):
 def test_too_few_devices_are_rejected(capsys, workdir):
     preset = resources.files("geartrain.perf.cluster") / "presets" / "ethernet-1g.toml"
     (workdir / "two.toml").write_text(preset.read_text().replace('count = "any"', "count = 2"))
-    code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--ranks", "2,3", "--strategies", "synchronous")
+    code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--ranks", "2,3", "--strategies", "ddp")
     assert code == 2 and "3 workers need 3 devices" in err and out == ""
 
 

@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 
-STRATEGIES = "parameter_server,peer_to_peer:kind=broadcast,synchronous:exchange=ring"
+STRATEGIES = "parameter_server,peer_to_peer:kind=broadcast,ddp:exchange=ring"
 
 
 def run_compare_json(capsys, *args):
@@ -31,16 +31,14 @@ def test_simulated_task_matches_analytical_model_and_writes_files(capsys, tmp_pa
 
 
 def test_workload_has_times_and_no_losses(capsys):
-    found = run_compare_json(
-        capsys, "--workload", "resnet50", "--ranks", "2", "--strategies", "synchronous", "--steps", "2"
-    )
+    found = run_compare_json(capsys, "--workload", "resnet50", "--ranks", "2", "--strategies", "ddp", "--steps", "2")
     assert found[0]["final_loss"] is None and found[0]["metric"] is None
     assert found[0]["bytes_sent_per_rank"] == 4 * 25_557_032
 
 
 @pytest.mark.multi
 def test_real_and_simulated_results_match(capsys):
-    flags = ["--task", "digits", "--ranks", "2", "--strategies", "synchronous", "--steps", "3"]
+    flags = ["--task", "digits", "--ranks", "2", "--strategies", "ddp", "--steps", "3"]
     real = run_compare_json(capsys, *flags, "--engine", "real")[0]
     simulated = run_compare_json(capsys, *flags, "--engine", "simulated", "--compute", "roofline")[0]
     same = ("final_loss", "metric", "bytes_sent_per_rank", "messages_per_rank", "steps")

@@ -9,13 +9,13 @@ import time
 
 import pytest
 
-from geartrain.analysis.compare.single_run import CHECKPOINT_DIR
-from geartrain.cli import main
+from geartrain.cli.main import main
+from geartrain.run.compare.single_run import CHECKPOINT_DIR
 from geartrain.training.checkpoint.manager import latest_checkpoint
 from tests.printed_text import unwrapped
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--batch", "64", "--steps", "50"]
-GRID += ["--strategies", "synchronous,parameter_server:servers=2,peer_to_peer"]
+GRID += ["--strategies", "ddp,parameter_server:servers=2,peer_to_peer"]
 GRID += ["--checkpoint-every", "5", "--target-loss", "2.25", "--json"]
 
 
@@ -88,14 +88,14 @@ def test_ctrl_c_stops_all_jobs_and_keeps_partial_results(capsys, tmp_path):
 
 @pytest.mark.extended
 def test_parallel_jobs_give_same_results(capsys, tmp_path):
-    few = ["--strategies", "synchronous,peer_to_peer", "--steps", "3", "--checkpoint-every", "0"]
+    few = ["--strategies", "ddp,peer_to_peer", "--steps", "3", "--checkpoint-every", "0"]
     one = run_cli_json(capsys, *GRID, *few)
     two = run_cli_json(capsys, *GRID, *few, "--jobs", "2")
     assert one == two and len(one) == 2
 
 
 def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
-    few = ["--strategies", "synchronous", "--steps", "2", "--out", str(tmp_path)]
+    few = ["--strategies", "ddp", "--steps", "2", "--out", str(tmp_path)]
     run_cli_json(capsys, *GRID, *few)
     again = ["compare", "--resume", str(tmp_path)]
     assert run_cli_json(capsys, *again, "--json", "--ranks", "2") == run_cli_json(
@@ -128,10 +128,10 @@ def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp
 
 
 def test_resume_reuses_measured_op_timings(capsys, tmp_path):
-    local = ["compare", "--task", "digits", "--ranks", "2", "--steps", "2", "--strategies", "single,synchronous"]
+    local = ["compare", "--task", "digits", "--ranks", "2", "--steps", "2", "--strategies", "single,ddp"]
     flags = [*local, "--ranks", "1", "--out", str(tmp_path), "--json"]
     whole = run_cli_json(capsys, *flags)
-    for path in tmp_path.glob("synchronous*/run.json"):
+    for path in tmp_path.glob("ddp*/run.json"):
         path.unlink()
     assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == whole
 
@@ -161,7 +161,7 @@ def test_user_task_runs_on_real_engine(capsys, workdir):
         "--ranks",
         "2",
         "--strategies",
-        "synchronous",
+        "ddp",
         "--steps",
         "12",
         "--json",
@@ -178,7 +178,7 @@ def test_a_metric_target_needs_a_metric(capsys, workdir):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("strategy", ["synchronous", "local_sgd"])
+@pytest.mark.parametrize("strategy", ["ddp", "local_sgd"])
 def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     """The run resumes from its last checkpoint with the same global batch. Later resumes keep the new size."""
     grid = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--steps", "7", "--checkpoint-every", "5"]
@@ -194,7 +194,7 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
 
 @pytest.mark.parametrize(("reason", "code"), [("rank 0 was killed", 1), ("CUDA out of memory", 0)])
 def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys, monkeypatch, tmp_path):
-    monkeypatch.setattr("geartrain.analysis.compare.grid_results.single_worker_compute_time", lambda *_: reason)
+    monkeypatch.setattr("geartrain.run.compare.grid_results.single_worker_compute_time", lambda *_: reason)
     with pytest.raises(SystemExit) as ended:
         main([*GRID, "--strategies", "ddp", "--steps", "1", "--jobs", "1", "--out", str(tmp_path)])
     assert ended.value.code == code and reason in unwrapped(capsys.readouterr().err)

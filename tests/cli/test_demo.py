@@ -21,7 +21,7 @@ def test_demo_trains_compares_and_plans_into_one_report(workdir):
     assert "accuracy 0.9" in lines[2] and (out / "train" / "model" / "model.safetensors").is_file()
     runs = json.loads((out / "compare" / "compare.json").read_text())
     reached = {run["strategy"].partition(":")[0] for run in runs if run["time_to_target"]}
-    assert reached == {"parameter_server", "synchronous", "gear", "diloco"}
+    assert reached == {"parameter_server", "ddp", "gear", "diloco"}
     page = (out / "report.html").read_text()
     assert all(title in page for title in ("Training loss", "Time to target", "Memory at its peak"))
 
@@ -31,4 +31,4 @@ def test_demo_trains_compares_and_plans_into_one_report(workdir):
 def test_planned_run_beats_synchronous():
     done = subprocess.run([sys.executable, EXAMPLES / "plan.py"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"^Run\(.*\): 1\.\d+ times as fast as synchronous", done.stdout.splitlines()[-1])
+    assert re.search(r"^Run\(.*\): 1\.\d+ times as fast as ddp", done.stdout.splitlines()[-1])

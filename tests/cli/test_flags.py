@@ -231,7 +231,7 @@ def test_every_flag_and_command_has_help():
 def test_help_needs_no_torch():
     lines = [
         "import sys",
-        "from geartrain.cli import main",
+        "from geartrain.cli.main import main",
         "try: main(['compare', '--help'])",
         "except SystemExit: pass",
     ]

@@ -46,7 +46,7 @@ def test_run_uses_the_names_of_compare():
     [
         ("tp", ["fsdp", "tensor_parallel", "pipeline", "megatron"]),
         ("pp", ["pipeline", "spp", "megatron"]),
-        ("num_microbatches", ["single", "synchronous", "adascale", "fsdp", "tensor_parallel", "pipeline", "spp"]),
+        ("num_microbatches", ["single", "ddp", "adascale", "fsdp", "tensor_parallel", "pipeline", "spp"]),
         ("microbatch_size", ["abs_sgd", "megatron"]),
     ],
 )
@@ -56,7 +56,7 @@ def test_strategies_share_option_names(option, strategies):
 
 
 def test_ddp_is_synchronous():
-    expected = gt.Synchronous(overlap=False)
+    expected = gt.DDP(overlap=False)
     assert parse("ddp:overlap=false") == expected
     assert from_table({"name": "ddp", "overlap": False}) == expected
     assert gt.DDP(overlap=False) == expected

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 import geartrain as gt
 from geartrain.cli.app import app
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
-from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter
+from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter
 
-COMPARE = "compare --task digits --cluster ethernet-1g --ranks 2 --strategies synchronous --jobs 1"
-RUN = "synchronous--ethernet-1g--2"
+COMPARE = "compare --task digits --cluster ethernet-1g --ranks 2 --strategies ddp --jobs 1"
+RUN = "ddp--ethernet-1g--2"
 
 
 def run(command):
@@ -76,7 +76,7 @@ def test_overwrite_deletes_earlier_runs_and_keeps_other_files(out):
     with pytest.raises(TaskError, match="overwrite=True"):
         training.train(steps=1, out=out)
     result = training.train(steps=1, out=out, overwrite=True)
-    assert {path.name for path in out.iterdir() if path.is_dir()} == {"my--notes--1", "synchronous--ethernet-10g--2"}
+    assert {path.name for path in out.iterdir() if path.is_dir()} == {"my--notes--1", "ddp--ethernet-10g--2"}
     result.save(out)
     with pytest.raises(TaskError, match="overwrite=True"):
         result.save(out)

@@ -9,7 +9,7 @@ import tomllib
 
 import pytest
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 from tests.printed_text import unwrapped
 
 

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from geartrain.analysis.predict.prediction_list import predict_one
-from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.cli import main
+from geartrain.cli.main import main
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.compute_model_parser import parse_compute
+from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
+from geartrain.run.predict.prediction_list import predict_one
+from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies import parse
 from tests.printed_text import unwrapped
 
@@ -48,7 +48,7 @@ def test_predict_json(run):
     assert (code, told["format"], told["failed"]) == (0, 1, [])
     assert [(one["strategy"], one["ranks"], one["batch"]) for one in told["predictions"]] == [
         ("single", 1, 32),
-        ("synchronous", 2, 64),
+        ("ddp", 2, 64),
     ]
     for one in told["predictions"]:
         parts = ("compute", "exposed_communication", "wait", "bubble", "codec")
@@ -58,12 +58,10 @@ def test_predict_json(run):
 
 
 def test_predict_text(run):
-    code, out, _ = run(
-        "predict", *DIGITS, "--ranks", "2", "--strategies", "synchronous,dear", "--batch", "10", "--details"
-    )
+    code, out, _ = run("predict", *DIGITS, "--ranks", "2", "--strategies", "ddp,dear", "--batch", "10", "--details")
     assert code == 0
     assert "digits on ethernet-10g, analytical model, compute model: fitted" in out
-    assert "synchronous on ethernet-10g with 2 workers: " in out
+    assert "ddp on ethernet-10g with 2 workers: " in out
 
 
 def test_unmodeled_lookup_skew_is_noted_once():
@@ -133,7 +131,7 @@ def test_predict_rejects_invalid_options(run, words, message):
 
 
 def test_sweep_writes_files_and_prints_winner(run, tmp_path):
-    names = "synchronous,parameter_server:servers=2,dear"
+    names = "ddp,parameter_server:servers=2,dear"
     words = ("sweep", *DIGITS, "--strategies", names, "--vary", "links.bandwidth=1Mbit/s..100Gbit/s:6", "--ranks", "4")
     code, out, err = run(*words, "--out", str(tmp_path / "out"))
     assert code == 0
@@ -145,10 +143,10 @@ def test_sweep_writes_files_and_prints_winner(run, tmp_path):
 
 
 def test_sweep_fails_only_if_a_point_has_no_feasible_strategy(run):
-    code, out, _ = run("sweep", *DIGITS, "--strategies", "single,synchronous", "--vary", "ranks=1..4", "--json")
+    code, out, _ = run("sweep", *DIGITS, "--strategies", "single,ddp", "--vary", "ranks=1..4", "--json")
     told = json.loads(out)
     assert code == 0  # some strategy could be predicted at every point
-    assert [point["winner"] for point in told["points"]] == ["single", "synchronous", "synchronous"]
+    assert [point["winner"] for point in told["points"]] == ["single", "ddp", "ddp"]
     code, _, _ = run("sweep", *DIGITS, "--strategies", "single", "--vary", "ranks=1..4", "--json")
     assert code == 1
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from geartrain.cli import main
-from geartrain.perf.compute.compute_model_parser import parse_compute
-from geartrain.perf.compute.compute_models import OpCost
-from tests.analysis.calibration.test_trace_import import DEVICE, GPU_EVENTS
+from geartrain.cli.main import main
+from geartrain.perf.compute.models import OpCost
+from geartrain.perf.compute.parser import parse_compute
+from tests.calibration.test_trace_import import DEVICE, GPU_EVENTS
 
 
 def run(capsys, *args):

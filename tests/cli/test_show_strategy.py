@@ -5,8 +5,8 @@ from dataclasses import fields
 
 import pytest
 
-from geartrain.cli import main
 from geartrain.cli.commands.show_strategy import REQUIREMENT_DESCRIPTIONS, describe_strategy
+from geartrain.cli.main import main
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import Requirements
 from tests.printed_text import unwrapped
@@ -35,7 +35,7 @@ def test_given_options_are_shown(capsys):
     run(["strategies", "parameter_server:servers=4", "--details"])
     shown = capsys.readouterr().out
     assert "servers = 4" in shown and "overlap = false" in shown
-    assert "w_s <- w_s - lr" in shown and "parameter_server and synchronous" in shown
+    assert "w_s <- w_s - lr" in shown and "parameter_server and ddp" in shown
 
 
 def test_details_end_with_the_paper(capsys):
@@ -45,7 +45,7 @@ def test_details_end_with_the_paper(capsys):
 
 
 def test_as_json(capsys):
-    run(["strategies", "synchronous:bucket_size=none", "--json"])
+    run(["strategies", "ddp:bucket_size=none", "--json"])
     told = json.loads(capsys.readouterr().out)
     assert told["options"]["bucket_size"]["value"] == "none"
     assert told["needs"] == ["background_tasks", "attachable"]
@@ -54,4 +54,4 @@ def test_as_json(capsys):
 
 def test_unknown_name_suggests_closest(capsys):
     run(["strategies", "synchronus"], code=2)
-    assert "synchronous" in capsys.readouterr().err
+    assert "ddp" in capsys.readouterr().err

@@ -2,12 +2,12 @@
 
 import pytest
 
-from geartrain.analysis.compare.output_folder import read_comparison_config
-from geartrain.cli import main
+from geartrain.cli.main import main
 from geartrain.common.errors import TaskError
 from geartrain.common.usercode import loader
 from geartrain.models.tasks.causal_lm import CausalLM
 from geartrain.perf.trace.run_files import checksummed_json
+from geartrain.run.compare.output_folder import read_comparison_config
 from tests.printed_text import unwrapped
 
 
@@ -20,7 +20,7 @@ def run(*words):
 def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
     mine, folder = tmp_path / "mine.py", tmp_path / "runs"
     mine.write_text(
-        "from pathlib import Path\nfrom geartrain.strategies import Single\n"
+        "from pathlib import Path\nfrom geartrain import Single\n"
         "with Path(__file__).with_suffix('.log').open('a') as file:\n    file.write('ran ')\n"
         "class Mine(Single):\n    name = 'mine'\n"
     )

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.cli import main
 from geartrain.cli.commands.validate import parse_only_flag
+from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE
 
@@ -28,7 +28,7 @@ memory_bandwidth = "1 GB/s"
 [[grid]]
 name = "tiny"
 tasks = ["digits"]
-strategies = ["synchronous"]
+strategies = ["ddp"]
 workers = [2]
 bandwidths = ["100 Mbit/s"]
 steps = 3
@@ -85,7 +85,7 @@ def test_invalid_options_are_rejected(args, says, capsys, workdir):
 
 def test_checking_nothing_exits_with_code_2(monkeypatch, capsys, tmp_path, files):
     monkeypatch.setattr(
-        "geartrain.analysis.validation.simulator_accuracy.engine_unavailable_reason", lambda engine: "no rights"
+        "geartrain.papers.validation.simulator_accuracy.engine_unavailable_reason", lambda engine: "no rights"
     )
     assert validate("--quick", "--only", "emulated", "--files", files) == 2
     assert "nothing was checked" in capsys.readouterr().err
@@ -116,7 +116,7 @@ def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
     assert cell["bandwidth_term"] == pytest.approx(4 * 38_282 / (100e6 / 8 * 1448 / 1538), rel=1e-6)
     assert 0 < cell["small_collective"] < 1 and 0 < cell["host_busy"] <= 1
     assert [bar["met"] for bar in printed["sections"]["emulated"]["details"]["thresholds"]] == [True] * 5
-    assert "1/1 tiny: synchronous" in captured.err and "left" in captured.err
+    assert "1/1 tiny: ddp" in captured.err and "left" in captured.err
 
     assert validate("--quick", "--only", "emulated", "--files", files, "--resume", out) == 0
     again = capsys.readouterr()

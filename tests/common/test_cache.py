@@ -1,12 +1,12 @@
 """Tests that cached results are reused for identical inputs and never for different ones."""
 
 from geartrain.common.cache import IdentityKey, LRUCache
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.compute_models import ConstantCompute, MeasuredCompute, step_times
-from geartrain.perf.compute.op_timing_table import TimingTable
+from geartrain.perf.compute.models import ConstantCompute, MeasuredCompute, step_times
+from geartrain.perf.compute.op_table import TimingTable
 from geartrain.perf.step_cost import Traffic, sum_traffic
 from geartrain.perf.workload.spec import Layer, Workload
 

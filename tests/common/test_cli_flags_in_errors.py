@@ -2,8 +2,8 @@
 
 import pytest
 
-from geartrain.analysis.report.result_base import Paragraph, as_text
 from geartrain.common.cli_flags_in_errors import keep_flag_names_in_errors
+from geartrain.report.result import Paragraph, as_text
 
 
 @pytest.mark.parametrize(

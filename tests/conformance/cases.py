@@ -13,15 +13,15 @@ from tests.sparse_tasks import tiny_linear_task, tiny_spiking_task
 
 VARIANTS = {
     "single": ["single"],
-    "synchronous": [
-        "synchronous",
-        "synchronous:bucket_size=64B",
-        "synchronous:overlap=false,bucket_size=none",
-        "synchronous:bucket_size=64B,exchange=ring",
-        "synchronous:overlap=false,bucket_size=64B,exchange=ring",
-        "synchronous:bucket_size=64B,exchange=halving_doubling",
-        "synchronous:overlap=false,bucket_size=none,exchange=tree",
-        "synchronous:bucket_size=none,exchange=hierarchical",
+    "ddp": [
+        "ddp",
+        "ddp:bucket_size=64B",
+        "ddp:overlap=false,bucket_size=none",
+        "ddp:bucket_size=64B,exchange=ring",
+        "ddp:overlap=false,bucket_size=64B,exchange=ring",
+        "ddp:bucket_size=64B,exchange=halving_doubling",
+        "ddp:overlap=false,bucket_size=none,exchange=tree",
+        "ddp:bucket_size=none,exchange=hierarchical",
     ],
     "abs_sgd": [
         "abs_sgd:microbatch_size=16,max_microbatches=2",
@@ -231,9 +231,9 @@ CONVERGENCE_STEPS = {"abs_sgd": 300, "dpsgd_hybrid": 300, "pipe_sgd": 300, "msan
 # One variant of each kind is enough on real processes, since numerics are checked in simulation.
 REAL_VARIANTS = [
     "async_sgd:grads_per_update=none",
-    "synchronous:bucket_size=64B",
-    "synchronous:bucket_size=64B,exchange=ring",
-    "synchronous:bucket_size=64B,exchange=halving_doubling",
+    "ddp:bucket_size=64B",
+    "ddp:bucket_size=64B,exchange=ring",
+    "ddp:bucket_size=64B,exchange=halving_doubling",
     "parameter_server:servers=2,partition=tensors,overlap=true",
     "pbox:racks=2,chunk_size=64B",
     "peer_to_peer",

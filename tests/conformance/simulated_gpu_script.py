@@ -19,10 +19,10 @@ from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.real.logging_process_group import RecordingGroup
 from geartrain.engines.real.shared_memory import create_shared_tensor
-from geartrain.engines.simulated.fake_cuda import rng
-from geartrain.engines.simulated.user_scripts.context import RankProcessContext, _ProcessState
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.trace.rank_log import RankLog
+from geartrain.scripts.fake_cuda import rng
+from geartrain.scripts.ranks.context import RankProcessContext, _ProcessState
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.files import latest_checkpoint
 from geartrain.training.checkpoint.manager import CheckpointConfig

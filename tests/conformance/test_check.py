@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch import nn
 
 import geartrain as gt
-from geartrain.analysis.predict.simulated_step_cost import NON_PERIODIC_TRAFFIC_WARNING
-from geartrain.cli import main
+from geartrain.cli.main import main
+from geartrain.run.predict.simulated_cost import NON_PERIODIC_TRAFFIC_WARNING
 from geartrain.training.strategy_api import Equivalence, StepHooks, Strategy
 from tests.training.task.parts import INPUTS, LABELS, make_task, network
 

@@ -5,16 +5,16 @@ import math
 import pytest
 import torch
 
-from geartrain.analysis.conformance.strategy_checks import ConformanceSuite
 from geartrain.common.errors import NonFiniteLossError
-from geartrain.engines.simulated import repeated_op_cost_cache
+from geartrain.engines.simulated import op_cost_cache
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.run.conformance.checks import ConformanceSuite
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import (
@@ -99,7 +99,7 @@ def test_same_seed_same_history(text):
     engine = SimulatedEngine(DEFAULT_COMPUTE)
     first = run(engine, main, 3)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(repeated_op_cost_cache, "MAX_CACHED_REGIONS", 0)
+        patched.setattr(op_cost_cache, "MAX_CACHED_REGIONS", 0)
         second = run(engine, main, 3)
     assert [r.get("losses") for r in first.results] == [r.get("losses") for r in second.results]
     assert first.logs == second.logs
@@ -246,9 +246,9 @@ CONVERGENCE_TESTED_ELSEWHERE = {"abs_sgd", "adascale", "cocod_sgd", "dasgd", "da
 CONVERGENCE_STRATEGIES = [
     name
     for name, entry in general_strategies().items()
-    if name == "synchronous" or (entry.kind.effect != "exact" and name not in CONVERGENCE_TESTED_ELSEWHERE)
+    if name == "ddp" or (entry.kind.effect != "exact" and name not in CONVERGENCE_TESTED_ELSEWHERE)
 ]
-"""Strategies to check for convergence. Exact ones match `synchronous`, as tested above."""
+"""Strategies to check for convergence. Exact ones match `ddp`, as tested above."""
 
 
 @pytest.mark.matrix

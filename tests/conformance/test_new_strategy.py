@@ -6,13 +6,13 @@ import sys
 import pytest
 
 from geartrain import strategies
-from geartrain.analysis.planner import search_space
-from geartrain.analysis.planner.search import plan
-from geartrain.cli import main
+from geartrain.cli.main import main
+from geartrain.planning import search_space
+from geartrain.planning.search import plan
 from tests import strategy_docs
-from tests.analysis.planner import builders
 from tests.conformance import test_conformance as suite
 from tests.conformance import test_resume
+from tests.planning import builders
 
 STRATEGY_SOURCE = '''
 """Gathered: every worker gets the gradients of all."""
@@ -95,7 +95,7 @@ def run(capsys):
 
 
 def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
-    command = "compare --task digits --strategies synchronous,gathered --cluster ethernet-1g --ranks 2 --steps 2 --json"
+    command = "compare --task digits --strategies ddp,gathered --cluster ethernet-1g --ranks 2 --steps 2 --json"
     plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))
     assert gathered["final_loss"] == plain["final_loss"]
     assert gathered["analytical_step_time"] is None
@@ -104,7 +104,7 @@ def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
 
 
 def test_new_strategy_is_simulated_by_predict_and_plan(run):
-    asked = "--task digits --strategies synchronous,gathered --cluster ethernet-1g --ranks 4 --json"
+    asked = "--task digits --strategies ddp,gathered --cluster ethernet-1g --ranks 4 --json"
     plain, gathered = json.loads(run("predict " + asked))["predictions"]
     assert (plain["estimator"], gathered["estimator"]) == ("analytical model", "simulated")
     assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)

@@ -12,7 +12,7 @@ from torch import nn
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.checkpoint.manager import (
@@ -175,12 +175,12 @@ def test_unsupported_resize_raises(tmp_path):
     [
         ({"batch": 6}, "batch 12, here 6"),
         ({"seed": 1}, "data order 0, here 1"),
-        ({"strategy": parse("peer_to_peer")}, "strategy 'synchronous', here 'peer_to_peer'"),
+        ({"strategy": parse("peer_to_peer")}, "strategy 'ddp', here 'peer_to_peer'"),
     ],
 )
 def test_checkpoint_from_different_run_raises(changes, words, tmp_path):
-    train("synchronous", tmp_path, 2, workers=2)
-    settings = {"strategy": parse("synchronous"), "task": CurveFitTask(), "steps": 4, "batch": 12, **changes}
+    train("ddp", tmp_path, 2, workers=2)
+    settings = {"strategy": parse("ddp"), "task": CurveFitTask(), "steps": 4, "batch": 12, **changes}
     main = Trainer(**settings, checkpoints=CheckpointConfig(folder=tmp_path, resume=latest_checkpoint(tmp_path)))
     with pytest.raises(ConfigurationError, match=words):
         ENGINE.run(main, CLUSTER, workers=2)
@@ -190,7 +190,7 @@ def test_checkpoint_from_different_run_raises(changes, words, tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.multi
-@pytest.mark.parametrize("text", ["synchronous:exchange=ring", "parameter_server:servers=2"])
+@pytest.mark.parametrize("text", ["ddp:exchange=ring", "parameter_server:servers=2"])
 def test_real_engine_resumes(text, tmp_path):
     engine = real_engine()
     simulated = train(text, tmp_path / "simulated", 5, workers=2)

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.perf.compute.compute_models import ConstantCompute
+from geartrain.perf.compute.models import ConstantCompute
+from geartrain.scripts.ranks.run import simulate_script
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from tests.conformance import simulated_gpu_script
 from tests.conformance.harness import CLUSTER
@@ -47,7 +47,7 @@ def assert_gpu_matches_cpu(capsys, monkeypatch, tmp_path):
 
 
 def test_attach_with_point_to_point_messages(assert_gpu_matches_cpu):
-    assert_gpu_matches_cpu("attach", ["synchronous:exchange=ring", "pc_asgd:delay=1"])
+    assert_gpu_matches_cpu("attach", ["ddp:exchange=ring", "pc_asgd:delay=1"])
 
 
 @pytest.mark.extended

@@ -12,7 +12,7 @@ from torch.utils.data import default_collate
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
 from geartrain.strategies import general_strategies, parse
 from geartrain.training.checkpoint.manager import CheckpointConfig, list_checkpoints
 from geartrain.training.trainer import Trainer

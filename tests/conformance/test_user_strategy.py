@@ -90,7 +90,7 @@ def test_invalid_user_strategy_raises(star, tmp_path):
         parse(f"{tmp_path}/none.py:Star")
     taken = tmp_path / "taken.py"
     taken.write_text(
-        "from geartrain.strategies.data_parallel.single_process import Single\n\n\nclass Mine(Single):\n    pass\n"
+        "from geartrain.strategies.data_parallel.single import Single\n\n\nclass Mine(Single):\n    pass\n"
     )
     with pytest.raises(StrategyError, match="'single', which a built-in strategy already uses"):
         parse(f"{taken}:Mine")

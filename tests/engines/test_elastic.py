@@ -8,7 +8,7 @@ from geartrain.common.errors import RankFailed
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import InjectedFault, RecoveryTimes, load_cluster
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
@@ -34,8 +34,8 @@ def time_into_run(text, share=0.6, workers=3):
 
 def test_restart_resumes_from_checkpoint_with_identical_losses():
     """The node returns before the restart, so only the timing differs."""
-    calm, when = run("synchronous"), time_into_run("synchronous")
-    record = run("synchronous", InjectedFault(at=when, node=1, action="dies for 1 ms"))
+    calm, when = run("ddp"), time_into_run("ddp")
+    record = run("ddp", InjectedFault(at=when, node=1, action="dies for 1 ms"))
     assert [result["losses"] for result in record.results] == [result["losses"] for result in calm.results]
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.why) == (10, 3, "node-1 died")
@@ -47,8 +47,8 @@ def test_restart_resumes_from_checkpoint_with_identical_losses():
 
 
 def test_failure_before_first_checkpoint_restarts_from_step_zero():
-    when = time_into_run("synchronous", 0.2)
-    record = run("synchronous", InjectedFault(at=when, node=1, action="dies"))
+    when = time_into_run("ddp", 0.2)
+    record = run("ddp", InjectedFault(at=when, node=1, action="dies"))
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.lost_work) == (0, 2, pytest.approx(when))
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS
@@ -65,7 +65,7 @@ def test_non_resizable_strategy_waits_for_node():
 
 @pytest.mark.parametrize("does", ["leaves", "joins"])
 def test_graceful_leave_or_join_loses_no_work(does):
-    record = run("synchronous", InjectedFault(at=time_into_run("synchronous", 0.3), node=2, action=does))
+    record = run("ddp", InjectedFault(at=time_into_run("ddp", 0.3), node=2, action=does))
     (restart,) = record.restarts
     assert restart.lost_work == 0 and restart.workers == (2 if does == "leaves" else 3)
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS
@@ -103,7 +103,7 @@ def test_returning_worker_receives_peer_state(text):
 
 def test_repeated_failures_before_checkpoint_raise():
     with pytest.raises(RankFailed, match="times from step 0"):
-        run("synchronous", InjectedFault(every=time_into_run("synchronous", 0.05), node="all", action="dies for 1 us"))
+        run("ddp", InjectedFault(every=time_into_run("ddp", 0.05), node="all", action="dies for 1 us"))
 
 
 def test_node_failure_without_checkpoints_raises():

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from geartrain.api.engine_factories import RealEngineFactory
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.run.engines import RealEngineFactory
 
 FOLDER = Path(__file__).parent / "other_platforms"
 ROOT = Path(__file__).parents[2]

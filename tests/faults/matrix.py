@@ -35,7 +35,7 @@ MAX_DETECTION_SECONDS = 15.0
 ENGINES = {"real": RealEngine, "emulated": EmulatedEngine, "simulated": SimulatedEngine}
 PROCESS_ENGINES = ("real", "emulated")
 STRATEGIES = (
-    "synchronous",
+    "ddp",
     "parameter_server",
     "peer_to_peer",
     "local_sgd",

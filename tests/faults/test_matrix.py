@@ -84,7 +84,7 @@ def test_fault_recovers_or_reports_root_cause(
 
 
 def test_tables_mark_cells_that_were_not_run() -> None:
-    found: Cells = {("killed", "real", "synchronous"): CellResult("ends", 1.2), ("killed", "real", "diloco"): FAILED}
+    found: Cells = {("killed", "real", "ddp"): CellResult("ends", 1.2), ("killed", "real", "diloco"): FAILED}
     real, emulated, simulated = tables(found).split("\n\n")
     row = real.splitlines()[2]
     assert row.startswith("| a worker killed | ends, 1 s | not run |") and "| **failed** |" in row

@@ -17,12 +17,12 @@ import time
 from functools import cache
 from pathlib import Path
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 from geartrain.common.resource_limits import MAX_RANKS
 from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
 from geartrain.perf.trace.run_files import checksummed_json
-from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing import mutations
+from tests.report.run_folders import write_validation
 
 ROOT = Path(__file__).parents[2]
 CPU_TIME_LIMIT = 30.0
@@ -40,7 +40,7 @@ def small(width=8, depth=2):
     return Model(module=module, inputs=[torch.empty(1, width)], loss=lambda out: out.mean())
 """
 STRATEGIES = (
-    "synchronous:overlap=false,bucket_size=25MiB,dear:bucket_size=25MiB",
+    "ddp:overlap=false,bucket_size=25MiB,dear:bucket_size=25MiB",
     "parameter_server:servers=4,placement=colocated,peer_to_peer:kind=broadcast,sends=all_at_once",
     "adascale:scale=1000,num_microbatches=2,local_sgd:period=4,warmup=10,dasgd:period=4,delay=1",
     "diloco:period=8,outer_lr=0.7,outer_momentum=0.9,dpsgd:graph=exponential,consensus_every=10,adpsgd:graph=ring",
@@ -125,7 +125,7 @@ def one_strategy(random, folder):
 
 
 def strategy_file(random, folder):
-    text = 'ranks = 4\nbatch = 128\n[strategy]\nname = "synchronous"\nbucket_size = "25 MiB"\noverlap = false\n'
+    text = 'ranks = 4\nbatch = 128\n[strategy]\nname = "ddp"\nbucket_size = "25 MiB"\noverlap = false\n'
     (folder / "plan.toml").write_text(mutations.text(random, text), encoding="utf-8")
     return ["predict", "--workload", _model(folder), "--ranks", "2", "--strategies", str(folder / "plan.toml")]
 
@@ -192,7 +192,7 @@ def sweep(random, folder):
         _mutate_within_limit(lambda: mutations.text(random, random.choice(VARIED)), r"(\d+)", 9_999) for _ in several
     ]
     flags = [part for text in vary for part in ("--vary", text)]
-    return ["sweep", "--workload", _model(folder), "--strategies", "synchronous,dear", "--ranks", "2", *flags]
+    return ["sweep", "--workload", _model(folder), "--strategies", "ddp,dear", "--ranks", "2", *flags]
 
 
 def trace(random, folder):
@@ -211,27 +211,25 @@ def trace(random, folder):
 def figures(random, folder):
     where = folder / "figures"
     where.mkdir(exist_ok=True)
-    _toml("paper.toml", "geartrain/analysis/studies/dear.toml", "geartrain/analysis/studies/adascale.toml")(
-        random, where
-    )
+    _toml("paper.toml", "geartrain/papers/studies/dear.toml", "geartrain/papers/studies/adascale.toml")(random, where)
     return ["validate", "--only", "published", "--files", str(where)]
 
 
 def grids(random, folder):
     where = folder / "grids"
     where.mkdir(exist_ok=True)
-    _toml("emulated-grid.toml", "geartrain/analysis/studies/emulated-grid.toml")(random, where)
+    _toml("emulated-grid.toml", "geartrain/papers/studies/emulated-grid.toml")(random, where)
     return ["validate", "--only", "no-such-paper,emulated", "--files", str(where), "--quick"]
 
 
-RUN = "synchronous--local--2"
+RUN = "ddp--local--2"
 _RUN_FILES = (f"{RUN}/run.json", f"{RUN}/run.json", f"{RUN}/steps.jsonl", f"{RUN}/trace.json.gz", "compare.json")
 
 
 @cache
 def _comparison_files():
     """Return the files of a finished comparison by name, with a fault and a restart added to its run."""
-    command = "compare --task digits --strategies synchronous --ranks 2 --steps 11 --target-loss 9 --jobs 1 --out"
+    command = "compare --task digits --strategies ddp --ranks 2 --steps 11 --target-loss 9 --jobs 1 --out"
     with tempfile.TemporaryDirectory() as folder:
         code, output = call([*command.split(), folder])
         assert code == 0, output

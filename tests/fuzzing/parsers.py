@@ -12,11 +12,11 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from geartrain.analysis.report.run_loader import read_runs, read_trace
-from geartrain.analysis.validation.published_results import load_published_results
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster, parse_cluster
+from geartrain.papers.validation.published_results import load_published_results
+from geartrain.perf.cluster.files import load_cluster, parse_cluster
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
+from geartrain.report.loader import read_runs, read_trace
 from geartrain.strategies import parse, parse_list
 from geartrain.training.checkpoint.manager import (
     CheckpointConfig,
@@ -40,7 +40,7 @@ def clusters(random, folder):
 
 
 def figures(random, folder):
-    source = random.choice(sorted(commands.ROOT.glob("geartrain/analysis/studies/*.toml")))
+    source = random.choice(sorted(commands.ROOT.glob("geartrain/papers/studies/*.toml")))
     (folder / "paper.toml").write_text(mutations.text(random, source.read_text()))
     load_published_results(folder / "paper.toml")
 
@@ -56,7 +56,7 @@ def _saved():
     """The record of a run with checkpoints, and its files by name."""
     with tempfile.TemporaryDirectory() as folder:
         kept = CheckpointConfig(folder=Path(folder), every=1)
-        main = Trainer(strategy=parse("synchronous"), task=CurveFitTask(), steps=3, batch=8, checkpoints=kept)
+        main = Trainer(strategy=parse("ddp"), task=CurveFitTask(), steps=3, batch=8, checkpoints=kept)
         record = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=2)
         files = {path.relative_to(folder): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
     return record, files

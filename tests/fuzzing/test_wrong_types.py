@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR
-from tests.analysis.report.run_folders import write_validation
 from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_comparison
 from tests.printed_text import unwrapped
+from tests.report.run_folders import write_validation
 
 EXPORT, RESUME = "export runs --to csv:tables", "compare --resume runs --jobs 1"
 PREDICT = "predict --workload model.py:small --ranks 1"
@@ -76,7 +76,7 @@ def test_wrong_step_is_named_by_line_and_nothing_is_exported():
 
 
 def test_wrong_value_in_plan_is_named():
-    Path("plan.toml").write_text('ranks = "4"\n[strategy]\nname = "synchronous"\n')
+    Path("plan.toml").write_text('ranks = "4"\n[strategy]\nname = "ddp"\n')
     code, output = call(f"{PREDICT} --strategies plan.toml".split())
     assert code == 2 and "'plan.toml' is not a valid plan: ranks: expected an integer" in unwrapped(output)
 

@@ -6,12 +6,12 @@ import sys
 import pytest
 import torch
 
-from geartrain.cli import main
+from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
-from geartrain.models import get_workload
 from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS, find_builtin_hf_config
 from geartrain.models.hf_workloads import builtin_config_preset, hf_workload
 from geartrain.models.workload_options import WorkloadOptions, parse_workload_name, resolve_model_options
+from geartrain.models.workloads import get_workload
 
 TINY = {
     "gpt2": {"n_embd": 16, "n_layer": 2, "n_head": 2, "vocab_size": 37, "n_positions": 12},
@@ -172,7 +172,7 @@ def test_a_changed_file_is_read_again(workdir):
 
 def test_compare_simulates_workload_string(workdir, capsys):
     text = f"hf:{config_file(workdir, 'llama').name}:seq_len=6,dtype=bf16_mixed,activation_checkpoint=blocks"
-    words = ["compare", "--workload", text, "--cluster", "dgx-a100", "--ranks", "2", "--strategies", "synchronous"]
+    words = ["compare", "--workload", text, "--cluster", "dgx-a100", "--ranks", "2", "--strategies", "ddp"]
     with pytest.raises(SystemExit) as left:
         main([*words, "--json"])
     assert not left.value.code

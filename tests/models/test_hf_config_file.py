@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
-from geartrain.models import get_workload
 from geartrain.models.hf_config_file import block_hf_hub_requests
 from geartrain.models.hf_workloads import hf_workload
-from geartrain.models.tasks import check_saved_task_is_trusted
 from geartrain.models.tasks.causal_lm import CausalLM
+from geartrain.models.tasks.registry import check_saved_task_is_trusted
+from geartrain.models.workloads import get_workload
 from tests.fuzzing.commands import QWEN2
 
 transformers = pytest.importorskip("transformers")

@@ -3,7 +3,7 @@
 import pytest
 
 from geartrain.common.errors import TaskError
-from geartrain.models import get_workload
+from geartrain.models.workloads import get_workload
 
 SIZES = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 1, "num_attention_heads": 2}
 

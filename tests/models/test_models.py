@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.models import PRESETS, WORKLOADS, get_workload
 from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.workload_options import resolve_model_options
+from geartrain.models.workloads import PRESETS, WORKLOADS, get_workload
 from geartrain.models.zoo.alexnet import alexnet
 from geartrain.models.zoo.googlenet import googlenet
 from geartrain.models.zoo.inception import inception_v3

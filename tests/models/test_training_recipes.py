@@ -9,8 +9,8 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, TaskError
-from geartrain.models import PRESETS, find_preset, get_workload
 from geartrain.models.workload_options import parse_workload_name
+from geartrain.models.workloads import PRESETS, find_preset, get_workload
 from geartrain.perf.cluster.device import load_device
 from geartrain.perf.memory import peak_bytes_at_batch_size as peak_bytes
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import Model
 from geartrain.models.tracing.traceable_model import trace_model as traced_model

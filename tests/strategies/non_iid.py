@@ -6,7 +6,7 @@ import torch
 
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.data_source import DataSource

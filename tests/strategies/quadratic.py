@@ -7,8 +7,8 @@ from torch import Tensor, nn
 
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Cluster
-from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute_models import ComputeModel
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.perf.compute.models import ComputeModel
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.core.worker import Service

@@ -1,11 +1,11 @@
 """Helpers that time local-update rounds on meta tensors, at a chosen all-reduce to compute ratio."""
 
-from geartrain.analysis.validation.predicted_metrics import resolve_cluster, synthetic_workload
 from geartrain.distributed import cost_terms
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.papers.validation.predicted_metrics import resolve_cluster, synthetic_workload
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer

@@ -9,7 +9,7 @@ import pytest
 import geartrain
 from geartrain.cli.commands import list_builtins
 from geartrain.common.errors import UnknownNameError
-from geartrain.models.tasks import TASKS, get_task
+from geartrain.models.tasks.registry import TASKS, get_task
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 
 EXAMPLE = Path(__file__).parent / "add_on"
@@ -45,7 +45,7 @@ def test_an_installed_package_adds_a_strategy_and_a_task(install):
         "Sums gradients"
     )
     table = geartrain.compare(
-        task="line", strategies="synchronous,half_sum", cluster="ethernet-1g", workers=2, batch=8, steps=20
+        task="line", strategies="ddp,half_sum", cluster="ethernet-1g", workers=2, batch=8, steps=20
     )
     exact, half = (result.final_loss for result in table.results)
     assert exact != half and max(exact, half) < 0.1

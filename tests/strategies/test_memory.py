@@ -2,12 +2,12 @@
 
 import pytest
 
-from geartrain.analysis.predict.memory import rank_memory
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.memory import total_bytes, worker_memory
+from geartrain.run.predict.memory import rank_memory
 from geartrain.strategies import parse
 
 CLUSTER = load_cluster("ethernet-10g")
@@ -29,8 +29,8 @@ def plain(gradients, optimizer=1.0):
 @pytest.mark.parametrize(
     ("text", "gradients", "optimizer", "copies"),
     [
-        ("synchronous", "kept", 1, 0),
-        ("synchronous:overlap=false", "moved", 1, 0),
+        ("ddp", "kept", 1, 0),
+        ("ddp:overlap=false", "moved", 1, 0),
         ("dear:bucket_size=none", "kept", 1, 1 / 4),  # a shard
         ("mg_wfbp", "kept", 1, 0),
         ("local_sgd", "fresh", 1, 1),  # what is averaged

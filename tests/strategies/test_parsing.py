@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from geartrain.common.errors import StrategyError, UnknownNameError
 from geartrain.strategies import STRATEGY_REGISTRY, from_table, parse, parse_list
 from geartrain.strategies.data_parallel.adascale import AdaScale
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.peer_to_peer import PeerToPeer
-from geartrain.strategies.data_parallel.single_process import Single
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.local.local_sgd import LocalSGD
-from geartrain.strategies.model_parallel.gear_multirate_pipeline import Gear
-from geartrain.strategies.model_parallel.spp_pipeline_planner import SPP
+from geartrain.strategies.model_parallel.gear.strategy import Gear
+from geartrain.strategies.model_parallel.spp import SPP
 from geartrain.strategies.servers.parameter_server import ParameterServer
-from geartrain.training.core.strategy_parse import describe_options
+from geartrain.training.core.strategy_parser import describe_options
 
 
 def any_value(hint, default):
@@ -77,10 +77,10 @@ def test_strategy_list_round_trips(several):
     ("text", "strategy"),
     [
         ("single", Single()),
-        (" synchronous ", Synchronous()),
-        ("synchronous:bucket_size=none, overlap = false", Synchronous(bucket_size=None, overlap=False)),
-        ("synchronous:bucket_size=25 MiB", Synchronous()),
-        ("synchronous:bucket_size=1kB", Synchronous(bucket_size=1000)),
+        (" ddp ", DDP()),
+        ("ddp:bucket_size=none, overlap = false", DDP(bucket_size=None, overlap=False)),
+        ("ddp:bucket_size=25 MiB", DDP()),
+        ("ddp:bucket_size=1kB", DDP(bucket_size=1000)),
         ("parameter_server:servers=4,partition=tensors", ParameterServer(servers=4, partition="tensors")),
         ("spp:num_microbatches=2,plan=2@0/1@1+2,order=F2B2/FBFB", PLANNED),
     ],
@@ -90,9 +90,9 @@ def test_valid_strings_parse(text, strategy):
 
 
 def test_bare_option_belongs_to_preceding_strategy():
-    text = "synchronous,overlap=false,parameter_server:servers=4,placement=dedicated,single,peer_to_peer:kind=broadcast"
+    text = "ddp,overlap=false,parameter_server:servers=4,placement=dedicated,single,peer_to_peer:kind=broadcast"
     assert parse_list(text) == [
-        Synchronous(overlap=False),
+        DDP(overlap=False),
         ParameterServer(servers=4),
         Single(),
         PeerToPeer(kind="broadcast"),
@@ -102,19 +102,19 @@ def test_bare_option_belongs_to_preceding_strategy():
 @pytest.mark.parametrize(
     ("text", "error", "words"),
     [
-        ("synchronos", UnknownNameError, ["unknown strategy 'synchronos'", "did you mean 'synchronous'"]),
+        ("synchronos", UnknownNameError, ["unknown strategy 'synchronos'", "did you mean 'ddp'"]),
         ("", UnknownNameError, ["unknown strategy"]),
         (
-            "synchronous:overlp=true",
+            "ddp:overlp=true",
             UnknownNameError,
-            ["unknown option 'overlp' of strategy 'synchronous'", "did you mean 'overlap'"],
+            ["unknown option 'overlp' of strategy 'ddp'", "did you mean 'overlap'"],
         ),
-        ("synchronous:bucket_size=25", StrategyError, ["bucket_size='25'", "has no unit"]),
-        ("synchronous:bucket_size=25 apples", StrategyError, ["unknown unit 'apples'"]),
-        ("synchronous:bucket_size=0B", StrategyError, ["too small", "1 or more"]),
-        ("synchronous:overlap=maybe", StrategyError, ["overlap='maybe'", "true or false"]),
-        ("synchronous:overlap=none", StrategyError, ["true or false"]),
-        ("synchronous:exchange=star", StrategyError, ["exchange='star'", "native or ring"]),
+        ("ddp:bucket_size=25", StrategyError, ["bucket_size='25'", "has no unit"]),
+        ("ddp:bucket_size=25 apples", StrategyError, ["unknown unit 'apples'"]),
+        ("ddp:bucket_size=0B", StrategyError, ["too small", "1 or more"]),
+        ("ddp:overlap=maybe", StrategyError, ["overlap='maybe'", "true or false"]),
+        ("ddp:overlap=none", StrategyError, ["true or false"]),
+        ("ddp:exchange=star", StrategyError, ["exchange='star'", "native or ring"]),
         ("parameter_server:servers=two", StrategyError, ["servers='two'", "an integer"]),
         ("parameter_server:servers=0", StrategyError, ["servers=0 is too small"]),
         ("adascale:scale=nan", StrategyError, ["scale='nan'", "expected a number"]),
@@ -136,23 +136,23 @@ def test_invalid_lists_raise(text, word):
 
 
 def test_from_table_builds_and_validates_strategy():
-    table = {"name": "synchronous", "overlap": False, "bucket_size": "1 MiB"}
-    assert from_table(table) == Synchronous(overlap=False, bucket_size=2**20)
-    assert from_table({"name": "synchronous", "bucket_size": "none"}) == Synchronous(bucket_size=None)
+    table = {"name": "ddp", "overlap": False, "bucket_size": "1 MiB"}
+    assert from_table(table) == DDP(overlap=False, bucket_size=2**20)
+    assert from_table({"name": "ddp", "bucket_size": "none"}) == DDP(bucket_size=None)
     with pytest.raises(StrategyError, match="needs a name"):
         from_table({"overlap": False})
     with pytest.raises(StrategyError, match="has no unit"):
-        from_table({"name": "synchronous", "bucket_size": 25})
+        from_table({"name": "ddp", "bucket_size": 25})
 
 
 def test_toml_path_parses_as_strategy(workdir):
-    (workdir / "own.toml").write_text('name = "synchronous"\noverlap = false\nbucket_size = "1 MiB"\n')
+    (workdir / "own.toml").write_text('name = "ddp"\noverlap = false\nbucket_size = "1 MiB"\n')
     (workdir / "plan.toml").write_text('task = "digits"\nranks = 2\n[strategy]\nname = "local_sgd"\nperiod = 8\n')
-    own, planned = Synchronous(overlap=False, bucket_size=2**20), LocalSGD(period=8)
+    own, planned = DDP(overlap=False, bucket_size=2**20), LocalSGD(period=8)
     assert str(parse("plan.toml")) == "local_sgd:period=8"
     assert parse_list(f"single,own.toml,{workdir}/plan.toml") == [Single(), own, planned]
     assert parse_list("own.toml:overlap=true,plan.toml,period=2") == [
-        Synchronous(bucket_size=2**20),
+        DDP(bucket_size=2**20),
         LocalSGD(period=2),
     ]
 
@@ -162,8 +162,8 @@ def test_toml_path_parses_as_strategy(workdir):
     [
         (None, "cannot read strategy file 'plan.toml'"),
         ("name = ", "plan.toml is not valid TOML"),
-        ('name = "synchronous"\noverlp = true', "plan.toml describes no strategy.*did you mean 'overlap'"),
-        ('name = "synchronos"', "plan.toml describes no strategy.*did you mean 'synchronous'"),
+        ('name = "ddp"\noverlp = true', "plan.toml describes no strategy.*did you mean 'overlap'"),
+        ('name = "synchronos"', "plan.toml describes no strategy.*did you mean 'ddp'"),
         ('cluster = "local"', "plan.toml describes no strategy.*needs a name"),
         ('rank = 2\n[strategy]\nname = "single"', "unknown top-level key 'rank' of a plan file.*did you mean 'ranks'"),
     ],
@@ -178,8 +178,8 @@ def test_invalid_files_raise(workdir, text, words):
 @pytest.mark.parametrize(
     ("make", "word"),
     [
-        (lambda: Synchronous(exchange="star"), "native or ring"),
-        (lambda: Synchronous(overlap=1), "true or false"),
+        (lambda: DDP(exchange="star"), "native or ring"),
+        (lambda: DDP(overlap=1), "true or false"),
         (lambda: ParameterServer(servers=1.5), "an integer"),
         (lambda: ParameterServer(servers=True), "an integer"),
         (lambda: PeerToPeer(kind=None), "sharded or broadcast"),
@@ -196,7 +196,7 @@ def test_more_colocated_servers_than_workers_raises():
 
 
 def test_describe_lists_options_with_defaults():
-    assert describe_options(Synchronous)["bucket_size"].endswith("or none (25MiB)")
+    assert describe_options(DDP)["bucket_size"].endswith("or none (25MiB)")
     assert list(describe_options(Single)) == ["num_microbatches"]
 
 

@@ -1,4 +1,4 @@
-"""Tests of strategy-specific errors, and of `synchronous` against PyTorch's DDP."""
+"""Tests of strategy-specific errors, and of `ddp` against PyTorch's DDP."""
 
 import pytest
 import torch
@@ -7,7 +7,7 @@ from torch import nn
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
 from tests.conformance.harness import StepRunner, run
@@ -37,7 +37,7 @@ class TwoTypes(IntegerGradTask):
 
 
 def ddp_loop(task, steps):
-    """A `main(ctx)` in which DDP does the work of `synchronous`."""
+    """A `main(ctx)` in which DDP does the work of `ddp`."""
 
     def main(ctx):
         model = nn.parallel.DistributedDataParallel(task.build_model(0), process_group=ctx.workers)
@@ -55,7 +55,7 @@ def ddp_loop(task, steps):
 def test_synchronous_equals_ddp_with_two_workers():
     task, engine = CurveFitTask(), SimulatedEngine()
     theirs = engine.run(ddp_loop(task, 5), CLUSTER, workers=2).results[0]
-    ours = run(engine, StepRunner(parse("synchronous"), task, 5, 8), 2).results[0]["weights"]
+    ours = run(engine, StepRunner(parse("ddp"), task, 5, 8), 2).results[0]["weights"]
     assert all(torch.equal(a, b) for a, b in zip(ours, theirs, strict=True))
 
 
@@ -88,7 +88,7 @@ def test_lbfgs_error_does_not_suggest_another_strategy(text):
 def test_per_tensor_partition_supports_adafactor(text):
     strategy, task = parse(text), WithOptimizer(torch.optim.Adafactor)
     served = run(SimulatedEngine(), StepRunner(strategy, task, 2, 8), 2).results[0]["weights"]
-    plain = run(SimulatedEngine(), StepRunner(parse("synchronous"), task, 2, 8), 2).results[0]["weights"]
+    plain = run(SimulatedEngine(), StepRunner(parse("ddp"), task, 2, 8), 2).results[0]["weights"]
     assert all(torch.equal(a, b) for a, b in zip(served, plain, strict=True))
 
 
@@ -106,7 +106,5 @@ def test_placement_without_servers_raises():
 def test_slowest_worker_determines_cost():
     slow = CLUSTER.model_validate({**CLUSTER.model_dump(), "overrides": {"nodes": [{"node": 1, "speed": 0.5}]}})
     workload = task_workload(CurveFitTask())
-    usual, slower = (
-        parse("synchronous").cost(workload, Placement(cluster, 2), 8).compute for cluster in (CLUSTER, slow)
-    )
+    usual, slower = (parse("ddp").cost(workload, Placement(cluster, 2), 8).compute for cluster in (CLUSTER, slow))
     assert slower == pytest.approx(2 * usual)

@@ -14,12 +14,12 @@ from torch.nn.utils import clip_grad_norm_
 
 import geartrain
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
-BUCKETS = "synchronous:bucket_size=64B"
+BUCKETS = "ddp:bucket_size=64B"
 
 
 class Net(nn.Module):
@@ -69,7 +69,7 @@ class UserLoop:
         uses_optional_layer: Given rank and step, returns whether the optional layer runs.
     """
 
-    strategy: str = "synchronous"
+    strategy: str = "ddp"
     steps: int = 4
     num_microbatches: int = 1
     clip: float | None = None

@@ -5,8 +5,8 @@ import pytest
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.perf.compute.models import Roofline
 from geartrain.strategies import parse
 from geartrain.training.early_stopping import (
     LOSS_SMOOTHING_STEPS,
@@ -88,7 +88,7 @@ def run(text, targets, *, workers=2, steps=60, task=None, batch=64):
     return ENGINE.run(main, CLUSTER, workers=workers, services=main.strategy.roles(workers).services)
 
 
-@pytest.mark.parametrize("text", ["synchronous", "parameter_server:servers=2", "peer_to_peer"])
+@pytest.mark.parametrize("text", ["ddp", "parameter_server:servers=2", "peer_to_peer"])
 def test_workers_stop_one_step_after_target_and_time_matches_logs(text):
     record = run(text, StoppingTargets(loss=2.0))
     results = record.results[:2]
@@ -101,7 +101,7 @@ def test_workers_stop_one_step_after_target_and_time_matches_logs(text):
 
 
 def test_monitoring_takes_no_virtual_time():
-    plain, watched = run("synchronous", None, steps=4), run("synchronous", StoppingTargets(evaluate_every=2), steps=4)
+    plain, watched = run("ddp", None, steps=4), run("ddp", StoppingTargets(evaluate_every=2), steps=4)
     assert plain.logs == watched.logs
     assert [step for step, _ in watched.results[0]["evaluations"]] == [1, 3]
     assert watched.results[0]["evaluations"][-1][1] == watched.results[0]["metric"]
@@ -110,8 +110,7 @@ def test_monitoring_takes_no_virtual_time():
 
 def test_evaluation_takes_time_only_if_charged():
     free, charged = (
-        run("synchronous", StoppingTargets(metric=0.0, evaluate_every=2, charge_evaluation=charge))
-        for charge in (False, True)
+        run("ddp", StoppingTargets(metric=0.0, evaluate_every=2, charge_evaluation=charge)) for charge in (False, True)
     )
     times = [record.results[1]["time_to_target"] for record in (free, charged)]
     assert [len(record.results[1]["losses"]) for record in (free, charged)] == [3, 3]
@@ -125,15 +124,12 @@ def test_metric_target_respects_lower_is_better():
         def evaluate(self, model):
             return {"loss": super().evaluate(model)["loss"]}
 
-    assert (
-        run("synchronous", StoppingTargets(metric=100.0), task=Lossy(), steps=12).results[0]["time_to_target"]
-        is not None
-    )
-    assert run("synchronous", StoppingTargets(metric=0.0), task=Lossy(), steps=12).results[0]["time_to_target"] is None
+    assert run("ddp", StoppingTargets(metric=100.0), task=Lossy(), steps=12).results[0]["time_to_target"] is not None
+    assert run("ddp", StoppingTargets(metric=0.0), task=Lossy(), steps=12).results[0]["time_to_target"] is None
 
 
 def test_metric_target_is_checked_after_the_last_step():
-    record = run("synchronous", StoppingTargets(metric=0.0, evaluate_every=100), steps=3)
+    record = run("ddp", StoppingTargets(metric=0.0, evaluate_every=100), steps=3)
     assert [step for step, _ in record.results[0]["evaluations"]] == [2]
     assert record.results[0]["time_to_target"] is not None
 

@@ -7,7 +7,7 @@ import torch.distributed as dist
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 
 
 def sum_ranks_per_dim(ctx):

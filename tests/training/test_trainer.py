@@ -7,14 +7,14 @@ import pytest
 from geartrain.common.errors import TaskError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 
 CLUSTER = load_cluster("ethernet-10g")
 
 
-def make_trainer(text="synchronous", **changes):
+def make_trainer(text="ddp", **changes):
     return Trainer(**{"strategy": parse(text), "task": Digits(), "steps": 3, "batch": 7, **changes})
 
 

@@ -31,9 +31,9 @@ from geartrain.perf.trace.table_format import format_table_time, print_table
 if TYPE_CHECKING:
     from rich.table import Table as TextTable
 
-    from geartrain.analysis.calibration.benchmark_runners import BenchmarkRunner
-    from geartrain.analysis.calibration.calibrate import Calibration
-    from geartrain.analysis.calibration.measurement_budget import MeasurementBudget
+    from geartrain.calibration.benchmark_runners import BenchmarkRunner
+    from geartrain.calibration.budget import MeasurementBudget
+    from geartrain.calibration.calibrate import Calibration
     from geartrain.perf.cluster import Cluster
 
 
@@ -174,9 +174,9 @@ def run_calibration(options: CalibrateOptions, as_json: bool, details: bool) -> 
     """Measure the cluster, write and print the results, and return the exit code."""
     cluster = _validate_options(options)
     sizes = _message_sizes(options)
-    from geartrain.analysis.calibration.benchmark_runners import BenchmarkInterrupted
-    from geartrain.analysis.calibration.calibrate import calibrate as run_calibration
-    from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET, VIRTUAL_CLOCK_BUDGET
+    from geartrain.calibration.benchmark_runners import BenchmarkInterrupted
+    from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET, VIRTUAL_CLOCK_BUDGET
+    from geartrain.calibration.calibrate import calibrate as run_calibration
 
     with _open_benchmark_runner(options, cluster) as (site, remarks):
         budget: MeasurementBudget = (
@@ -265,9 +265,9 @@ def _open_benchmark_runner(
     options: CalibrateOptions, cluster: Cluster | None
 ) -> Iterator[tuple[BenchmarkRunner, Callable[[], list[str]]]]:
     """Yield the runner of the calibration benchmarks, and a function that returns notes for the user about it."""
-    from geartrain.analysis.calibration.benchmark_runners import EngineBenchmarkRunner, LauncherBenchmarkRunner
+    from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner, LauncherBenchmarkRunner
     from geartrain.engines.launch.launcher_env import detect_launcher
-    from geartrain.engines.real.user_script_context import script_context
+    from geartrain.engines.real.script_context import script_context
     from geartrain.perf.cluster import Placement
 
     has_launcher = detect_launcher() is not None
@@ -289,12 +289,12 @@ def _open_benchmark_runner(
     Placement(cluster, ranks)  # fail early if there are more ranks than devices
     if options.engine == "simulated":
         from geartrain.engines.simulated.engine import SimulatedEngine
-        from geartrain.perf.compute.compute_models import Roofline
+        from geartrain.perf.compute.models import Roofline
 
         yield EngineBenchmarkRunner(SimulatedEngine(Roofline()), cluster, ranks), list
         return
-    from geartrain.api.engine_factories import describe_emulation_accuracy as told_of
     from geartrain.engines.emulated.engine import EmulatedEngine
+    from geartrain.run.engines import describe_emulation_accuracy as told_of
 
     engine = EmulatedEngine()
     site = EngineBenchmarkRunner(engine, cluster, ranks)
@@ -335,8 +335,8 @@ def _measure_op_timings(
     device = calibration.cluster.nodes[0].device
     if site.has_virtual_clock or not site.is_main_process or options.out is None or device.name != "cpu":
         return None
-    from geartrain.analysis.calibration.op_timing import measure_op_timing_table
-    from geartrain.models.tasks import get_task
+    from geartrain.calibration.op_timing import measure_op_timing_table
+    from geartrain.models.tasks.registry import get_task
 
     with stage("times of operations, on one core"):
         return measure_op_timing_table(get_task("digits"), [_OP_TIMING_BATCH_SIZE], repeats=5 if options.quick else 20)

@@ -61,12 +61,12 @@ def check(
         )
     if script is None and script_options:
         raise ConfigurationError(f"--{next(iter(script_options))} needs a script, as in: geartrain check train.py")
-    from geartrain.cli.import_torch import import_torch_with_gc_paused
+    from geartrain.cli.startup import import_torch_with_gc_paused
 
     import_torch_with_gc_paused()
-    from geartrain.analysis.report.result_base import Result, print_display_items
-    from geartrain.api.check import check as check_task
-    from geartrain.api.check_script import check_script
+    from geartrain.report.result import Result, print_display_items
+    from geartrain.run.conformance.check import check as check_task
+    from geartrain.scripts.check.check import check_script
 
     options = _drop_unset_options(workers=ranks, steps=steps, seed=seed, cluster=cluster)
     report: Result

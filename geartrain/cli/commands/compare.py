@@ -7,31 +7,31 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from geartrain.analysis.compare.comparison_grid import ComparisonGrid
-from geartrain.analysis.compare.grid_results import num_runs
-from geartrain.analysis.compare.learning_curve_plot import check_plot_path, write_plot
-from geartrain.analysis.compare.output_folder import COMPARISON_CONFIG_FILE, read_comparison_config
-from geartrain.analysis.compare.results_table import (
+from geartrain.cli.launch import run_on_rank_zero
+from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
+from geartrain.cli.resume_option import resolve_run_folder
+from geartrain.cli.world_sizes import parse_worker_counts
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.input_files import validate_data
+from geartrain.models.tasks.registry import check_saved_task_is_trusted, get_task
+from geartrain.report.page import write_report
+from geartrain.report.result import print_display_items
+from geartrain.run.compare.builder import ComparisonGridOptions, build_comparison_grid, parse_seeds
+from geartrain.run.compare.compare import DEFAULT_STRATEGIES
+from geartrain.run.compare.execution import run_comparison_and_close_engine
+from geartrain.run.compare.grid import ComparisonGrid
+from geartrain.run.compare.grid_results import num_runs
+from geartrain.run.compare.learning_curves import check_plot_path, write_plot
+from geartrain.run.compare.output_folder import COMPARISON_CONFIG_FILE, read_comparison_config
+from geartrain.run.compare.runner import Comparison
+from geartrain.run.compare.table import (
     comparison_display_items,
     failure_messages,
     lost_worker_messages,
     out_of_memory_messages,
 )
-from geartrain.analysis.compare.runner import Comparison
-from geartrain.analysis.report.html_report import write_report
-from geartrain.analysis.report.result_base import print_display_items
-from geartrain.api.build_comparison import ComparisonGridOptions, build_comparison_grid, parse_seeds
-from geartrain.api.compare import DEFAULT_STRATEGIES
-from geartrain.api.run import Run, expand_run_grid
-from geartrain.api.run_comparison import run_comparison_and_close_engine
-from geartrain.api.run_config import DEFAULT_BATCH_PER_WORKER
-from geartrain.cli.launch import run_on_rank_zero
-from geartrain.cli.output import print_json, print_notes, stderr_progress, stdout_console, try_write
-from geartrain.cli.parse_world_sizes import parse_worker_counts
-from geartrain.cli.resume_option import resolve_run_folder
-from geartrain.common.errors import ConfigurationError
-from geartrain.common.input_files import validate_data
-from geartrain.models.tasks import check_saved_task_is_trusted, get_task
+from geartrain.run.config import DEFAULT_BATCH_PER_WORKER
+from geartrain.run.run import Run, expand_run_grid
 from geartrain.training.checkpoint.final_model import MODEL_DIR
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from rich.table import Table
 
+from geartrain.calibration.doctor.doctor import DoctorReport, diagnose_cluster
 from geartrain.cli.output import print_json, print_notes, print_text, stdout_console
 from geartrain.common.units import format_bandwidth, format_time
-from geartrain.engines.cluster_diagnostics.diagnose import DoctorReport, diagnose_cluster
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS
 from geartrain.perf.trace.table_format import print_table

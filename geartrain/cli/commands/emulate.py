@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.api.engine_factories import describe_emulation_accuracy
-from geartrain.api.user_script_result import validate_script_launch_args
 from geartrain.cli.commands.run_script import run_script_and_print_summary
 from geartrain.cli.output import print_notes
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.run.engines import describe_emulation_accuracy
+from geartrain.scripts.result import validate_script_launch_args
 
 
 def emulate(
@@ -40,7 +40,7 @@ def emulate(
     from geartrain.engines.emulated.spawn import StartMethod
     from geartrain.engines.launch.local_launcher import parse_timeout
     from geartrain.perf.cluster import load_cluster
-    from geartrain.perf.compute.compute_model_parser import parse_compute
+    from geartrain.perf.compute.parser import parse_compute
 
     seconds = parse_timeout(timeout)
     start: StartMethod = "torchrun" if torchrun else "fork"

@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from geartrain.analysis.predict.number_format import format_count
 from geartrain.cli.output import print_json, print_text
 from geartrain.common.terminal_text import format_two_column_entry
+from geartrain.run.predict.number_format import format_count
 
 TableRow = dict[str, str]
 
@@ -42,7 +42,7 @@ def cluster_rows() -> list[TableRow]:
 
 def task_rows() -> list[TableRow]:
     """Return one row per registered task."""
-    from geartrain.models.tasks import TASKS
+    from geartrain.models.tasks.registry import TASKS
 
     return [
         _make_table_row(name, docstring_summary(task_cls), task_cls.source) for name, task_cls in sorted(TASKS.items())
@@ -51,8 +51,8 @@ def task_rows() -> list[TableRow]:
 
 def workload_rows() -> list[TableRow]:
     """Return one row per workload preset and known Hugging Face model, without tracing any."""
-    from geartrain.models import HF_PREFIX, PRESETS
     from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS
+    from geartrain.models.workloads import HF_PREFIX, PRESETS
 
     hf_rows = [
         _make_table_row(f"{HF_PREFIX}{name}", _format_model_size(entry.num_parameters), f"config.json of {name}")

@@ -17,12 +17,12 @@ from geartrain.cli.output import (
     stdout_console,
     try_write,
 )
-from geartrain.cli.parse_world_sizes import parse_int_list, parse_worker_counts
+from geartrain.cli.world_sizes import parse_int_list, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, output_folder, write_files_into_folder
 
 if TYPE_CHECKING:
-    from geartrain.api.plan_result import PlanResult
+    from geartrain.planning.result import PlanResult
 
 _COMMON_SEQ_LEN = 2048  # of fine-tuning data, which is usually shorter than the model's context
 
@@ -117,13 +117,13 @@ def plan(
 
     Exit code 2 if the request is invalid, or nothing fits into memory.
     """
-    from geartrain.cli.import_torch import import_torch_with_gc_paused
+    from geartrain.cli.startup import import_torch_with_gc_paused
 
     import_torch_with_gc_paused()
-    from geartrain.analysis.planner.emit.registry import EMIT_TARGETS
-    from geartrain.analysis.report.result_base import print_display_items
-    from geartrain.api.plan import plan as find_plan
-    from geartrain.api.plan_result import PLAN_FILES
+    from geartrain.planning.emit.registry import EMIT_TARGETS
+    from geartrain.planning.plan import plan as find_plan
+    from geartrain.planning.result import PLAN_FILES
+    from geartrain.report.result import print_display_items
 
     if len(workload or ()) > 1 or completed_steps is not None:
         if not workload or task or cluster or max_time or price or emit or min_efficiency or statistics or details:
@@ -178,9 +178,9 @@ def plan(
 def _print_trial_schedule(
     workloads: list[str], ranks: str | None, options: dict[str, Any], out: Path | None, overwrite: bool, as_json: bool
 ) -> None:
-    from geartrain.analysis.report.result_base import print_display_items
-    from geartrain.api.plan_many import plan_many
-    from geartrain.api.plan_result import PLAN_FILES
+    from geartrain.planning.plan_many import plan_many
+    from geartrain.planning.result import PLAN_FILES
+    from geartrain.report.result import print_display_items
 
     counts = parse_worker_counts(ranks) if ranks else ()
     if len(counts) != 1 or not options["gpu"]:

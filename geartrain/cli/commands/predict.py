@@ -21,7 +21,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.progress import no_progress
 
 if TYPE_CHECKING:
-    from geartrain.analysis.predict.run_spec import RunSpec
+    from geartrain.run.predict.run_spec import RunSpec
 
 
 HELP_EPILOG = (
@@ -29,7 +29,7 @@ HELP_EPILOG = (
     "geartrain predict --workload llama3-8b --gpu h100 --ranks 8 --batch 8 --strategies fsdp\n\n"
     "geartrain predict --workload bert-large --cluster ethernet-10g --ranks 1,2,8,16\n\n"
     "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --ranks 16 "
-    "--strategies synchronous,dear,parameter_server:servers=4 --json\n\n"
+    "--strategies ddp,dear,parameter_server:servers=4 --json\n\n"
     "geartrain predict --task digits --ranks 2,4 --simulate"
 )
 
@@ -99,7 +99,7 @@ def predict(
         typer.Option(
             metavar="LIST",
             help="Strategies, or DeepSpeed or Accelerate config files, comma-separated. "
-            "(default: synchronous; one worker alone: single)",
+            "(default: ddp; one worker alone: single)",
         ),
     ] = None,
     ranks: Annotated[
@@ -128,7 +128,7 @@ def predict(
 
     Exit code 1 if a run cannot be predicted or does not fit into memory, 2 if the request is invalid.
     """
-    from geartrain.cli.import_torch import import_torch_with_gc_paused
+    from geartrain.cli.startup import import_torch_with_gc_paused
 
     import_torch_with_gc_paused()
     if runs is not None:
@@ -136,9 +136,9 @@ def predict(
 
         _reject_flags_besides_runs(ctx)
         raise typer.Exit(predict_run_table(runs, as_json))
-    from geartrain.analysis.predict.rescale_to_measured_step import rescale_to_measurement
-    from geartrain.api.predict import build_prediction_specs
-    from geartrain.cli.parse_world_sizes import parse_worker_counts
+    from geartrain.cli.world_sizes import parse_worker_counts
+    from geartrain.run.predict.predict import build_prediction_specs
+    from geartrain.run.predict.rescaling import rescale_to_measurement
 
     with print_warnings_plainly():
         unscaled = build_prediction_specs(
@@ -168,8 +168,8 @@ def _reject_flags_besides_runs(ctx: typer.Context) -> None:
 
 def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool, details: bool) -> int:
     """Predict and print all runs, and return the exit code."""
-    from geartrain.analysis.predict.prediction_list import predict_all
-    from geartrain.analysis.report.result_base import print_display_items
+    from geartrain.report.result import print_display_items
+    from geartrain.run.predict.prediction_list import predict_all
 
     with stderr_progress(len(specs)) if simulated else no_progress() as progress:
         predictions = predict_all(specs, simulated=simulated, progress=progress)

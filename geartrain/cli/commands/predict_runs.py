@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.analysis.run_tables.csv_columns import read_run_table
-from geartrain.analysis.run_tables.predict_rows import RowPrediction, predict_rows, summarize_assumptions
 from geartrain.cli.output import print_json, print_notes, print_text, stderr_progress, stdout_console
 from geartrain.common.units import format_memory, format_time
 from geartrain.perf.trace.table_format import build_table, print_table
+from geartrain.planning.run_tables.columns import read_run_table
+from geartrain.planning.run_tables.predictions import RowPrediction, predict_rows, summarize_assumptions
 
 
 def predict_run_table(path: Path, as_json: bool) -> int:

@@ -84,7 +84,7 @@ def _validate_options(options: ProfileOptions) -> None:
 
 
 def _import_trace(options: ProfileOptions) -> DeviceProfile:
-    from geartrain.analysis.calibration.trace_import import profile_from_trace
+    from geartrain.calibration.trace_import import profile_from_trace
 
     assert options.trace is not None and options.device is not None, "checked before"
     return profile_from_trace(options.trace, device=load_device(options.device), name=options.out.stem)
@@ -93,10 +93,10 @@ def _import_trace(options: ProfileOptions) -> DeviceProfile:
 def _benchmark_device(options: ProfileOptions) -> DeviceProfile:
     import torch
 
-    from geartrain.analysis.calibration.kernel_benchmark import measure_device_profile
-    from geartrain.analysis.calibration.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
-    from geartrain.analysis.calibration.op_benchmark import measure_task_ops
-    from geartrain.models.tasks import get_task
+    from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
+    from geartrain.calibration.kernel_benchmark import measure_device_profile
+    from geartrain.calibration.op_benchmark import measure_task_ops
+    from geartrain.models.tasks.registry import get_task
 
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     task = get_task(options.task) if options.task else None

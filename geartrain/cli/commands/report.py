@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from geartrain.analysis.report.html_report import write_report
 from geartrain.cli.output import print_notes, stdout_console
+from geartrain.report.page import write_report
 
 
 def report(folders: Sequence[Path], out: Path | None, overwrite: bool) -> int:

@@ -6,12 +6,12 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from geartrain.analysis.report.result_base import print_display_items
-from geartrain.api.user_script_result import ScriptRun, validate_script_launch_args
 from geartrain.cli.output import output_to_stderr, print_json, print_notes, stdout_console, try_write
 from geartrain.common.errors import RunError
 from geartrain.common.resource_limits import check_int_range
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.report.result import print_display_items
+from geartrain.scripts.result import ScriptRun, validate_script_launch_args
 
 DEFAULT_NUM_RANKS = 2
 """Default number of processes for `geartrain run`."""
@@ -40,13 +40,13 @@ def simulate(
 ) -> int:
     """Run a script in virtual time, print a summary, and return the exit code."""
     validate_script_launch_args(script, ranks, trace=trace, overwrite=overwrite, module=module, simulated=True)
-    from geartrain.cli.import_torch import import_torch_with_gc_paused
-    from geartrain.perf.compute.compute_model_parser import parse_compute
+    from geartrain.cli.startup import import_torch_with_gc_paused
+    from geartrain.perf.compute.parser import parse_compute
 
     import_torch_with_gc_paused()
-    from geartrain.api.user_args import resolve_cluster_or_gpu
-    from geartrain.engines.simulated.user_scripts.run import simulate_script
     from geartrain.perf.graph.framework_overhead import with_eager_timing
+    from geartrain.run.arguments import resolve_cluster_or_gpu
+    from geartrain.scripts.ranks.run import simulate_script
 
     resolved_cluster, compute_model = resolve_cluster_or_gpu(cluster, gpu, ranks), parse_compute(compute)
 
@@ -92,7 +92,7 @@ def run(
     """
     from geartrain.cli.launch import run_on_rank_zero
     from geartrain.engines.launch.launcher_env import detect_launcher
-    from geartrain.engines.launch.multinode.run_command import is_multiprocess_launch
+    from geartrain.engines.launch.multinode.command import is_multiprocess_launch
 
     launch = detect_launcher() if is_multiprocess_launch() else None
     ranks = ranks if ranks is not None else launch.size if launch else DEFAULT_NUM_RANKS

@@ -33,16 +33,16 @@ from geartrain.common.output_files import output_folder, remove_outputs, write_f
 from geartrain.perf.trace.progress import no_progress
 
 if TYPE_CHECKING:
-    from geartrain.api.sweep import PreparedSweep
+    from geartrain.planning.sweep.sweep import PreparedSweep
 
 
 _OUTPUT_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv")
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain sweep --workload vgg16 --strategies synchronous,parameter_server:servers=4,dear "
+    "geartrain sweep --workload vgg16 --strategies ddp,parameter_server:servers=4,dear "
     "--vary links.bandwidth=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
-    "geartrain sweep --workload resnet50 --strategies synchronous,dear --vary links.bandwidth=1Gbit/s..100Gbit/s:12 "
+    "geartrain sweep --workload resnet50 --strategies ddp,dear --vary links.bandwidth=1Gbit/s..100Gbit/s:12 "
     "--vary ranks=2..256\n\n"
     "geartrain sweep --workload resnet50 --vary strategy.bucket_size=1MiB..64MiB --ranks 8 --json"
 )
@@ -66,7 +66,7 @@ def sweep(
     ] = "ethernet-10g",
     strategies: Annotated[
         str, typer.Option(metavar="LIST", help="Strategies, comma-separated.")
-    ] = "synchronous,parameter_server,dear",
+    ] = "ddp,parameter_server,dear",
     ranks: Annotated[
         int, typer.Option(metavar="N", help="Number of workers, unless --vary ranks; servers are extra.")
     ] = 8,
@@ -88,7 +88,7 @@ def sweep(
 
     Exit code 1 if some point could not be predicted for any strategy, 2 if the request is invalid.
     """
-    from geartrain.api.sweep import prepare_sweep
+    from geartrain.planning.sweep.sweep import prepare_sweep
 
     prepared_sweep = prepare_sweep(
         vary,
@@ -109,8 +109,8 @@ def sweep(
 
 def run_sweep(prepared_sweep: PreparedSweep, out: Path | None, overwrite: bool, json: bool, details: bool) -> int:
     """Run, print and optionally save the sweep, and return the exit code."""
-    from geartrain.analysis.report.result_base import print_display_items
-    from geartrain.analysis.sweep.export import as_json
+    from geartrain.planning.sweep.export import as_json
+    from geartrain.report.result import print_display_items
 
     with output_folder(out, _OUTPUT_FILES, overwrite=overwrite):
         # Without a terminal, progress would be hundreds of uninformative lines.

@@ -69,7 +69,7 @@ def train(
 
     Exit code 1 if the training failed, 2 if the request is invalid, 130 after Ctrl-C.
     """
-    from geartrain.cli.import_torch import import_torch_with_gc_paused
+    from geartrain.cli.startup import import_torch_with_gc_paused
 
     folder = resolve_run_folder(out, resume)
     if folder is None:
@@ -113,8 +113,8 @@ def train(
 
 def _select_train_or_train_many(tasks: list[str], layer_groups: int | None, max_restarts: int) -> Callable[..., Any]:
     """Return `geartrain.train` for one task or `geartrain.train_many` for several, with its own options bound."""
-    from geartrain.api.train.run import train as train_one
-    from geartrain.api.train.train_many import train_many
+    from geartrain.run.train.train import train as train_one
+    from geartrain.run.train.train_many import train_many
 
     if len(tasks) == 1 and layer_groups is None:
         return partial(train_one, tasks[0], max_restarts=max_restarts)

@@ -6,25 +6,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.analysis.run_tables.accuracy_scores import rows_with_reliable_measurements
-from geartrain.analysis.run_tables.csv_columns import read_run_table
-from geartrain.analysis.run_tables.predict_rows import predict_rows
-from geartrain.analysis.validation.case_config import (
-    STUDIES_DIR,
-    VALIDATION_CONFIG_FILE,
-    list_cases,
-    load_validation_config,
-)
-from geartrain.analysis.validation.case_runner import CASE_RESULTS_DIR, RUNS_DIR
-from geartrain.analysis.validation.network_model_checks import check_network
-from geartrain.analysis.validation.prediction_error_tables import build_accuracy_tables
-from geartrain.analysis.validation.published_results import check_published_results
-from geartrain.analysis.validation.report_section import ValidationSection, print_section, validation_json
-from geartrain.analysis.validation.simulator_accuracy import (
-    accuracy_report_section,
-    engine_unavailable_section,
-    run_cases,
-)
 from geartrain.cli.output import (
     print_json,
     print_notes,
@@ -36,7 +17,26 @@ from geartrain.cli.output import (
 from geartrain.cli.resume_option import resolve_run_folder
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.output_files import output_folder, write_files_atomically
+from geartrain.papers.validation.case_config import (
+    STUDIES_DIR,
+    VALIDATION_CONFIG_FILE,
+    list_cases,
+    load_validation_config,
+)
+from geartrain.papers.validation.case_runner import CASE_RESULTS_DIR, RUNS_DIR
+from geartrain.papers.validation.error_tables import build_accuracy_tables
+from geartrain.papers.validation.network_checks import check_network
+from geartrain.papers.validation.published_results import check_published_results
+from geartrain.papers.validation.report_section import ValidationSection, print_section, validation_json
+from geartrain.papers.validation.simulator_accuracy import (
+    accuracy_report_section,
+    engine_unavailable_section,
+    run_cases,
+)
 from geartrain.perf.trace.run_files import pretty_json
+from geartrain.planning.run_tables.columns import read_run_table
+from geartrain.planning.run_tables.predictions import predict_rows
+from geartrain.planning.run_tables.scores import rows_with_reliable_measurements
 
 NETWORK_SECTION, PUBLISHED_RESULTS_SECTION = "network", "published"
 ENGINES = ("emulated", "real")

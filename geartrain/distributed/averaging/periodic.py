@@ -12,7 +12,7 @@ from geartrain.distributed.averaging.model_average import ModelAverage
 from geartrain.distributed.cost_terms import ModelAveragingCost as ModelAveragingCost
 from geartrain.distributed.gradient_exchange.sync_schedule import PeriodicSchedule
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.buckets import trainable_parameters

@@ -25,7 +25,7 @@ from geartrain.perf.capture.memory_tracker import AllocationTracker
 from geartrain.perf.capture.op_cost import ComputeTimeFn, record_op_costs
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 from geartrain.perf.step_cost import Traffic
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.context import Context

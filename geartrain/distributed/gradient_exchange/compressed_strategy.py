@@ -25,7 +25,7 @@ from geartrain.distributed.compression.random_k import RandomK
 from geartrain.distributed.compression.sign import ScaledSign, Sign
 from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
 from geartrain.distributed.compression.top_k import TopKCodec
-from geartrain.distributed.gradient_exchange.all_gather_and_sum import GatherSum
+from geartrain.distributed.gradient_exchange.all_gather import GatherSum
 from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
 from geartrain.distributed.gradient_exchange.base import Exchange
 from geartrain.distributed.gradient_exchange.compressed_reduce import (
@@ -35,10 +35,10 @@ from geartrain.distributed.gradient_exchange.compressed_reduce import (
     estimate_bucket_cost,
 )
 from geartrain.distributed.gradient_exchange.cost import bucketed_step_cost
-from geartrain.distributed.gradient_exchange.global_top_k_tree import GTopKTree
+from geartrain.distributed.gradient_exchange.gtop_k import GTopKTree
 from geartrain.perf.capture.op_cost import ComputeTimeFn
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.checkpoint.resharding import reshard_exchange_state

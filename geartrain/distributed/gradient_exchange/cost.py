@@ -19,7 +19,7 @@ from geartrain.distributed.gradient_exchange.compressed_reduce import BucketCost
 from geartrain.perf.capture.op_cost import ComputeTimeFn
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
+from geartrain.perf.compute.models import ComputeModel, OpCost
 from geartrain.perf.step_cost import Cost, Traffic, sum_traffic
 from geartrain.perf.workload.spec import Workload
 

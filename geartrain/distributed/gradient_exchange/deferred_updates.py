@@ -26,8 +26,8 @@ from geartrain.training.core.buckets import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.optimizer_shardability import reject_lbfgs
-from geartrain.training.user_loop.parameter_use_order import (
+from geartrain.training.core.shardability import reject_lbfgs
+from geartrain.training.user_loop.parameter_order import (
     ForwardParameterUseTracker,
     group_consecutive_by_size,
     parameters_per_module,
@@ -79,7 +79,7 @@ class DeferredUpdateReducer(ABC):
         sizes = [sum(p.nbytes for p in owned) for owned in self._owned]
         kinds = [(owned[0].dtype, owned[0].device) for owned in self._owned]
         members = group_consecutive_by_size(sizes, kinds, threshold=bucket_size, count=modules_per_bucket)
-        # Within a group in the order of backward, as in the buckets of `synchronous`.
+        # Within a group in the order of backward, as in the buckets of `ddp`.
         parameters = [tuple(p for k in group for p in self._owned[k])[::-1] for group in members]
         layouts = [
             BucketLayout(group, (0, sum(p.numel() for p in group) + self._bucket_padding(group)))
@@ -115,7 +115,7 @@ class DeferredUpdateReducer(ABC):
         return (
             f"{name} was used in forward while its update was pending: "
             "the module that owns it did not run, and in the first step it was not used at all.\n"
-            "  call the module that owns the parameter wherever the parameter is used, or use synchronous"
+            "  call the module that owns the parameter wherever the parameter is used, or use ddp"
         )
 
     def flush(self) -> None:

@@ -17,8 +17,8 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_gradient_unused, trainable_parameters
-from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_shardable
 from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.shardability import OptimizerScope, check_optimizer_shardable
 from geartrain.training.task.definition import Task
 
 PartitionMode = Literal["even", "tensors"]
@@ -60,7 +60,7 @@ def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> Buck
         description = ", ".join(sorted(f"{dtype} on {device}" for dtype, device in kinds)) or "no trainable parameter"
         raise StrategyError(
             f"sharded updates need trainable parameters of one dtype on one device; the model has {description}.\n"
-            "  use synchronous, which keeps a bucket for each"
+            "  use ddp, which keeps a bucket for each"
         )
     sizes = shard_sizes([parameter.numel() for parameter in parameters], num_shards, mode)
     if mode == "tensors":

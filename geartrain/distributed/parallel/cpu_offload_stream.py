@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, is_op_timing_active, uncharged
-from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.host_work_cost import host_device_copy_cost
+from geartrain.perf.compute.host_work import host_device_copy_cost
+from geartrain.perf.compute.models import OpCost
 from geartrain.training.core.context import Context
 
 

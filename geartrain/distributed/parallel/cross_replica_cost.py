@@ -12,7 +12,7 @@ from itertools import product
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
+from geartrain.perf.compute.models import ComputeModel, OpCost
 from geartrain.perf.graph.cost import layout_cost
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.perf.layout import ParallelLayout

@@ -15,7 +15,7 @@ from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
 from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES, workload_of_local_shards
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import (
     COLLECTIVE_LAUNCH,
@@ -24,7 +24,7 @@ from geartrain.perf.capture.compute_accounting import (
     add_simulated_op_time,
     add_simulated_op_times,
 )
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 from geartrain.perf.graph.builder import build_step_graph
 from geartrain.perf.graph.mesh_comm_cost import deduplicate_moe_dispatch_tokens, pipeline_stage_rank_groups
 from geartrain.perf.graph.nodes import (

@@ -17,7 +17,7 @@ from geartrain.distributed.gradient_exchange.sharded_optimizer import (
     tensor_indices_per_shard,
 )
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, trainable_parameters
-from geartrain.training.core.optimizer_shardability import OptimizerScope
+from geartrain.training.core.shardability import OptimizerScope
 
 PartitionFn = Callable[[Sequence[int], int], "ServerPartition"]
 """Function that splits a model across parameter servers, given each tensor's numel and the bytes per element."""

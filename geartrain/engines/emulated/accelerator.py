@@ -29,7 +29,7 @@ from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCac
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.compute_accounting import OpCostSequence
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 
 DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY = (
     "device_charged",

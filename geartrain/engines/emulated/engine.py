@@ -40,7 +40,7 @@ from geartrain.engines.launch.local_launcher import (
     PRELOADED_TRAINING_MODULES,
     launch,
 )
-from geartrain.engines.launch.rank_exit_handling import LaunchOutcome
+from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import LaunchProgram, RankJob
 from geartrain.engines.launch.restart_tracker import RestartTracker
 from geartrain.engines.launch.signals import raise_on_signals
@@ -49,8 +49,8 @@ from geartrain.perf.cluster.fault_schedule import FaultSchedule, list_fault_even
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
-from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.host_work_cost import host_resources_per_rank
+from geartrain.perf.compute.host_work import host_resources_per_rank
+from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context
 

@@ -16,6 +16,12 @@ from pyroute2 import IPRoute
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_time
 from geartrain.engines.emulated import traffic_shaping
+from geartrain.engines.emulated.delay_relay import (
+    MAX_RELAY_BANDWIDTH,
+    DelayRelay,
+    OneWayDelayQueue,
+    open_tap_device,
+)
 from geartrain.engines.emulated.latency_probe import PingResult, ping
 from geartrain.engines.emulated.namespaces import (
     congestion_control,
@@ -31,12 +37,6 @@ from geartrain.engines.emulated.network_plan import (
     EmulatedLink,
     NetworkPlan,
     RateLimitedLinkDirection,
-)
-from geartrain.engines.emulated.packet_delay_relay import (
-    MAX_RELAY_BANDWIDTH,
-    DelayRelay,
-    OneWayDelayQueue,
-    open_tap_device,
 )
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
 from geartrain.perf.cluster.fault_schedule import LinkState

@@ -10,7 +10,7 @@ from typing import Any
 
 from geartrain.common.seeding import derive_seed
 from geartrain.engines.emulated.accelerator import EmulatedAccelerator
-from geartrain.engines.emulated.nic_cpu_counters import NicCounter, NicTraffic
+from geartrain.engines.emulated.counters import NicCounter, NicTraffic
 from geartrain.engines.emulated.start_signal import signal_program_start
 from geartrain.engines.launch.cleanup import RUN_ID_ENV
 from geartrain.engines.launch.linux_syscalls import minimize_timer_slack
@@ -20,8 +20,8 @@ from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCac
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
 from geartrain.perf.cluster.placement import DeviceSpeed
-from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.host_work_cost import HostResourcesPerRank
+from geartrain.perf.compute.host_work import HostResourcesPerRank
+from geartrain.perf.compute.models import ComputeModel
 
 
 @dataclass(frozen=True)

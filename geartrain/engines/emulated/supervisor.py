@@ -31,11 +31,11 @@ import psutil
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.emulated import start_signal
+from geartrain.engines.emulated.counters import CpuUsageCounter
 from geartrain.engines.emulated.link_faults import EmulatedLinkFaults
 from geartrain.engines.emulated.namespaces import configure_current_netns, unshare_netns
 from geartrain.engines.emulated.network import DELAY_RELAY_PIDS, EmulatedNetwork
 from geartrain.engines.emulated.network_plan import NetworkPlan
-from geartrain.engines.emulated.nic_cpu_counters import CpuUsageCounter
 from geartrain.engines.emulated.supervisor_messages import (
     BuildNetworkRequest,
     ChildProcessSpec,

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from geartrain.engines.emulated.counters import CpuUsage
 from geartrain.engines.emulated.network_plan import NetworkPlan
-from geartrain.engines.emulated.nic_cpu_counters import CpuUsage
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
 
 

@@ -25,7 +25,7 @@ import cloudpickle
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException, Std
 
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.common.lazy_pickled_data import use_lazy_pickle_folder
+from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.os_features import require_posix
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.common.units import parse_time
@@ -33,7 +33,7 @@ from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, configu
 from geartrain.engines.launch.cleanup import new_run_folder
 from geartrain.engines.launch.elastic_agent import LocalRunAgent
 from geartrain.engines.launch.loopback import LOOPBACK_ENV
-from geartrain.engines.launch.rank_exit_handling import LaunchOutcome
+from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     NOT_STARTED,
     LaunchProgram,
@@ -54,7 +54,7 @@ PRELOADED_MODULES = [
     "geartrain.engines.real.engine",
     "geartrain.training.checkpoint.serialization",
 ]
-PRELOADED_TRAINING_MODULES = ["geartrain.strategies", "geartrain.models.tasks"]
+PRELOADED_TRAINING_MODULES = ["geartrain.strategies", "geartrain.models.tasks.registry"]
 """Modules preloaded for programs that train a task. Scripts do not need them."""
 FORK_SERVER_MODULE = "geartrain.engines.launch.fork_server"
 """Module that the fork server imports last, to freeze garbage collection and make its exit fast."""

@@ -31,7 +31,7 @@ import cloudpickle
 import torch
 
 from geartrain.common.errors import GeartrainError, RunError
-from geartrain.common.lazy_pickled_data import use_lazy_pickle_folder
+from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.engines.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from geartrain.common.errors import RunError
 from geartrain.common.terminal_text import wrap_text
-from geartrain.engines.launch.rank_exit_handling import LaunchOutcome
+from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     TIME_ORIGIN_FILE,
     RankJob,
@@ -22,9 +22,9 @@ from geartrain.engines.launch.rank_process import (
 )
 from geartrain.engines.launch.resume import ATTEMPT_START_FILE, LAST_SAVE_FILE, RestartAttemptInfo
 from geartrain.engines.launch.watchdog.watchdog import Watchdog
-from geartrain.perf.trace.incremental_rank_logs import load_log_segment
-from geartrain.perf.trace.merge_elastic_restarts import RestartGeneration, merge_elastic_run_records
+from geartrain.perf.trace.incremental_logs import load_log_segment
 from geartrain.perf.trace.rank_log import RankLog, Restart, RunRecord
+from geartrain.perf.trace.restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.training.checkpoint.files import LOG_DIR
 
 

@@ -23,7 +23,7 @@ from geartrain.engines.launch.control_plane import append_coordination_message, 
 from geartrain.engines.launch.launcher_env import make_torchrun_env
 from geartrain.engines.launch.local_launcher import RankLossPolicy, StartRanksFn, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
-from geartrain.engines.launch.rank_exit_handling import LaunchOutcome
+from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     RankJob,
     exit_report_path,

@@ -28,9 +28,9 @@ from geartrain.engines.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoi
 from geartrain.engines.launch.cuda_timestamps import DeviceTimestamps
 from geartrain.engines.launch.local_launcher import DEFAULT_TIMEOUT, launch, requires_all_ranks
 from geartrain.engines.launch.loopback import patch_tcp_store
+from geartrain.engines.launch.multinode.command import current_coordinator
 from geartrain.engines.launch.multinode.coordinator import MultiNodeRankLaunchBackend
 from geartrain.engines.launch.multinode.rank_assignment import assign_devices
-from geartrain.engines.launch.multinode.run_command import current_coordinator
 from geartrain.engines.launch.rank_process import RankProcess, run_exit_functions
 from geartrain.engines.launch.resume import track_user_script_checkpoints, with_resume_from_checkpoint
 from geartrain.engines.launch.supervisor import (
@@ -40,9 +40,9 @@ from geartrain.engines.launch.supervisor import (
     rank_done_key,
 )
 from geartrain.engines.real.context import RankConfig, RealContext
-from geartrain.engines.real.host_activity_recorder import HostActivityRecorder
+from geartrain.engines.real.host_activity import HostActivityRecorder
 from geartrain.engines.real.logging_process_group import RecordingGroup, log_all_process_groups
-from geartrain.engines.real.user_script_context import set_rank_process, set_script_context
+from geartrain.engines.real.script_context import set_rank_process, set_script_context
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.rank_log import RunRecord

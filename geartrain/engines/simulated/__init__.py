@@ -1,20 +1,8 @@
 """The simulated engine, which runs ranks under a virtual clock on a model of the network's links."""
 
-from torch import __version__ as _installed
+import torch
 
-from geartrain.common.errors import ConfigurationError
+from geartrain.engines.simulated.torch_version import check_torch_version
 
-MIN_TORCH_VERSION, MAX_TORCH_VERSION = (2, 10), (2, 15)
-"""Range of PyTorch versions that the simulator, which uses private PyTorch APIs, was tested with."""
-
-
-def check_torch_version(installed: str) -> None:
-    """Raise `ConfigurationError` if the simulator was not tested with this PyTorch version."""
-    if not MIN_TORCH_VERSION <= tuple(map(int, installed.split(".")[:2])) <= MAX_TORCH_VERSION:
-        raise ConfigurationError(
-            f"the simulator works with PyTorch 2.10 to 2.15, and this is PyTorch {installed}.\n"
-            "  pip install 'torch>=2.10,<2.16'; attach, init, geartrain run and geartrain doctor work without it"
-        )
-
-
-check_torch_version(_installed)
+# Checked on import, because the modules of this package import private PyTorch APIs.
+check_torch_version(torch.__version__)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent, SimThread
-from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.state import SimulationState
 from geartrain.training.core.context import BackgroundTask, Queue, Waitable
 
 

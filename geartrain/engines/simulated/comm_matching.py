@@ -20,7 +20,7 @@ from geartrain.common.torch_compat import CollectiveCall, IdenticalMetaTensorLis
 from geartrain.common.units import format_size
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent
-from geartrain.engines.simulated.simulation_state import CollectiveNetworkLoad, SimulationState, format_ranks
+from geartrain.engines.simulated.state import CollectiveNetworkLoad, SimulationState, format_ranks
 from geartrain.perf.trace.rank_log import CommOp
 
 _EMPTY_TENSOR = torch.empty(0, device="meta")

@@ -10,7 +10,7 @@ import torch
 
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimEvent
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler
-from geartrain.engines.simulated.simulation_state import RankState, SimulationState
+from geartrain.engines.simulated.state import RankState, SimulationState
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import WORKER_LOST, ControlPlane, CoordinationLog, CoordinationMessage

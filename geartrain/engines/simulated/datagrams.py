@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent
-from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.state import SimulationState
 from geartrain.perf.trace.rank_log import CommOp
 from geartrain.training.core.datagrams import DatagramEndpoint, Packets
 

@@ -35,14 +35,14 @@ from geartrain.engines.simulated.rank_threads import (
     configure_process_for_simulation,
     run_ranks,
 )
-from geartrain.engines.simulated.simulation_state import RankState, SimulationState
+from geartrain.engines.simulated.state import RankState, SimulationState
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.compute.compute_models import ComputeModel
 from geartrain.perf.compute.contention import with_contention
+from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord, Span, StepLogEntry
 from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
 from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, PROGRESS_LOG_NAME

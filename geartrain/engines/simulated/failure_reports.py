@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, GeartrainError, RankFailed, RunError, ScriptError
 from geartrain.common.units import format_size, format_time
@@ -16,9 +16,7 @@ from geartrain.engines.simulated.comm_matching import (
 )
 from geartrain.engines.simulated.desync_detector import format_desync_warnings
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.fake_cuda import unsupported
-from geartrain.engines.simulated.script_memory.host_memory_guard import SHAPES_ONLY_ADVICE
-from geartrain.engines.simulated.simulation_state import SimulationState, format_ranks
+from geartrain.engines.simulated.state import SimulationState, format_ranks
 
 
 class RankProcessError(Exception):
@@ -37,17 +35,22 @@ class RankProcessError(Exception):
     @classmethod
     def from_exception(cls, error: BaseException) -> RankProcessError:
         """Summarize `error` by its type name, message and user stack."""
-        return cls(type(error).__name__, _safe_str(error), tuple(user_traceback(error)))
+        return cls(type(error).__name__, safe_str(error), tuple(user_traceback(error)))
 
     def __str__(self) -> str:
         return f"{self.type_name}: {self.message}"
 
 
 class FailureExplainer:
-    """Builds the exception that explains why a simulated run failed."""
+    """Builds the exception that explains why a simulated run failed.
 
-    def __init__(self) -> None:
+    Args:
+        suggest_fix: Returns advice for an exception that a rank raised, or "" if it has none.
+    """
+
+    def __init__(self, suggest_fix: Callable[[BaseException], str] = lambda error: "") -> None:
         self.simulation: SimulationState
+        self._suggest_fix = suggest_fix
 
     def __call__(self, error: BaseException | None, thread: SimThread | None) -> BaseException:
         if thread is None:
@@ -71,7 +74,7 @@ class FailureExplainer:
             if isinstance(error, RunError) and error.rank is None:
                 error.rank, error.step = thread.rank, _current_step(thread)
             return error
-        text, suggestion = self._format_exception(error, thread), suggest_fix(error)
+        text, suggestion = self._format_exception(error, thread), self._suggest_fix(error)
         if suggestion:
             return ScriptError(f"{text}\n{suggestion}")
         failed = RankFailed(text, rank=thread.rank, step=_current_step(thread))
@@ -232,30 +235,7 @@ class FailureExplainer:
         return f"rank {thread.rank}{task_label} raised {raised}\n{_format_stack(raised.stack, 3)}"
 
 
-_NO_CUDA_MESSAGES = (
-    "not compiled with CUDA",
-    "No CUDA GPUs are available",
-    "Cannot re-initialize CUDA",
-    "Found no NVIDIA driver",
-    "not linked with support for cuda",
-    "attribute '_cuda_",
-)
-
-
-def suggest_fix(error: BaseException) -> str:
-    """Return a suggested fix if the script used a feature that cannot be simulated, otherwise ""."""
-    text = _safe_str(error)
-    if any(words in text for words in _NO_CUDA_MESSAGES):
-        return (
-            "  simulations do not use the host's GPUs\n"
-            "  change:  leave out --no-fake-cuda, and the script has the cluster's GPUs, computed on the CPU"
-        )
-    if "DefaultCPUAllocator" in text:
-        return f"  this machine has too little memory for the script's tensors\n  change:  {SHAPES_ONLY_ADVICE}"
-    return unsupported.suggest_workaround(f"{type(error).__name__}: {text}")
-
-
-def _safe_str(error: BaseException) -> str:
+def safe_str(error: BaseException) -> str:
     """Return `str(error)`, or a placeholder if that raises."""
     try:
         return str(error)

@@ -9,7 +9,7 @@ from geartrain.common.errors import RankFailed
 from geartrain.common.usercode.stack_frames import innermost_user_location
 from geartrain.engines.launch.watchdog.liveness import LivenessProbe, is_polling_tensor_value
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread as Running
-from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.state import SimulationState
 
 IDLE_TIMEOUT = 6.0
 """Wall-clock seconds without progress after which a simulated rank counts as hung (heuristic).

@@ -17,7 +17,7 @@ import random
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.seeding import derive_seed
-from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.state import SimulationState
 from geartrain.perf.cluster.fault_schedule import FaultOccurrence, FaultSchedule, link_state
 from geartrain.perf.cluster.spec import Matrix
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from geartrain.common.errors import RankFailed
 from geartrain.common.units import format_time
 from geartrain.engines.simulated.comm_matching import SimulatedGroupState
-from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.state import SimulationState
 from geartrain.perf.cluster.fault_schedule import MembershipChange
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.control_plane import WORKER_LOST

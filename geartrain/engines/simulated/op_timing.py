@@ -20,16 +20,16 @@ from torch.nn import Parameter
 
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimThread, SimulationStopped
-from geartrain.engines.simulated.repeated_op_cost_cache import RepeatedOpCostCache
+from geartrain.engines.simulated.op_cost_cache import RepeatedOpCostCache
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.compute_accounting import COLLECTIVE_LAUNCH, HOST_SYNC, OpCostSequence
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultOccurrence
 from geartrain.perf.cluster.placement import DeviceSpeed
-from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks, KernelLaunch
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
-from geartrain.perf.compute.host_work_cost import HostResourcesPerRank
+from geartrain.perf.compute.async_launch import HostAndDeviceClocks, KernelLaunch
+from geartrain.perf.compute.host_work import HostResourcesPerRank
+from geartrain.perf.compute.models import ComputeModel, OpCost
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 
 

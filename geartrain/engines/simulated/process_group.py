@@ -27,7 +27,7 @@ from geartrain.common.torch_compat import (
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.comm_matching import PendingCollective, PendingMessage, SimulatedGroupState, nbytes
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent, current_sim_thread
-from geartrain.engines.simulated.simulation_state import SimThreadState, SimulationState
+from geartrain.engines.simulated.state import SimThreadState, SimulationState
 from geartrain.perf.trace.rank_log import CommOp
 
 BACKEND = "geartrain-simulated"

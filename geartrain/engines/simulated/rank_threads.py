@@ -22,15 +22,15 @@ from geartrain.common.torch_compat import (
 )
 from geartrain.engines.simulated.comm_matching import PeerLost
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
-from geartrain.engines.simulated.hide_host_gpus import host_gpus_hidden
+from geartrain.engines.simulated.host_gpus import host_gpus_hidden
 from geartrain.engines.simulated.link_faults import SimulatedLinkFaults
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
-from geartrain.engines.simulated.simulation_state import RankState, SimThreadState, SimulationState
+from geartrain.engines.simulated.state import RankState, SimThreadState, SimulationState
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import OpCostCache
 from geartrain.perf.cluster.fault_schedule import list_fault_events
-from geartrain.perf.compute.compute_models import ComputeModel
-from geartrain.perf.compute.host_work_cost import host_resources_per_rank
+from geartrain.perf.compute.host_work import host_resources_per_rank
+from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RankLog, RunRecord
 
 GC_THRESHOLD = 20_000

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from geartrain.common.torch_compat import Store
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent
-from geartrain.engines.simulated.simulation_state import SimulationState
+from geartrain.engines.simulated.state import SimulationState
 
 _DEFAULT_TIMEOUT = timedelta(minutes=5)
 

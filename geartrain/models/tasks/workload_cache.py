@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from geartrain.common.errors import UntraceableTaskError
-from geartrain.models.tasks import TASKS
+from geartrain.models.tasks.registry import TASKS
 from geartrain.models.trace_cache import cached_workload
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.task.definition import Task

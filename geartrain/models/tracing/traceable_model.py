@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.models.tracing.lora import add_lora_adapters, linear_layers_except_output, with_4bit_weights
-from geartrain.models.tracing.trace_blocks_once import trace_with_repeated_blocks
+from geartrain.models.tracing.repeated_blocks import trace_with_repeated_blocks
 from geartrain.models.tracing.tracer import OptimizerFactory, module_blocks, module_tp_analysis, trace_workload
 from geartrain.models.workload_options import WorkloadOptions
 from geartrain.perf.workload.low_precision import MATMUL_FORMATS, with_8bit_adam_state, with_low_precision_matmuls

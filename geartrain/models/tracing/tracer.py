@@ -27,7 +27,7 @@ from geartrain.models.tracing.meta_device import OptimizerFactory as OptimizerFa
 from geartrain.models.tracing.meta_device import StepFn as StepFn
 from geartrain.models.tracing.meta_device import copy_to_meta as copy_to_meta
 from geartrain.models.tracing.sequential_blocks import sequential_blocks
-from geartrain.perf.capture.kernel_cost_fitting import KernelCostFitter
+from geartrain.perf.capture.kernel_fit import KernelCostFitter
 from geartrain.perf.capture.memory_tracker import (
     AllocationTracker,
     StepMemoryTracker,
@@ -40,7 +40,7 @@ from geartrain.perf.capture.model_blocks import trace_blocks
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, dtype_key, has_cost_formula
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
 from geartrain.perf.capture.trace_errors import explain_trace_errors
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 from geartrain.perf.workload.spec import (
     UNUSED_PARAMS_LAYER,
     Block,
@@ -51,7 +51,7 @@ from geartrain.perf.workload.spec import (
     TrainingRecipe,
     Workload,
 )
-from geartrain.training.core.sparse_gradient_check import modules_with_sparse_gradients
+from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
@@ -516,7 +516,7 @@ TPAnalysis = tuple[tuple[TensorParallelLinearPair, ...], tuple[SequenceParallelB
 def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> TPAnalysis:
     """Return a module's tensor-parallel layer pairs and sequence-parallel blocks, traced on a meta copy.
 
-    See `geartrain.perf.capture.tp_analysis` and `geartrain.perf.capture.sequence_parallel_analysis`.
+    See `geartrain.perf.capture.tp_analysis` and `geartrain.perf.capture.sp_analysis`.
     """
     meta_module = copy_to_meta(module)
     inputs = [_meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Protocol
 
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
+from geartrain.perf.compute.models import ComputeModel, OpCost
 
 COLLECTIVE_LAUNCH = OpCost("launch collective", 0.0, 0.0, num_kernels=0)
 """Charge this for the time that a GPU's host needs to launch a collective."""

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 
 _ATEN_COPY_OP = torch.ops.aten.copy_.default
 _copy_costs: dict[tuple[Any, ...], OpCost] = {}

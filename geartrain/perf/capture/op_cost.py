@@ -23,7 +23,7 @@ from geartrain.common.cache import LRUCache
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import sparse_stored_numel
 from geartrain.perf.capture.compute_accounting import redirect_op_costs_to
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 
 ZERO_COST = OpCost(name="free", flop=0.0, nbytes=0.0, num_kernels=0)
 """The device cost of a view, an uninitialized allocation or a collective."""

@@ -25,7 +25,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.perf.capture.memory_tracker import storage_key, tensors_in
 from geartrain.perf.capture.model_blocks import block_names
-from geartrain.perf.capture.sequence_parallel_analysis import SequenceParallelAnalysis
+from geartrain.perf.capture.sp_analysis import SequenceParallelAnalysis
 from geartrain.perf.workload.spec import SequenceParallelBlock, TensorParallelLinearPair
 
 _SHARDABLE_OPS = frozenset(
@@ -75,7 +75,7 @@ def analyze_tensor_parallelism(
 ) -> tuple[tuple[TensorParallelLinearPair, ...], tuple[SequenceParallelBlock, ...]]:
     """Find a model's column/row-parallel linear pairs, in execution order, and its sequence-parallel blocks.
 
-    See this module and `geartrain.perf.capture.sequence_parallel_analysis` for the rules.
+    See this module and `geartrain.perf.capture.sp_analysis` for the rules.
 
     Args:
         model: Model on the meta device.

@@ -1,8 +1,7 @@
 """Cluster descriptions: nodes, devices, links, routes and the placement of ranks."""
 
 from geartrain.perf.cluster.device import Device, load_device, resolve_gpu_name
-from geartrain.perf.cluster.injected_faults import FaultAction, InjectedFault, RecoveryTimes
-from geartrain.perf.cluster.load import (
+from geartrain.perf.cluster.files import (
     PresetSummary,
     dump_cluster,
     list_devices,
@@ -11,6 +10,8 @@ from geartrain.perf.cluster.load import (
     local_cluster,
     parse_cluster,
 )
+from geartrain.perf.cluster.gpu_servers import typical_cluster
+from geartrain.perf.cluster.injected_faults import FaultAction, InjectedFault, RecoveryTimes
 from geartrain.perf.cluster.measurements import (
     CollectiveTime,
     Measurements,
@@ -33,7 +34,6 @@ from geartrain.perf.cluster.spec import (
     TwoLevelTopology,
 )
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX, Link, Route, Topology, build_topology
-from geartrain.perf.cluster.typical_gpu_cluster import typical_cluster
 
 __all__ = [
     "FaultAction",

@@ -12,8 +12,7 @@ from pydantic import (
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.common.input_files import read_text
-from geartrain.perf.cluster.parsing import is_path, parse_toml_as, preset_files
-from geartrain.perf.cluster.pydantic_field_types import (
+from geartrain.perf.cluster.fields import (
     DataType,
     DurationSeconds,
     Flops,
@@ -26,6 +25,7 @@ from geartrain.perf.cluster.pydantic_field_types import (
     Watts,
     validate_not_empty,
 )
+from geartrain.perf.cluster.parsing import is_path, parse_toml_as, preset_files
 
 _GPU_ALIASES: Mapping[str, tuple[str, ...]] = {
     "a100-pcie-80gb": ("a100-pcie", "A100 80GB PCIe"),

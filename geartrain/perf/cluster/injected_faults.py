@@ -20,7 +20,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import PlainSerializer, PlainValidator, model_validator
 
 from geartrain.common.units import BANDWIDTH, TIME
-from geartrain.perf.cluster.pydantic_field_types import DurationSeconds, FrozenSpec, NodeRef
+from geartrain.perf.cluster.fields import DurationSeconds, FrozenSpec, NodeRef
 
 FaultKind = Literal["dies", "leaves", "joins", "slows", "down", "loses", "bandwidth"]
 

@@ -14,7 +14,7 @@ import numpy as np
 from pydantic import AfterValidator, Field
 
 from geartrain.common.errors import closest_name
-from geartrain.perf.cluster.pydantic_field_types import (
+from geartrain.perf.cluster.fields import (
     DurationSeconds,
     FrozenSpec,
     LinkBandwidth,

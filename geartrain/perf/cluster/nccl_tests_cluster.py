@@ -16,11 +16,11 @@ from typing import Any
 from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, UnknownNameError
+from geartrain.perf.cluster.gpu_servers import typical_cluster
 from geartrain.perf.cluster.measurements import CollectiveTimeTable, Measurements, bus_bandwidth_factor
 from geartrain.perf.cluster.nccl_efficiency import intra_node_collective_seconds
 from geartrain.perf.cluster.nccl_tests_output import NCCL_TESTS_ADVICE, NcclTestsRun, parse_nccl_tests_output
 from geartrain.perf.cluster.spec import Cluster, LinkSpec
-from geartrain.perf.cluster.typical_gpu_cluster import typical_cluster
 
 _MAX_LATENCY_BOUND_BYTES = 64 << 10
 _MIN_BANDWIDTH_BOUND_BYTES = 8 << 20

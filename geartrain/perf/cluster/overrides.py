@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from geartrain.perf.cluster.pydantic_field_types import (
+from geartrain.perf.cluster.fields import (
     DurationSeconds,
     FrozenSpec,
     LinkBandwidth,

@@ -12,7 +12,7 @@ from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.common.input_files import parse_toml
-from geartrain.perf.cluster.pydantic_field_types import REQUIRE_UNITS_KEY
+from geartrain.perf.cluster.fields import REQUIRE_UNITS_KEY
 
 _ModelT = TypeVar("_ModelT", bound=BaseModel)
 

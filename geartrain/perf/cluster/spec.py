@@ -29,10 +29,7 @@ from pydantic import (
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.perf.cluster.device import Device, load_device
 from geartrain.perf.cluster.fault_targets import fault_target_errors
-from geartrain.perf.cluster.injected_faults import InjectedFault, RecoveryTimes
-from geartrain.perf.cluster.measurements import Measurements, ProvenanceStr, provenance_errors
-from geartrain.perf.cluster.overrides import Overrides
-from geartrain.perf.cluster.pydantic_field_types import (
+from geartrain.perf.cluster.fields import (
     ZERO_BANDWIDTH_REASON,
     ArrivalRate,
     BandwidthMatrixCell,
@@ -52,6 +49,9 @@ from geartrain.perf.cluster.pydantic_field_types import (
     Watts,
     validate_not_empty,
 )
+from geartrain.perf.cluster.injected_faults import InjectedFault, RecoveryTimes
+from geartrain.perf.cluster.measurements import Measurements, ProvenanceStr, provenance_errors
+from geartrain.perf.cluster.overrides import Overrides
 
 _MAX_MATRIX_NODES = 512
 """Most nodes to which a table of links between node groups is expanded, which takes quadratic time."""
@@ -78,7 +78,7 @@ class Host(FrozenSpec):
         total_link_bandwidth: Limit on the sum of all devices' copy bandwidths, as when they share PCIe lanes.
         cores: Number of CPU cores. If omitted, each worker has its own.
         optimizer_bandwidth: Total memory bandwidth of the CPUs during an optimizer step, or while gathering node
-            features. The default was measured on one machine; see `geartrain.perf.compute.host_work_cost`.
+            features. The default was measured on one machine; see `geartrain.perf.compute.host_work`.
         storage_bandwidth: Rate at which one rank writes a simulated script's checkpoint, or reads or writes optimizer
             state on disk. Default: 1 GB/s.
         source: Source of the figures.
@@ -98,7 +98,7 @@ class NodeGroup(FrozenSpec):
 
     Args:
         count: Number of nodes, or "any" for as many as a run needs.
-        host: CPUs and host memory. See `geartrain.perf.compute.host_work_cost` for the defaults.
+        host: CPUs and host memory. See `geartrain.perf.compute.host_work` for the defaults.
         device, devices_per_node: Devices of each node. A string names a preset ("h100-sxm5") or a TOML file.
         power: Power draw of a node without its devices. If omitted, step energy counts devices only.
         price: Price of a node with its devices, e.g. "32.77 USD/h", if known.

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
-from geartrain.perf.compute.kernel_classification import COMPUTE_BOUND, kernel_class
+from geartrain.perf.compute.kernel_classes import COMPUTE_BOUND, kernel_class
+from geartrain.perf.compute.models import ComputeModel, OpCost
 
 
 @dataclass(frozen=True)

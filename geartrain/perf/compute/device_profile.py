@@ -17,16 +17,16 @@ from geartrain.common.input_files import read_json, record_input_file, validate_
 from geartrain.common.output_files import write_files_atomically
 from geartrain.common.units import BANDWIDTH, BYTE_SIZE
 from geartrain.perf.cluster.device import Device, is_same_device_model
-from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks, KernelLaunch
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel, OpCost
+from geartrain.perf.compute.async_launch import HostAndDeviceClocks, KernelLaunch
 from geartrain.perf.compute.embedding_lookup import lookup_seconds
-from geartrain.perf.compute.kernel_classification import KernelClass, kernel_class
-from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
+from geartrain.perf.compute.kernel_classes import KernelClass, kernel_class
+from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.perf.compute.matmul_dims import (
     equivalent_matmul_dims,
     op_base_name,
 )
-from geartrain.perf.compute.op_timing_table import (
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, OpCost
+from geartrain.perf.compute.op_table import (
     MAX_TIMING_FILE_BYTES,
     FlopOrByteCount,
     Seconds,

@@ -11,8 +11,8 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from geartrain.perf.compute.kernel_classification import kernel_class
-from geartrain.perf.compute.op_timing_table import OpSignature
+from geartrain.perf.compute.kernel_classes import kernel_class
+from geartrain.perf.compute.op_table import OpSignature
 
 _LEFT_OPERAND_INDEX: Mapping[str, int] = {
     **dict.fromkeys(("mm", "linear", "bmm", "mv", "dot", "vdot", "_scaled_mm"), 0),

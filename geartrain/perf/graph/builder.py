@@ -8,11 +8,11 @@ from functools import lru_cache
 from itertools import zip_longest
 
 from geartrain.perf.cluster.batch_split import even_split_size
-from geartrain.perf.compute.compute_models import OpCost
-from geartrain.perf.compute.host_work_cost import HOST_COPY_OP
-from geartrain.perf.graph.block_forward_backward import build_block_subgraph
+from geartrain.perf.compute.host_work import HOST_COPY_OP
+from geartrain.perf.compute.models import OpCost
+from geartrain.perf.graph.block_passes import build_block_subgraph
 from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
-from geartrain.perf.graph.parameter_sync_cost import (
+from geartrain.perf.graph.parameter_sync import (
     DistributedOptimizerSyncModel,
     FSDPSyncModel,
     GraphNodeRecorder,

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.batch_split import even_split_size, split_proportionally
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.compute.host_work_cost import host_resources_per_rank
+from geartrain.perf.compute.host_work import host_resources_per_rank
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.builder import StepGraph, build_step_graph
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
@@ -23,7 +23,7 @@ from geartrain.perf.graph.pipeline_comm_cost import (
     has_heterogeneous_replicas,
     ranks_by_replica_and_stage,
 )
-from geartrain.perf.graph.step_simulator import OpTimeEstimator, simulate_step_time
+from geartrain.perf.graph.scheduler import OpTimeEstimator, simulate_step_time
 from geartrain.perf.layout import MeshAxes, ParallelLayout
 from geartrain.perf.memory import allocator_cache_bytes, total_bytes
 from geartrain.perf.step_cost import Cost, Traffic

@@ -8,9 +8,9 @@ from functools import lru_cache
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.compute.async_launch_timing import HostAndDeviceClocks, KernelLaunch
-from geartrain.perf.compute.compute_models import ComputeModel, FittedCompute, OpCost
-from geartrain.perf.compute.kernel_classification import COMPUTE_BOUND, kernel_class
+from geartrain.perf.compute.async_launch import HostAndDeviceClocks, KernelLaunch
+from geartrain.perf.compute.kernel_classes import COMPUTE_BOUND, kernel_class
+from geartrain.perf.compute.models import ComputeModel, FittedCompute, OpCost
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, FrameworkTiming, load_framework
 
 _FLASH1_SLOWDOWN = 2.0

@@ -16,7 +16,7 @@ from pydantic import ConfigDict, Field, with_config
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.input_files import read_toml, validate_data
-from geartrain.common.option_string_parser import parse_float, parse_key_values
+from geartrain.common.option_strings import parse_float, parse_key_values
 from geartrain.perf.layout import FloatDtype
 from geartrain.perf.workload.spec import Workload
 

@@ -8,7 +8,7 @@ from functools import cached_property, lru_cache
 from itertools import accumulate, pairwise
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.graph.block_forward_backward import BlockSharding
+from geartrain.perf.graph.block_passes import BlockSharding
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework_for_workload
 from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules, padded_shard_numel
 from geartrain.perf.graph.kernel_sharding import find_matmul, shard_parameter

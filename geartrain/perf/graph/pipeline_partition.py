@@ -11,8 +11,8 @@ import numpy as np
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.batch_split import even_split_size
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
-from geartrain.perf.graph.block_forward_backward import BlockSharding, build_block_subgraph
+from geartrain.perf.compute.models import ComputeModel, OpCost
+from geartrain.perf.graph.block_passes import BlockSharding, build_block_subgraph
 from geartrain.perf.graph.kernel_sharding import find_matmul, numel_per_sample
 from geartrain.perf.graph.partitioned_model import partition_workload
 from geartrain.perf.layout import ParallelLayout

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from geartrain.perf.cluster.batch_split import even_split_size
-from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost, optimizer_step_op_cost
+from geartrain.perf.compute.models import OpCost, backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.perf.graph.kernel_sharding import find_matmul, has_batch_dim, is_matmul, numel_per_sample, shard_layer
 from geartrain.perf.graph.nodes import Allocate, AsyncCollective, GraphNode, MeshCollective, WaitEvent
 from geartrain.perf.layout import ParallelLayout, ShardedHead

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from geartrain.common.units import format_time
+from geartrain.perf.trace.script_events import ScriptActivity
 from geartrain.perf.trace.script_findings import Finding
-from geartrain.perf.trace.script_memory_records import PeakGpuMemory, PlaceholderUse
-from geartrain.perf.trace.script_timing_events import ScriptActivity
+from geartrain.perf.trace.script_memory import PeakGpuMemory, PlaceholderUse
 
 OpKey = tuple[Any, ...]
 """Identifier of a transfer or collective, equal on all participating ranks.

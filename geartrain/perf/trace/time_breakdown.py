@@ -34,8 +34,8 @@ from operator import attrgetter, itemgetter
 from typing import Any, Literal
 
 from geartrain.perf.trace.intervals import Interval, merge_intervals, overlap_per_window, subtract_intervals
-from geartrain.perf.trace.merge_elastic_restarts import LOST_WORK, NODE_ABSENT, RESTART
 from geartrain.perf.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
+from geartrain.perf.trace.restarts import LOST_WORK, NODE_ABSENT, RESTART
 
 _PostTimesByOp = dict[OpKey, list[tuple[float, int]]]
 _ReadyTimeByOp = dict[OpKey, tuple[float, int | None]]

@@ -210,7 +210,7 @@ class TensorParallelLinearPair:
 class SequenceParallelBlock:
     """A block that treats tokens independently outside its tensor-parallel layers, as sequence parallelism requires.
 
-    See `geartrain.perf.capture.sequence_parallel_analysis`.
+    See `geartrain.perf.capture.sp_analysis`.
 
     Attributes:
         module: Module name.

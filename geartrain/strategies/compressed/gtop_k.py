@@ -10,8 +10,8 @@ from geartrain.distributed.gradient_exchange.compressed_strategy import (
     CompressionConfig,
     ErrorFeedbackMode,
 )
-from geartrain.distributed.gradient_exchange.global_top_k_tree import GTopKTree
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.distributed.gradient_exchange.gtop_k import GTopKTree
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Equivalence, Proportion, Requirements, Size
 
@@ -88,6 +88,6 @@ class GTopK(CompressedStrategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(GTopK(density=1.0), "equals", Synchronous()),
-            Equivalence(GTopK(density=1.0, feedback="none", bucket_size=64, overlap=False), "equals", Synchronous()),
+            Equivalence(GTopK(density=1.0), "equals", DDP()),
+            Equivalence(GTopK(density=1.0, feedback="none", bucket_size=64, overlap=False), "equals", DDP()),
         )

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.distributed.compression import terngrad
-from geartrain.distributed.gradient_exchange.all_gather_and_sum import GatherSum
+from geartrain.distributed.gradient_exchange.all_gather import GatherSum
 from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
 from geartrain.distributed.gradient_exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.training.core.strategy import Paper

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geartrain.distributed.compression import top_k
-from geartrain.distributed.gradient_exchange.all_gather_and_sum import GatherSum
+from geartrain.distributed.gradient_exchange.all_gather import GatherSum
 from geartrain.distributed.gradient_exchange.compressed_strategy import (
     CompressedStrategy,
     CompressionConfig,
     ErrorFeedbackMode,
 )
-from geartrain.strategies.compressed.configurable_codec import Compressed
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.compressed.compressed import Compressed
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.strategy_api import Equivalence, Proportion, Requirements, Size
 
 
@@ -79,6 +79,6 @@ class TopK(CompressedStrategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(TopK(density=1.0), "equals", Synchronous()),
-            Equivalence(TopK(density=1.0, feedback="none", bucket_size=64, overlap=False), "equals", Synchronous()),
+            Equivalence(TopK(density=1.0), "equals", DDP()),
+            Equivalence(TopK(density=1.0, feedback="none", bucket_size=64, overlap=False), "equals", DDP()),
         )

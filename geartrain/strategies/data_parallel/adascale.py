@@ -16,7 +16,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
 from geartrain.perf.comm.transfer_times import native_collective_cost
-from geartrain.strategies.data_parallel.synchronous import AllReduceAlgorithm, Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP, AllReduceAlgorithm
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
@@ -65,9 +65,9 @@ class AdaScale(Strategy):
         accumulation: "mean" if your own loop divides the loss by the number of micro-batches, "sum" if not; then the
             exchanged gradient is divided.
         scale: S, above 0; none: the number of base batches, W c.
-        exchange, bucket_size, overlap: as for `synchronous`; with overlap, buckets are sent during the last backward.
+        exchange, bucket_size, overlap: as for `ddp`; with overlap, buckets are sent during the last backward.
 
-    Costs, per worker and step, the same as `synchronous`, plus an all-reduce of one scalar of at least 4 bytes. The
+    Costs, per worker and step, the same as `ddp`, plus an all-reduce of one scalar of at least 4 bytes. The
     squared gradient norm is computed twice.
 
         steps to the end = T / mean r   for T steps with S = 1
@@ -103,9 +103,9 @@ class AdaScale(Strategy):
     overlap: bool = True
 
     @property
-    def synchronous(self) -> Synchronous:
+    def ddp(self) -> DDP:
         """The synchronous strategy that exchanges the gradients."""
-        return Synchronous(exchange=self.exchange, bucket_size=self.bucket_size, overlap=self.overlap)
+        return DDP(exchange=self.exchange, bucket_size=self.bucket_size, overlap=self.overlap)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return _AdaScaleWorker(ctx, task, self.attach, num_microbatches=self.num_microbatches)
@@ -127,7 +127,7 @@ class AdaScale(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        sync_cost = self.synchronous.cost(workload, placement, batch, compute_model)
+        sync_cost = self.ddp.cost(workload, placement, batch, compute_model)
         if placement.num_workers * self.num_microbatches == 1:
             return sync_cost
         size = max(workload.element_size, 4)

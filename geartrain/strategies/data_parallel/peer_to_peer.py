@@ -21,10 +21,10 @@ from geartrain.distributed.gradient_exchange.sharded_optimizer import (
     sum_in_fixed_order,
     tensor_indices_per_shard,
 )
-from geartrain.strategies.data_parallel.single_process import Single
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
-from geartrain.training.core.optimizer_shardability import OptimizerScope
+from geartrain.training.core.shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.strategy_api import (
     Batches,
@@ -88,7 +88,7 @@ class PeerToPeer(Strategy):
     """
 
     name = "peer_to_peer"
-    paper = Synchronous.paper
+    paper = DDP.paper
     needs_dense_gradients = True
     requirements = Requirements()
     attach_unsupported_reason = (
@@ -122,10 +122,10 @@ class PeerToPeer(Strategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(PeerToPeer(), "equals", Synchronous()),
-            Equivalence(PeerToPeer(kind="broadcast"), "equals", Synchronous()),
-            Equivalence(PeerToPeer(sends="all_at_once"), "equals", Synchronous()),
-            Equivalence(PeerToPeer(kind="broadcast", sends="all_at_once"), "equals", Synchronous()),
+            Equivalence(PeerToPeer(), "equals", DDP()),
+            Equivalence(PeerToPeer(kind="broadcast"), "equals", DDP()),
+            Equivalence(PeerToPeer(sends="all_at_once"), "equals", DDP()),
+            Equivalence(PeerToPeer(kind="broadcast", sends="all_at_once"), "equals", DDP()),
             Equivalence(PeerToPeer(kind="broadcast"), "equals", Single(), num_workers=1),
         )
 

@@ -45,7 +45,7 @@ class PipeSGD(Strategy):
 
         step = max(t_c, A),    t_c: compute time of a step, A: all-reduce time
 
-    Use it if an all-reduce takes about as long as a whole step, so that `synchronous` can hide only a part of it. Do
+    Use it if an all-reduce takes about as long as a whole step, so that `ddp` can hide only a part of it. Do
     not use it with more than half the highest stable learning rate of SGD, or with high momentum: with gradients one
     step late, lr * curvature must stay below 1. All workers have the same weights after every step. In your own loop,
     the gradients after backward, which you may clip, are the previous step's sum; in the first step there are none, and

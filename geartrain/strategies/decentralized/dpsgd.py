@@ -45,7 +45,7 @@ from geartrain.distributed.averaging.replica_groups import (
 from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
@@ -147,7 +147,7 @@ class DPSGD(Strategy):
     def equivalences(self) -> tuple[Equivalence, ...]:
         uniform = DPSGD(graph="uniform", order="adapt_then_combine")
         return (
-            Equivalence(uniform, "close", Synchronous(), needs_linear_optimizer=True),
+            Equivalence(uniform, "close", DDP(), needs_linear_optimizer=True),
             Equivalence(DPSGD(graph="uniform"), "equals", DPSGD(), num_workers=2),
             Equivalence(DPSGD(graph="random_ring"), "equals", DPSGD(), num_workers=2),
             Equivalence(DPSGD(graph="exponential"), "equals", DPSGD(), num_workers=2),

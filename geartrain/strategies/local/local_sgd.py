@@ -9,7 +9,7 @@ from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.sync_schedule import PeriodicSchedule
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Context, Equivalence, NoOpHooks, StepHooks, StrategyError, TrainingLoop
@@ -72,8 +72,8 @@ class LocalSGD(ModelAveraging):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(LocalSGD(period=1), "close", Synchronous(), needs_linear_optimizer=True),
-            Equivalence(LocalSGD(warmup=1000), "equals", Synchronous()),
+            Equivalence(LocalSGD(period=1), "close", DDP(), needs_linear_optimizer=True),
+            Equivalence(LocalSGD(warmup=1000), "equals", DDP()),
             Equivalence(LocalSGD(weights="equal"), "equals", LocalSGD()),
         )
 

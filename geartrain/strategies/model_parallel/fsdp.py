@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.layout import ActivationCheckpoint, FloatDtype
-from geartrain.strategies.data_parallel.single_process import Single
-from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 
@@ -59,7 +59,7 @@ class FSDP(ParallelPreset):
     the host, and each reduce-scatter ends with a copy to it. Both overlap with compute, except for gradients that
     the host accumulates.
 
-    Use it if the model and optimizer state do not fit on one device. If they do, `synchronous` sends a third less.
+    Use it if the model and optimizer state do not fit on one device. If they do, `ddp` sends a third less.
 
     Example:
         >>> str(FSDP(dp_shard=8))
@@ -96,9 +96,7 @@ class FSDP(ParallelPreset):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.dp_shard == 1:
-            raise StrategyError(
-                f"{self.name}: dp_shard=1 shards nothing, so every worker has the whole model; use synchronous"
-            )
+            raise StrategyError(f"{self.name}: dp_shard=1 shards nothing, so every worker has the whole model; use ddp")
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         if 1 < num_workers == self.tp:
@@ -111,7 +109,7 @@ class FSDP(ParallelPreset):
     def equivalences(self) -> Sequence[Equivalence]:
         return (
             Equivalence(FSDP(), "equals", Single(), num_workers=1),
-            Equivalence(FSDP(), "close", Synchronous()),
+            Equivalence(FSDP(), "close", DDP()),
             Equivalence(FSDP(reshard_after_forward=False), "equals", FSDP()),
             Equivalence(FSDP(cpu_offload=True), "equals", FSDP()),
             Equivalence(FSDP(num_microbatches=2), "close", FSDP()),

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Equivalence
 from geartrain.training.core.worker import Service, Worker
@@ -73,4 +73,4 @@ class HSDP(FSDP):
         return replace(self, dp_shard=self.dp_shard or max(1, math.gcd(*Counter(nodes).values()) // self.tp))
 
     def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(HSDP(dp_shard=2), "close", Synchronous(), num_workers=4),)
+        return (Equivalence(HSDP(dp_shard=2), "close", DDP(), num_workers=4),)

@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 
@@ -97,4 +97,4 @@ class Megatron(ParallelPreset):
         return replace(resolved, split_points=str(points) if points else None)
 
     def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(Megatron(num_microbatches=1), "close", Synchronous()),)
+        return (Equivalence(Megatron(num_microbatches=1), "close", DDP()),)

@@ -14,10 +14,10 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.cross_replica_cost import sharded_replicas_step_cost
 from geartrain.distributed.parallel.step_graph_replay import ShardedReplicasReplayWorker, StepGraphReplayWorker
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.cost import layout_cost
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
@@ -34,9 +34,9 @@ from geartrain.perf.layout import (
 )
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.data_parallel.single_process import Single
-from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.layout_option_parsing import (
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.model_parallel.layout_options import (
     expand_mesh_sub_axes,
     factorize_mesh_axis,
     format_block_overrides,
@@ -47,7 +47,7 @@ from geartrain.strategies.model_parallel.layout_option_parsing import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import check_supports_sharded_replicas, is_sharding_invariant
-from geartrain.training.core.sparse_gradient_check import reject_sparse_gradients
+from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
 from geartrain.training.core.strategy_format import unnest_options
 from geartrain.training.core.strategy_options import Count, Size
@@ -272,7 +272,7 @@ class Parallel(Strategy):
         plain = plain and not (self.two_level_chunks and len(layout.axes) > 1)
         if not plain or self.overrides or self.rank_order or self.param_dtype or self.reduce_dtype or self.replicate:
             return None
-        return (Synchronous if num_workers > 1 else Single)(num_microbatches=layout.num_microbatches)
+        return (DDP if num_workers > 1 else Single)(num_microbatches=layout.num_microbatches)
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         if (load_framework(self.framework).is_eager or not ctx.uses_meta_tensors) and (
@@ -284,7 +284,7 @@ class Parallel(Strategy):
         if ctx.uses_meta_tensors:
             return StepGraphReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
-        from geartrain.distributed.parallel.apply_layout.worker import ParallelWorker
+        from geartrain.distributed.parallel.layout.worker import ParallelWorker
 
         return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
 
@@ -292,7 +292,7 @@ class Parallel(Strategy):
         if isinstance(task, TimingOnlyTask):
             return
         if (equivalent := self._equivalent_data_parallel_strategy(num_workers)) is None:
-            from geartrain.distributed.parallel.apply_layout.model_analysis import validate_layout_before_launch
+            from geartrain.distributed.parallel.layout.model_analysis import validate_layout_before_launch
 
             validate_layout_before_launch(task, self.layout(num_workers), self.pp * self.virtual_stages)
         elif equivalent.needs_dense_gradients:
@@ -309,8 +309,8 @@ class Parallel(Strategy):
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (
-            Equivalence(Parallel(), "equals", Synchronous()),
-            Equivalence(Parallel(dp_shard=2), "close", Synchronous(), num_workers=4),
+            Equivalence(Parallel(), "equals", DDP()),
+            Equivalence(Parallel(dp_shard=2), "close", DDP(), num_workers=4),
         )
 
 

@@ -8,15 +8,15 @@ from typing import Any, ClassVar
 
 from geartrain.distributed import cost_terms
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
 from geartrain.perf.layout import ActivationCheckpoint, PipelineScheduleName
 from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.data_parallel.single_process import Single
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Count
 
@@ -122,6 +122,6 @@ class Pipeline(ParallelPreset):
     def equivalences(self) -> Sequence[Equivalence]:
         return (
             Equivalence(Pipeline(), "equals", Single(), num_workers=1),
-            Equivalence(Pipeline(pp=2), "close", Synchronous(), num_workers=2, tolerance=1e-5),
+            Equivalence(Pipeline(pp=2), "close", DDP(), num_workers=2, tolerance=1e-5),
             Equivalence(Pipeline(pp=2, fsdp=True), "close", Pipeline(pp=2), num_workers=4, tolerance=1e-6),
         )

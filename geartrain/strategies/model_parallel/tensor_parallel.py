@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.layout import ActivationCheckpoint
-from geartrain.strategies.data_parallel.single_process import Single
-from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 
@@ -76,7 +76,7 @@ class TensorParallel(ParallelPreset):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.tp == 1:
-            raise StrategyError("tensor_parallel: tp=1 splits nothing; use synchronous")
+            raise StrategyError("tensor_parallel: tp=1 splits nothing; use ddp")
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {"tp": self.tp or num_workers}
@@ -84,6 +84,6 @@ class TensorParallel(ParallelPreset):
     def equivalences(self) -> Sequence[Equivalence]:
         return (
             Equivalence(TensorParallel(), "equals", Single(), num_workers=1),
-            Equivalence(TensorParallel(), "close", Synchronous()),
+            Equivalence(TensorParallel(), "close", DDP()),
             Equivalence(TensorParallel(num_microbatches=2), "close", TensorParallel()),
         )

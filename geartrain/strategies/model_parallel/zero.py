@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.perf.layout import ActivationCheckpoint, FloatDtype
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.strategies.model_parallel.parallel_preset_base import ParallelPreset
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 
@@ -38,7 +38,7 @@ class ZeRO1(ParallelPreset):
         vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
         activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
-    Costs, per worker and step: the traffic of `synchronous`, and 1/S of its optimizer state on S workers.
+    Costs, per worker and step: the traffic of `ddp`, and 1/S of its optimizer state on S workers.
 
     Use it if parameters and gradients fit on one device, but the optimizer state does not.
 
@@ -76,7 +76,7 @@ class ZeRO1(ParallelPreset):
         return {"param_shard": "off", "grad_shard": "off"}
 
     def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(ZeRO1(num_microbatches=2), "close", Synchronous()),)
+        return (Equivalence(ZeRO1(num_microbatches=2), "close", DDP()),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +120,7 @@ class ZeRO2(ZeRO1):
         return {"param_shard": "off"}
 
     def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(ZeRO2(num_microbatches=2), "close", Synchronous()),)
+        return (Equivalence(ZeRO2(num_microbatches=2), "close", DDP()),)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,4 +163,4 @@ class ZeRO3(FSDP):
     paper = ZeRO1.paper
 
     def equivalences(self) -> Sequence[Equivalence]:
-        return (Equivalence(ZeRO3(num_microbatches=2), "close", Synchronous()),)
+        return (Equivalence(ZeRO3(num_microbatches=2), "close", DDP()),)

@@ -9,14 +9,14 @@ from typing import Literal
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer
-from geartrain.distributed.servers.async_server import (
+from geartrain.distributed.servers.asynchronous import (
     AsyncServerConfig,
     AsyncServerStrategy,
     ServerOptimizer,
     StalePolicy,
 )
-from geartrain.distributed.servers.async_server_cost import async_server_step_cost
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.distributed.servers.asynchronous_cost import async_server_step_cost
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Count, Equivalence, Stateful, StrategyError
 
@@ -57,7 +57,7 @@ class AsyncSGD(AsyncServerStrategy):
 
     Use it if workers differ in speed or may fail. Do not use it with a high learning rate and many workers: the highest
     stable rate falls like 1/tau, and momentum lowers it further. One server sends and receives W M per round of all
-    workers; with a fast network and equal workers, `synchronous` is better.
+    workers; with a fast network and equal workers, `ddp` is better.
 
     Example:
         >>> str(AsyncSGD(grads_per_update=2, max_staleness=4, lr_schedule="per_update"))
@@ -97,11 +97,11 @@ class AsyncSGD(AsyncServerStrategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(AsyncSGD(grads_per_update=None), "equals", Synchronous()),
+            Equivalence(AsyncSGD(grads_per_update=None), "equals", DDP()),
             Equivalence(
                 AsyncSGD(grads_per_update=2, max_staleness=0, lr_schedule="per_update"),
                 "equals",
-                Synchronous(),
+                DDP(),
                 num_workers=2,
             ),
         )

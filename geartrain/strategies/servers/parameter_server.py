@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.distributed.servers.partition import ServerPartition
-from geartrain.distributed.servers.sync_server import SyncServerStrategy
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.distributed.servers.synchronous import SyncServerStrategy
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.strategy_api import Equivalence, RankCount, Roles, ServicePlacement, Size, StrategyError
 
 
@@ -53,7 +53,7 @@ class ParameterServer(SyncServerStrategy):
     """
 
     name = "parameter_server"
-    paper = Synchronous.paper
+    paper = DDP.paper
     search_space = {
         "servers": (),
         "placement": ("dedicated", "colocated"),
@@ -87,12 +87,12 @@ class ParameterServer(SyncServerStrategy):
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
-            Equivalence(ParameterServer(), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, partition="tensors"), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, partition="tensors", overlap=True), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, chunk_size=64), "equals", Synchronous()),
-            Equivalence(ParameterServer(servers=2, chunk_size=64, overlap=True), "equals", Synchronous()),
+            Equivalence(ParameterServer(), "equals", DDP()),
+            Equivalence(ParameterServer(servers=2), "equals", DDP()),
+            Equivalence(ParameterServer(servers=2, partition="tensors"), "equals", DDP()),
+            Equivalence(ParameterServer(servers=2, partition="tensors", overlap=True), "equals", DDP()),
+            Equivalence(ParameterServer(servers=2, chunk_size=64), "equals", DDP()),
+            Equivalence(ParameterServer(servers=2, chunk_size=64, overlap=True), "equals", DDP()),
         )
 
     def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:

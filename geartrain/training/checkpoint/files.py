@@ -24,7 +24,7 @@ from pydantic import Field, NonNegativeFloat, NonNegativeInt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import validate_data
 from geartrain.common.output_files import check_no_symlinks
-from geartrain.perf.trace.incremental_rank_logs import LogSegment, load_log_segment, merge_log_segments
+from geartrain.perf.trace.incremental_logs import LogSegment, load_log_segment, merge_log_segments
 from geartrain.perf.trace.rank_log import RankLog, RunRecord
 from geartrain.perf.trace.run_files import read_checksummed_json
 from geartrain.training.core.strategy import Strategy

@@ -39,7 +39,7 @@ TARGET_WEIGHTS_DIR = "target-weights"
 
 def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
     """Write the workers' shards of the model to `folder` as a distributed checkpoint. Call on all workers."""
-    from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
+    from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter  # slow to import
 
     with uncharged():
         barrier = CheckpointBarrier(ctx)
@@ -62,7 +62,7 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
 
 def write_unsharded_weights(state_dict: Mapping[str, Any], folder: Path) -> None:
     """Replace `folder` by a distributed checkpoint of a whole model. No other rank takes part."""
-    from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
+    from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter  # slow to import
 
     with atomic_output_folder(folder) as new_folder:
         writer = DistributedCheckpointWriter(new_folder, rank=0, num_workers=1, state={"model": state_dict})
@@ -73,7 +73,7 @@ def write_unsharded_weights(state_dict: Mapping[str, Any], folder: Path) -> None
 
 def read_final_weights(folder: Path) -> dict[str, Any]:
     """Return the unsharded `state_dict` that `write_final_weights` wrote to `folder`."""
-    from geartrain.training.checkpoint.distributed_checkpoint import read_model_state  # slow to import
+    from geartrain.training.checkpoint.dcp import read_model_state  # slow to import
 
     return read_model_state(folder)
 

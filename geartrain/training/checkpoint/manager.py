@@ -27,7 +27,7 @@ from geartrain.common.output_files import (
     write_files_atomically,
 )
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.perf.trace.incremental_rank_logs import LogSegmenter, dump_log_segment
+from geartrain.perf.trace.incremental_logs import LogSegmenter, dump_log_segment
 from geartrain.perf.trace.run_files import checksummed_json
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.files import (
@@ -164,7 +164,7 @@ class CheckpointManager:
         self._resume_clock()
 
     def _read_worker_state(self, saved: CheckpointMetadata, template: Mapping[str, Any]) -> dict[str, Any]:
-        from geartrain.training.checkpoint.distributed_checkpoint import (  # slow to import
+        from geartrain.training.checkpoint.dcp import (  # slow to import
             load_placeholder_tensors,
             select_checkpoint_entries,
         )
@@ -193,7 +193,7 @@ class CheckpointManager:
 
         `state` is called only once every worker has finished that step.
         """
-        from geartrain.training.checkpoint.distributed_checkpoint import DistributedCheckpointWriter  # slow to import
+        from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter  # slow to import
 
         checkpoint = temp_checkpoint_path(self._config.folder, steps)
         with uncharged(), _remove_partial_checkpoint_on_failure(checkpoint, self._ctx.rank):
@@ -283,7 +283,7 @@ class CheckpointManager:
 def read_rank_state(metadata: CheckpointMetadata, position: int, template: Mapping[str, Any]) -> dict[str, Any]:
     """Read the state that `metadata.ranks[position]` saved. See `load_placeholder_tensors` for `template`."""
     # Imported lazily: it takes as long to import as PyTorch itself, and most runs save nothing.
-    from geartrain.training.checkpoint.distributed_checkpoint import load_placeholder_tensors
+    from geartrain.training.checkpoint.dcp import load_placeholder_tensors
 
     state = read_state(metadata.state_folder(position))
     if "worker" in state:

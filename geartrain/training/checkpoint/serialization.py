@@ -18,7 +18,7 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.input_files import read_bytes
 from geartrain.common.output_files import set_default_permissions, wrap_write_errors, write_files_atomically
-from geartrain.common.type_preserving_json import dump_tagged_json, load_tagged_json
+from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 
 STATE_FILE, TENSOR_FILE = "state.json", "state.safetensors"
 

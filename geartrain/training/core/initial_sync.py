@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.training.core.batch_weight_validation import ValidatedBatchWeight
+from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.torch_compat.fsdp_and_module_internals import wrap_local_shard
+from geartrain.common.torch_compat.modules import wrap_local_shard
 
 
 def is_dtensor(tensor: object) -> bool:

@@ -14,7 +14,7 @@ from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_
 from geartrain.training.core.backward import step_optimizer
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.named_optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from geartrain.training.core.optimizer_shardability import is_optimizer_shardable, reject_lbfgs
+from geartrain.training.core.shardability import is_optimizer_shardable, reject_lbfgs
 from geartrain.training.task.definition import Task
 
 _CLIP_EPSILON = 1e-6  # as in torch.nn.utils.clip_grad_norm_

@@ -9,18 +9,18 @@ from typing import Any, ClassVar, Literal
 
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.optimizer_shardability import OptimizerScope, check_optimizer_shardable
+from geartrain.training.core.shardability import OptimizerScope, check_optimizer_shardable
 from geartrain.training.core.strategy_format import format_strategy
 from geartrain.training.core.strategy_options import validate_options
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
-from geartrain.training.task.task_kind import TaskKind
+from geartrain.training.task.kind import TaskKind
 
 
 @dataclass(frozen=True, kw_only=True)

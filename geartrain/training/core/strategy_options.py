@@ -20,7 +20,7 @@ from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin, g
 import pydantic
 
 from geartrain.common.errors import StrategyError
-from geartrain.common.option_string_parser import MAX_FLOAT_OPTION
+from geartrain.common.option_strings import MAX_FLOAT_OPTION
 from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS
 
 

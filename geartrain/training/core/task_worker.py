@@ -28,8 +28,8 @@ from geartrain.training.core.optimizer_step import OptimizerStep, reason_update_
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
-from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 
 class TaskWorker(Worker):

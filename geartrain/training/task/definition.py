@@ -23,12 +23,12 @@ from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.argument_validation import check_task_arguments
 from geartrain.training.task.batch import Batch, Batches, SplitFn
-from geartrain.training.task.batch_loss import BatchLoss as BatchLoss
 from geartrain.training.task.data_source import DataSource
+from geartrain.training.task.kind import TaskKind
+from geartrain.training.task.loss import BatchLoss as BatchLoss
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
-from geartrain.training.task.task_kind import TaskKind
 
 _T = TypeVar("_T")
 

@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
-from geartrain.training.core.batch_weight_validation import ValidatedBatchWeight
+from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
@@ -21,8 +21,8 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.user_loop.attach_compatibility import check_attachable
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
-from geartrain.training.user_loop.loop_registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
+from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 
 
 def attach(
@@ -78,7 +78,7 @@ def attach(
         StrategyError: If the strategy, model and optimizer are incompatible.
 
     Example:
-        with attach(parse("synchronous"), model, optimizer, ctx) as optimizer:
+        with attach(parse("ddp"), model, optimizer, ctx) as optimizer:
             for inputs, targets in loader:
                 optimizer.zero_grad()
                 loss_of(model(inputs), targets).backward()
@@ -122,7 +122,7 @@ def attach(
             if optimizer_wrapper is not None and user_optimizer is not loop.optimizer:
                 raise StrategyError(
                     f"{strategy.name} and {type(user_optimizer).__name__} both control when the optimizer steps.\n"
-                    "  pass the unwrapped optimizer to attach, or use a strategy like synchronous"
+                    "  pass the unwrapped optimizer to attach, or use a strategy like ddp"
                 )
             yield optimizer_wrapper or user_optimizer
             step_hooks.finish()

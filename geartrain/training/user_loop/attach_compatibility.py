@@ -9,8 +9,8 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.user_loop.detect_wrappers import check_model_not_distributed, check_optimizer_not_distributed
-from geartrain.training.user_loop.loop_registry import ATTACHED_LOOPS
+from geartrain.training.user_loop.registry import ATTACHED_LOOPS
+from geartrain.training.user_loop.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 
 
 def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on_shards: bool = False) -> None:

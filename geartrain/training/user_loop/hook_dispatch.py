@@ -23,13 +23,13 @@ from geartrain.common.torch_compat import (
     in_nested_backward,
     num_collectives_started,
 )
-from geartrain.training.core.batch_weight_validation import ValidatedBatchWeight
+from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.user_loop.detect_grad_sync import ManualGradSyncDetector
-from geartrain.training.user_loop.loop_registry import ATTACHED_LOOPS
+from geartrain.training.user_loop.manual_sync import ManualGradSyncDetector
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
+from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 
 
 class HookDispatcher:

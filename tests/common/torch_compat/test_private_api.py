@@ -30,9 +30,9 @@ from geartrain.common.torch_compat import (
     per_thread_group_tables,
     reduce_op_name,
 )
-from geartrain.engines.simulated import MAX_TORCH_VERSION, check_torch_version
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.engines.simulated.torch_version import MAX_TORCH_VERSION, check_torch_version
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.training.core.context import Context
 
 ROOT = Path(__file__).parents[3]

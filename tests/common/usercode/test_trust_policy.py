@@ -9,14 +9,14 @@ from geartrain.common.usercode.trust_policy import (
     treat_code_as_untrusted,
     trust_command_line_scripts,
 )
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.strategies import parse
 
 MINE = """
 from pathlib import Path
-from geartrain.strategies import Synchronous
+from geartrain import DDP
 Path(__file__).with_suffix(".ran").touch()
-class Mine(Synchronous):
+class Mine(DDP):
     name = "mine"
 """
 
@@ -36,7 +36,7 @@ def ran(path):
 @pytest.mark.parametrize(
     "words",
     [
-        ["compare", "--strategies", "synchronous,mine.py:Mine:overlap=false"],
+        ["compare", "--strategies", "ddp,mine.py:Mine:overlap=false"],
         ["compare", "--strategies=mine.py:Mine"],
         ["compare", "--strategies", "../{name}/./mine.py:Mine,other.py:Other"],
     ],

@@ -8,7 +8,7 @@ import torch
 from geartrain.common.errors import UnknownNameError
 from geartrain.distributed.collectives.registry import ALGORITHMS, get_collective
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.comm.p2p_collectives import P2P_ALGORITHMS, build_hierarchy, p2p_traffic
 from geartrain.perf.step_cost import Traffic

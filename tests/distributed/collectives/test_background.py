@@ -8,7 +8,7 @@ from geartrain.distributed.collectives.autotune import AlgorithmTimings, benchma
 from geartrain.distributed.collectives.background import BackgroundCollectives
 from geartrain.distributed.collectives.registry import ALGORITHMS, NATIVE_ALGORITHM_NAME, get_collective
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.comm.collectives import plan_collective
 
 CLUSTER = load_cluster("ethernet-10g")

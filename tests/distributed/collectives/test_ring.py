@@ -7,7 +7,7 @@ import torch
 
 from geartrain.distributed.collectives.ring import ring_all_gather, ring_all_reduce, ring_reduce_scatter
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.training.core.buckets import even_split_offsets
 
 

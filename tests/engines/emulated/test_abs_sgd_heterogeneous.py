@@ -6,7 +6,7 @@ from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster import LinkSpec, Star
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
@@ -42,7 +42,7 @@ def measure_idle_fractions(text, steps):
 
 def test_abs_sgd_idles_less_than_synchronous_on_heterogeneous_devices():
     """Host load affects timings, so both strategies run back to back and are compared."""
-    (*waiting, _), samples = measure_idle_fractions("synchronous", 4)
+    (*waiting, _), samples = measure_idle_fractions("ddp", 4)
     assert min(waiting) > 0.3 and len(set(samples)) == 1
     open_batches, samples = measure_idle_fractions("abs_sgd:microbatch_size=2,min_microbatches=4", 5)
     assert max(open_batches) < min(waiting) / 3

@@ -22,10 +22,10 @@ from geartrain.engines.launch.authentication import (
 )
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
 from geartrain.engines.launch.host_discovery import HostInfo, read_store_value
-from geartrain.engines.launch.multinode.run_command import run_multinode_command
+from geartrain.engines.launch.multinode.command import run_multinode_command
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.shared_memory import create_shared_tensor
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from tests.engines.launch.launching import free_port
 
 SECRET = b"0123456789abcdef"
@@ -98,7 +98,7 @@ def test_relay_cannot_alter_or_replay_messages(change):
 def launched_process(rank, port, folder):
     os.environ.update(RANK=str(rank), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     os.environ[SECRET_ENV_VAR] = SECRET.decode()
-    from geartrain.engines.launch.multinode import run_command
+    from geartrain.engines.launch.multinode import command
 
     def connect_after_strangers(address, *args):
         store = dist.TCPStore("127.0.0.1", port)
@@ -111,7 +111,7 @@ def launched_process(rank, port, folder):
         strangers[-2].sendall(b"x")
         return connect(address, *args)
 
-    run_command.connect = connect_after_strangers
+    command.connect = connect_after_strangers
     assert run_multinode_command(lambda: "result") == "result"
 
 

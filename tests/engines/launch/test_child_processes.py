@@ -9,7 +9,6 @@ from pathlib import Path
 import altair as alt
 import pytest
 
-from geartrain.analysis.report.rendering import render_svg
 from geartrain.common.errors import RankFailed
 from geartrain.engines.launch import child_processes
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
@@ -17,9 +16,10 @@ from geartrain.engines.launch.cleanup import ProcessIdentity
 from geartrain.engines.launch.local_launcher import launch, start_fork_server
 from geartrain.engines.launch.restart_tracker import exited_for_restart
 from geartrain.engines.real.engine import launch_script
-from geartrain.engines.simulated.user_scripts import rank_processes
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.report.rendering import render_svg
+from geartrain.scripts.ranks import processes
+from geartrain.scripts.ranks.run import simulate_script
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
@@ -60,7 +60,7 @@ def test_workers_end_with_a_simulated_rank_that_exits(workdir):
 
 
 def test_stopped_simulated_rank_is_reported_as_stopped(workdir, monkeypatch):
-    monkeypatch.setattr(rank_processes, "IDLE_TIMEOUT", 0.5)
+    monkeypatch.setattr(processes, "IDLE_TIMEOUT", 0.5)
     with pytest.raises(RankFailed, match="rank 0 was stopped by a signal"):
         simulate(f"{START_WORKER}os.kill(os.getpid(), signal.SIGSTOP)")
     assert_all_exit()

@@ -74,7 +74,7 @@ def test_pytorchjob_command_runs(tmp_path):
         pods.append(subprocess.Popen(command, cwd=tmp_path, env={**os.environ, **told}, **pipes))
     (text, told), (nothing, _) = [pod.communicate(timeout=250) for pod in pods]
     assert [pod.returncode for pod in pods] == [0, 0], told
-    assert "synchronous" in text and "started by Kubernetes" in told and nothing == ""
+    assert "ddp" in text and "started by Kubernetes" in told and nothing == ""
 
 
 @pytest.mark.multi

@@ -106,7 +106,7 @@ def test_compare_runs_once_across_two_torchrun_nodes(tmp_path):
         "--steps",
         "3",
         "--strategies",
-        "synchronous",
+        "ddp",
     ]
     launch = [
         "--nnodes",
@@ -124,4 +124,4 @@ def test_compare_runs_once_across_two_torchrun_nodes(tmp_path):
     (code, text, told), (other_code, other_text, _) = namespace_hosts.run(machines, tmp_path)
     assert code == other_code == 0, told
     assert "geartrain: 2 processes on 2 machines, started by torchrun" in told
-    assert text.count("synchronous") == 1 and other_text == ""
+    assert text.count("ddp") == 1 and other_text == ""

@@ -7,7 +7,7 @@ import pytest
 from geartrain.common.errors import ConfigurationError, RankFailed
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
@@ -26,13 +26,13 @@ def run(text, folder, workers=2, **options):
 
 @pytest.mark.multi
 def test_training_resumes_from_checkpoint_with_identical_losses(tmp_path):
-    record = run("synchronous", tmp_path, max_restarts=1)
+    record = run("ddp", tmp_path, max_restarts=1)
     (restart,) = record.restarts
     assert (restart.step, restart.workers) == (10, 2)
     assert restart.why == "rank 1 (worker) was killed by SIGKILL in step 15"
     assert 0 < restart.lost_work < restart.time < restart.resumed
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS and not record.lost
-    calm = Trainer(strategy=parse("synchronous"), task=CurveFitTask(), steps=STEPS, batch=12)
+    calm = Trainer(strategy=parse("ddp"), task=CurveFitTask(), steps=STEPS, batch=12)
     expected = SimulatedEngine().run(calm, CLUSTER, workers=2)
     assert [result["losses"] for result in record.results] == [result["losses"] for result in expected.results]
 

@@ -15,8 +15,8 @@ import geartrain as gt
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.launch.child_processes import ChildProcess
 from geartrain.engines.real.engine import RealEngine, launch_script
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.scripts.ranks.run import simulate_script
 from tests.engines.launch import listening
 from tests.engines.launch.launching import free_port
 

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from geartrain.common.errors import RankFailed
-from geartrain.engines.launch.rank_exit_handling import LaunchOutcome
+from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     ExitReport,
     RankJob,
@@ -17,7 +17,7 @@ from geartrain.engines.launch.rank_process import (
 )
 from geartrain.engines.launch.supervisor import can_lose_worker
 from geartrain.engines.real.engine import RealEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer

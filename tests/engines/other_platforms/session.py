@@ -50,7 +50,7 @@ def simulate():
 def attach():
     ctx = gt.init()
     model = torch.nn.Linear(2, 2)
-    with gt.attach(gt.Synchronous(), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
+    with gt.attach(gt.DDP(), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
         model(torch.ones(1, 2)).sum().backward()
         optimizer.step()
 

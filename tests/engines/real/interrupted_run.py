@@ -3,7 +3,7 @@
 import sys
 
 from geartrain.engines.real.engine import RealEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from tests.engines import programs
 

@@ -10,7 +10,7 @@ import torch
 from geartrain.common.errors import ConfigurationError, PlacementError
 from geartrain.common.seeding import derive_seed
 from geartrain.engines.real.engine import RealEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
 from tests.engines import programs

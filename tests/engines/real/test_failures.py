@@ -12,7 +12,7 @@ import pytest
 from geartrain.common.errors import NonFiniteLossError, RankFailed
 from geartrain.engines.launch.cleanup import ProcessIdentity
 from geartrain.engines.real.engine import RealEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from tests.engines import programs
 

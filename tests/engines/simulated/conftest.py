@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.scripts.ranks.run import simulate_script
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = load_cluster("ethernet-10g")

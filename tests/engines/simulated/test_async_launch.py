@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute_models import OpCost, step_times
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.compute.device_profile import HostOverheads, ProfiledCompute
+from geartrain.perf.compute.models import OpCost, step_times
 from geartrain.perf.workload.spec import ParameterSpec, Workload
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer

@@ -11,7 +11,7 @@ from geartrain.common.errors import DeadlockError, RankFailed, RunError
 from geartrain.common.torch_compat import default_store
 from geartrain.distributed.collectives.p2p import post_send
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.core.context import Context

@@ -3,7 +3,7 @@
 import numpy as np
 
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 
 LATENCY, BANDWIDTH = 50e-6, 10e9 / 8

@@ -15,9 +15,9 @@ import torch
 
 from geartrain.common.errors import CollectiveMismatch, DeadlockError, RankFailed, ScriptError
 from geartrain.engines.simulated.discrete_event import scheduler
-from geartrain.engines.simulated.user_scripts import rank_processes
-from geartrain.perf.compute.compute_models import ConstantCompute
+from geartrain.perf.compute.models import ConstantCompute
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.scripts.ranks import processes
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -171,7 +171,7 @@ else:
 @pytest.fixture
 def long_look(monkeypatch):
     """Make measuring CPU time exceed the busy threshold, as on a host with many processes."""
-    look = rank_processes.os_process_group_cpu_time
+    look = processes.os_process_group_cpu_time
 
     def long_look(groups):
         until = time.thread_time() + 2 * scheduler.MIN_BUSY_CPU_SECONDS
@@ -179,7 +179,7 @@ def long_look(monkeypatch):
             pass
         return look(groups)
 
-    monkeypatch.setattr(rank_processes, "os_process_group_cpu_time", long_look)
+    monkeypatch.setattr(processes, "os_process_group_cpu_time", long_look)
 
 
 def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look):
@@ -199,9 +199,7 @@ def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_l
 
 def test_strategy_waiting_for_exited_rank_raises(simulate, monkeypatch):
     monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
-    monkeypatch.setattr(
-        rank_processes.CpuTimeMeter, "__call__", lambda self: time.monotonic()
-    )  # as if measuring were slow
+    monkeypatch.setattr(processes.CpuTimeMeter, "__call__", lambda self: time.monotonic())  # as if measuring were slow
     text = """
 import torch, geartrain
 from geartrain.strategies import parse
@@ -214,9 +212,7 @@ with geartrain.attach(parse("dear"), model, torch.optim.SGD(model.parameters()),
 """
     with pytest.raises(RankFailed, match="rank 1 ended while others wait for it") as caught:
         simulate(text)
-    assert str(rank_processes.__file__).partition("engines")[0] not in str(caught.value), (
-        "it names the user's lines alone"
-    )
+    assert str(processes.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
 
 
 @pytest.mark.parametrize("compute", [ConstantCompute(1e-6), None])

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from geartrain.common.errors import RankFailed
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import InjectedFault, load_cluster
-from geartrain.perf.compute.compute_models import ConstantCompute
+from geartrain.perf.compute.models import ConstantCompute
 
 CLUSTER = load_cluster("ethernet-1g")  # 125 MB/s, 50 us
 BYTES_PER_SECOND = 125_000_000

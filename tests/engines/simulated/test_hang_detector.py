@@ -12,7 +12,7 @@ from geartrain.engines.simulated import hang_detector
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.engines.simulated.hang_detector import SimulatedHangDetector
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
 
 
 def test_progressing_rank_is_not_inspected(monkeypatch):

@@ -7,21 +7,21 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from geartrain.analysis.compare.comparison_grid import ComparisonGrid
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.torch_compat import post_accumulate_grad_hooks
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models import get_workload
-from geartrain.models.tasks import timing_only_task
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks import timing_only
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.workloads import get_workload
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
 from geartrain.perf.cluster import load_cluster, parse_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
+from geartrain.run.compare.grid import ComparisonGrid
 from geartrain.strategies import parse
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.core.strategy import Requirements
 from geartrain.training.trainer import Trainer
@@ -123,18 +123,15 @@ def test_replay_matches_direct_run_for_every_strategy(strategy, workers, cluster
 
 def test_replay_matches_direct_run_for_resnet50():
     workload = get_workload("resnet50")
-    runs = [
-        history(train("synchronous", STAR, 4, recorded=recorded, workload=workload, steps=2))
-        for recorded in (False, True)
-    ]
+    runs = [history(train("ddp", STAR, 4, recorded=recorded, workload=workload, steps=2)) for recorded in (False, True)]
     assert runs[0] == runs[1]
 
 
 def test_each_distinct_batch_size_is_recorded_once(monkeypatch):
     taken = []
-    record = timing_only_task.record_backward_costs
-    monkeypatch.setattr(timing_only_task, "record_backward_costs", lambda *args: taken.append(args[1]) or record(*args))
-    train("synchronous", STAR, 7, recorded=True, batch=16)  # two ranks have a third sample
+    record = timing_only.record_backward_costs
+    monkeypatch.setattr(timing_only, "record_backward_costs", lambda *args: taken.append(args[1]) or record(*args))
+    train("ddp", STAR, 7, recorded=True, batch=16)  # two ranks have a third sample
     assert len(taken) == 2
 
 
@@ -159,7 +156,7 @@ def run_custom_loop(task, zero, samples=(3, 5)):
             times.append(ctx.clock.now())
         return times, [p.grad is None for p in model.parameters()]
 
-    return run(main, "synchronous", STAR, 2)
+    return run(main, "ddp", STAR, 2)
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
@@ -190,13 +187,13 @@ def test_replay_matches_direct_run_for_attached_loop():
     def main(ctx, task):
         model = task.build_model(0)
         optimizer = task.build_optimizer(model)
-        with attach(parse("synchronous:bucket_size=200B"), model, optimizer, ctx) as optimizer:
+        with attach(parse("ddp:bucket_size=200B"), model, optimizer, ctx) as optimizer:
             for _ in range(3):
                 optimizer.zero_grad()
                 model(torch.empty(2, 1, device="meta")).backward()
                 optimizer.step()
 
-    runs = [history(run(partial(main, task=task), "synchronous", STAR, 3)) for task in direct_and_replayed_tasks()]
+    runs = [history(run(partial(main, task=task), "ddp", STAR, 3)) for task in direct_and_replayed_tasks()]
     assert runs[0] == runs[1]
 
 
@@ -213,8 +210,8 @@ def test_removing_gradient_during_backward_raises():
 @pytest.mark.slow
 def test_256_ranks_match_analytical_model():
     workload, place = get_workload("resnet50"), Placement(load_cluster("ethernet-100g"), 256)
-    strategy = parse("synchronous")
-    record = train("synchronous", place.cluster, 256, recorded=True, workload=workload, steps=2, batch=256 * 32)
+    strategy = parse("ddp")
+    record = train("ddp", place.cluster, 256, recorded=True, workload=workload, steps=2, batch=256 * 32)
     step = record.logs[0].steps[-1]
     cost = strategy.cost(workload, place, 256 * 32)
     assert step.end - step.begin == pytest.approx(cost.step_time, rel=0.01)
@@ -222,15 +219,15 @@ def test_256_ranks_match_analytical_model():
 
 
 def test_data_dependent_strategy_raises_on_meta_tensors(monkeypatch):
-    monkeypatch.setattr(Synchronous, "requirements", Requirements(data_dependent=True))
-    with pytest.raises(StrategyError, match="synchronous depend on gradient values"):
-        train("synchronous", STAR, 2, recorded=True)
+    monkeypatch.setattr(DDP, "requirements", Requirements(data_dependent=True))
+    with pytest.raises(StrategyError, match="ddp depend on gradient values"):
+        train("ddp", STAR, 2, recorded=True)
     grid = ComparisonGrid(
         task=TimingOnlyTask(WORKLOAD),
         subject="uneven",
         workload=WORKLOAD,
         meta=True,
-        strategies=[parse("parameter_server"), parse("synchronous")],
+        strategies=[parse("parameter_server"), parse("ddp")],
         clusters=[STAR],
         ranks=[2],
         engine=lambda cluster: SimulatedEngine(),

@@ -7,10 +7,10 @@ import torch
 
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.capture import compute_accounting
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides, Straggler
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.compute.compute_models import ConstantCompute, OpCost, Roofline
+from geartrain.perf.compute.models import ConstantCompute, OpCost, Roofline
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")  # V100s: 15.7 TFLOP/s in fp32, 900 GB/s

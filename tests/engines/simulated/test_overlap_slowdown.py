@@ -3,11 +3,11 @@
 import pytest
 
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
-from geartrain.engines.simulated.user_scripts.run import simulate_script
 from geartrain.perf.cluster import load_cluster
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.graph.framework_overhead import with_framework_timing
 from geartrain.perf.graph.framework_profiles import load_framework
+from geartrain.scripts.ranks.run import simulate_script
 
 SCRIPT = """
 import sys

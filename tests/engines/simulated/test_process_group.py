@@ -11,8 +11,8 @@ These tests share one file so that one process computes the references.
 
 import pytest
 
-from geartrain.engines.simulated.user_scripts.run import simulate_script
-from geartrain.perf.compute.compute_models import Roofline
+from geartrain.perf.compute.models import Roofline
+from geartrain.scripts.ranks.run import simulate_script
 from tests.engines.simulated.assertions import assert_same
 from tests.engines.simulated.collective_cases import CASES
 from tests.engines.simulated.conftest import CLUSTER, ROOT

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 import geartrain as gt
 from geartrain.cli.app import app
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 
 SEQ_LEN = 8
 SENTENCE = "the small gear turns the large gear and the large gear turns the wheel . "

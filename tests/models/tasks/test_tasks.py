@@ -5,15 +5,15 @@ import pickle
 import pytest
 
 from geartrain.common.errors import TaskError, UnknownNameError
-from geartrain.models.tasks import TASKS, get_task
-from geartrain.models.tasks.debian_package_classification import PackagesText
+from geartrain.models.tasks.debian_packages import PackagesText
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.registry import TASKS, get_task
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.training.task.definition import Task
 
 USER_TASK_SOURCE = """
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tasks.debian_package_classification import PackagesText
+from geartrain.models.tasks.debian_packages import PackagesText
 
 class Mine(Digits):
     name = "mine"

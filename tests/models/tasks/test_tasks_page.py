@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.cli import main
-from geartrain.models import PRESETS
-from geartrain.models.tasks import TASKS, get_task
+from geartrain.cli.main import main
+from geartrain.models.tasks.registry import TASKS, get_task
+from geartrain.models.workloads import PRESETS
 
 PAGE, WORKLOADS = (
     (Path(__file__).parents[3] / "docs" / page).read_text(encoding="utf-8")

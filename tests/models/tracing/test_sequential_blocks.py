@@ -6,7 +6,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import TaskError
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.meta_device import copy_to_meta
 from geartrain.models.tracing.sequential_blocks import sequential_blocks
 from geartrain.models.tracing.tracer import task_workload

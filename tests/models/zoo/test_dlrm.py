@@ -4,8 +4,8 @@ import itertools
 
 import torch
 
-from geartrain.models import get_workload
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.workloads import get_workload
 from geartrain.models.zoo.dlrm import DLRM, DLRMSize
 
 SIZE = DLRMSize(bottom_mlp_sizes=(3, 6, 4), rows_per_table=(5, 7), top_mlp_sizes=(5, 1), lookups=2)

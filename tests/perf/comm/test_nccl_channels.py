@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import parse_cluster
+from geartrain.perf.cluster.files import parse_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.nccl_channels import (
     CHANNEL_ALGORITHMS,

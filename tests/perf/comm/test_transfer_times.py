@@ -2,7 +2,7 @@
 
 import pytest
 
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS
 from geartrain.perf.comm.transfer_times import native_collective_cost

@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from geartrain.analysis.predict.analytical import predict
-from geartrain.analysis.predict.run_spec import RunSpec
-from geartrain.analysis.predict.simulated import simulate
-from geartrain.models import get_workload
+from geartrain.models.workloads import get_workload
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.measurements import HostContention, Measurements
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ConstantCompute, OpCost, Roofline
 from geartrain.perf.compute.contention import with_contention
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ConstantCompute, OpCost, Roofline
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.run.predict.simulated import simulate
 from geartrain.strategies import parse
 
 MiB = 1 << 20
@@ -54,7 +54,7 @@ def test_analytical_model_matches_simulation_under_contention():
     question = RunSpec(
         workload=get_workload("resnet18"),
         cluster=make_placement().cluster,
-        strategy=parse("synchronous"),
+        strategy=parse("ddp"),
         ranks=2,
         batch=64,
         compute_model=Roofline(),  # synchronous, like the CPUs that contend for memory

@@ -4,12 +4,12 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.compute_model_parser import parse_compute
-from geartrain.perf.compute.compute_models import KernelLaunch, OpCost, Roofline, step_times
 from geartrain.perf.compute.device_profile import DeviceProfile, HostOverheads, ProfiledCompute, load_profile
 from geartrain.perf.compute.embedding_lookup import lookup_seconds
-from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
-from geartrain.perf.compute.op_timing_table import OpTimingEntry, TimingTable
+from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
+from geartrain.perf.compute.models import KernelLaunch, OpCost, Roofline, step_times
+from geartrain.perf.compute.op_table import OpTimingEntry, TimingTable
+from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
 
 DEVICE = Device(

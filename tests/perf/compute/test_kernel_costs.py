@@ -3,13 +3,13 @@
 import pytest
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.compute.compute_models import MeasuredCompute, OpCost, forward_op_cost, kernel_op_cost, step_times
-from geartrain.perf.compute.kernel_classification import kernel_class
-from geartrain.perf.compute.kernel_time_curves import KernelTimeCurve, MatmulTimeFit
+from geartrain.perf.compute.kernel_classes import kernel_class
+from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.perf.compute.matmul_dims import MatmulDims, attention_qk_matmul_dims, convolution_dims, matmul_dims
-from geartrain.perf.compute.op_timing_table import OpTimingEntry, TimingTable
+from geartrain.perf.compute.models import MeasuredCompute, OpCost, forward_op_cost, kernel_op_cost, step_times
+from geartrain.perf.compute.op_table import OpTimingEntry, TimingTable
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
-from tests.perf.compute.test_compute_models import DEVICE
+from tests.perf.compute.test_models import DEVICE
 
 MM = Kernel(
     op="aten.mm.default",

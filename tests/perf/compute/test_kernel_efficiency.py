@@ -9,10 +9,10 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.perf.cluster import list_devices, load_device
-from geartrain.perf.cluster.pydantic_field_types import MeasuredGpu
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, OpCost, Roofline
+from geartrain.perf.cluster.fields import MeasuredGpu
 from geartrain.perf.compute.kernel_efficiency import load_kernel_efficiencies
 from geartrain.perf.compute.matmul_dims import MatmulDims, matmul_dims
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, OpCost, Roofline
 
 
 def matmul(m, n, k, dtype="bf16"):

@@ -7,9 +7,9 @@ import pytest
 from benchmarks.accuracy.device_profiles import DEVICES, make
 from geartrain.perf.cluster import find_provenance
 from geartrain.perf.cluster.measurements import PROVENANCE_PREFIXES
-from geartrain.perf.compute.compute_model_parser import parse_compute
-from geartrain.perf.compute.compute_models import OpCost
 from geartrain.perf.compute.device_profile import ProfiledCompute, list_profiles, load_profile
+from geartrain.perf.compute.models import OpCost
+from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup
 
 

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.cluster import Placement, load_cluster

@@ -6,10 +6,10 @@ from functools import cache
 import pytest
 
 from geartrain.common.errors import StrategyError
-from geartrain.models import get_workload
+from geartrain.models.workloads import get_workload
 from geartrain.perf.cluster import Placement, load_cluster, parse_cluster
-from geartrain.perf.compute.compute_model_parser import parse_compute
-from geartrain.perf.compute.compute_models import step_times
+from geartrain.perf.compute.models import step_times
+from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.graph.cost import layout_cost
 from geartrain.perf.layout import BlockPlan, CommOverlap, ParallelLayout
 from geartrain.perf.memory import total_bytes, worker_memory

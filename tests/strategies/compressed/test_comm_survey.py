@@ -18,22 +18,22 @@ from geartrain.distributed.compression.random_k import RandomK
 from geartrain.distributed.compression.sign import ScaledSign, Sign
 from geartrain.distributed.compression.terngrad import SharedTernGradCodec, TernGradCodec
 from geartrain.distributed.compression.top_k import TopKCodec
-from geartrain.distributed.gradient_exchange.all_gather_and_sum import GatherSum
+from geartrain.distributed.gradient_exchange.all_gather import GatherSum
 from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
 from geartrain.distributed.gradient_exchange.compressed_reduce import CompressedGradReducer
 from geartrain.distributed.gradient_exchange.compressed_strategy import CODECS
-from geartrain.distributed.gradient_exchange.global_top_k_tree import GTopKTree
+from geartrain.distributed.gradient_exchange.gtop_k import GTopKTree
 from geartrain.distributed.gradient_exchange.tensor_fusion import fuse_tensors
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
-from geartrain.perf.trace.mean_step_times import mean_step_statistics
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.perf.trace.step_times import mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
-from geartrain.strategies.compressed.configurable_codec import Compressed
+from geartrain.strategies.compressed.compressed import Compressed
 from geartrain.strategies.compressed.powersgd import LowRankExchange, PowerSGD
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.trainer import Trainer
@@ -215,9 +215,7 @@ def test_all_workers_have_the_same_weights_and_they_changed(text):
 @pytest.mark.parametrize("dtype", ["fp16", "bf16"])
 @pytest.mark.parametrize("exchange", ["all_reduce", "gather_sum"])
 def test_half_precision_is_exact_on_small_integers(dtype, exchange):
-    results = [
-        train(SIMULATED, parse(text), IntegerGradTask(), 2) for text in (f"compressed:codec={dtype}", "synchronous")
-    ]
+    results = [train(SIMULATED, parse(text), IntegerGradTask(), 2) for text in (f"compressed:codec={dtype}", "ddp")]
     assert all(torch.equal(a, b) for a, b in zip(results[0][0]["weights"], results[1][0]["weights"], strict=True))
 
 
@@ -314,7 +312,7 @@ def test_powersgd_of_full_rank_is_exact(rank):
 def test_powersgd_of_full_rank_trains_as_synchronous(workers, warm_start):
     """The matrices are 7 x 3 and 2 x 7. This is no declared equivalence, as QR rounds even integers."""
     full, task = PowerSGD(rank=7, min_ratio=0.0, warm_start=warm_start), CurveFitTask(linear=True)
-    dense = train(SIMULATED, parse("synchronous"), task, workers, steps=10)
+    dense = train(SIMULATED, parse("ddp"), task, workers, steps=10)
     for mine, other in zip(train(SIMULATED, full, task, workers, steps=10), dense, strict=True):
         torch.testing.assert_close(mine["weights"], other["weights"], rtol=1e-4, atol=1e-5)
 
@@ -370,7 +368,7 @@ def test_top_k_at_one_percent_density_sends_two_percent_of_bytes():
     workload = task_workload(Digits())
     for workers in (2, 3, 8):
         place = Placement(load_cluster("local"), workers)
-        sparse, dense = (parse(text).cost(workload, place, 64).sent[0] for text in ("top_k", "synchronous"))
+        sparse, dense = (parse(text).cost(workload, place, 64).sent[0] for text in ("top_k", "ddp"))
         assert sparse.nbytes / (workers - 1) <= 0.03 * workload.gradient_bytes
         assert sparse.nbytes / dense.nbytes == pytest.approx(0.01 * workers, rel=0.02)  # all-gather grows with W
 

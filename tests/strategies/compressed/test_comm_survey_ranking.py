@@ -2,15 +2,15 @@
 
 import pytest
 
-from geartrain.analysis.validation.predicted_metrics import throughput
+from geartrain.papers.validation.predicted_metrics import throughput
 
-# All-reduce bandwidth, hop latency and launch overhead, as in geartrain/analysis/studies/comm-survey.toml.
+# All-reduce bandwidth, hop latency and launch overhead, as in geartrain/papers/studies/comm-survey.toml.
 NETWORKS = {
     "10GbE": ("1.18 GB/s", "30 us", "400 us"),
     "100GbE TCP": ("2.3 GB/s", "30 us", "400 us"),
     "InfiniBand": ("5.6 GB/s", "10 us", "800 us"),
 }
-BULK, PER_TENSOR, MERGED = "synchronous:bucket_size=none,overlap=false", "synchronous:bucket_size=1B", "mg_wfbp"
+BULK, PER_TENSOR, MERGED = "ddp:bucket_size=none,overlap=false", "ddp:bucket_size=1B", "mg_wfbp"
 
 
 def samples_per_second(strategy, wire, gpus, workload, share, single_throughput):

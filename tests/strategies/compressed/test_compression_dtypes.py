@@ -14,7 +14,7 @@ from geartrain.distributed.compression.terngrad import SharedTernGradCodec, Tern
 from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
 from geartrain.distributed.gradient_exchange.compressed_strategy import CODECS
-from geartrain.distributed.gradient_exchange.global_top_k_tree import GTopKTree
+from geartrain.distributed.gradient_exchange.gtop_k import GTopKTree
 from geartrain.strategies import parse
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task

@@ -1,4 +1,4 @@
-"""Tests that simulated step times of `synchronous` match the cost model for each all-reduce."""
+"""Tests that simulated step times of `ddp` match the cost model for each all-reduce."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import CollectivesConfig
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.distributed.collectives.test_times import STAR, make_cluster
@@ -14,7 +14,7 @@ from tests.strategies.data_parallel.test_ps_p2p_ring import LinearStackTask, ste
 
 
 def simulated_and_predicted(settings, cluster, workers):
-    strategy, task, batch = parse(f"synchronous:{settings}"), LinearStackTask(), 16_384 * workers
+    strategy, task, batch = parse(f"ddp:{settings}"), LinearStackTask(), 16_384 * workers
     training = Trainer(strategy=strategy, task=task, steps=2, batch=batch)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, cluster, workers=workers, meta=True)
     return step_time(record), strategy.cost(task_workload(task), Placement(cluster, workers), batch).step_time

@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.analysis.studies.adaptive_batch_speedup import adascale_gain
 from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.papers.studies.adaptive_batch import adascale_gain
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.adascale import AdaScale, GainEstimator
 from geartrain.training.checkpoint.manager import CheckpointConfig, latest_checkpoint

@@ -4,13 +4,13 @@ import pytest
 
 import geartrain as gt
 from geartrain.strategies.data_parallel.bytescheduler.cost import bucket_all_reduce_finish_times
-from tests.strategies.data_parallel.test_dear_decoupled_all_reduce import Deep, equal, weights
+from tests.strategies.data_parallel.test_dear import Deep, equal, weights
 
 
 @pytest.mark.parametrize("options", ["partition_size=40B,credit=1", "partition_size=100B,credit=99"])
 def test_partitions_and_their_order_do_not_change_the_weights(options):
     task = Deep(adam=True)
-    assert equal(weights(f"bytescheduler:{options}", task, 2, steps=4), weights("synchronous", task, 2, steps=4))
+    assert equal(weights(f"bytescheduler:{options}", task, 2, steps=4), weights("ddp", task, 2, steps=4))
 
 
 @pytest.mark.parametrize(("credit", "expected"), [(1, [2, 5]), (2, [3, 5]), (4, [5, 4])])

@@ -10,7 +10,7 @@ import geartrain
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.strategies import parse
 from tests.conformance.cases import real_engine
-from tests.strategies.data_parallel.test_dear_decoupled_all_reduce import equal
+from tests.strategies.data_parallel.test_dear import equal
 from tests.training.loops import CLUSTER, UserLoop, data, uneven
 
 GROUPS = ["dear:modules_per_bucket=1", "dear", "dear:modules_per_bucket=2,exchange=ring"]
@@ -38,7 +38,7 @@ def results(train, workers=2):
 )
 def test_attached_loop_matches_synchronous(text, settings):
     """Also with schedulers, which step between a step and the update that belongs to it."""
-    mine, other = results(UserLoop(text, **settings)), results(UserLoop("synchronous", **settings))
+    mine, other = results(UserLoop(text, **settings)), results(UserLoop("ddp", **settings))
     for rank in range(2):
         assert equal(mine[rank]["weights"], other[rank]["weights"])
         assert mine[rank]["rates"] == other[rank]["rates"] and mine[rank]["names"]
@@ -87,7 +87,7 @@ class InspectingLoop:
 
 def test_applying_pending_update_between_steps_has_no_side_effects():
     mine, other = (
-        SimulatedEngine().run(InspectingLoop(text), CLUSTER, workers=2).results for text in (GROUPS[0], "synchronous")
+        SimulatedEngine().run(InspectingLoop(text), CLUSTER, workers=2).results for text in (GROUPS[0], "ddp")
     )
     assert torch.equal(mine[0]["settled"], other[0]["settled"]) and torch.equal(other[0]["before"], other[0]["settled"])
     assert not torch.equal(mine[0]["before"], mine[0]["settled"])

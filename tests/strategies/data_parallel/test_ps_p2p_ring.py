@@ -10,11 +10,11 @@ from torch import nn
 
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.strategies import parse
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
@@ -25,7 +25,7 @@ CLUSTER = load_cluster("ethernet-10g")
 PS = "parameter_server"
 SHARDED = "peer_to_peer:kind=sharded"
 BROADCAST = "peer_to_peer:kind=broadcast"
-RING = "synchronous:overlap=false,bucket_size=none,exchange=ring"
+RING = "ddp:overlap=false,bucket_size=none,exchange=ring"
 RESNET50 = 25_557_032
 
 
@@ -236,7 +236,7 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
     task, batch = LinearStackTask(), 16_384 * workers
 
     def cycle(settings):
-        text = f"synchronous:exchange={exchange},{settings}"
+        text = f"ddp:exchange={exchange},{settings}"
         return step_time(simulate(text, workers, task, batch=batch, compute=DEFAULT_COMPUTE))
 
     alone = step_time(simulate("single", 1, task, batch=16_384, compute=DEFAULT_COMPUTE))
@@ -253,9 +253,9 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
     "text",
     [
         *TIME_FORMULAS,
-        "synchronous:bucket_size=270kB",
-        "synchronous:bucket_size=270kB,exchange=ring",
-        "synchronous:overlap=false,bucket_size=600kB",
+        "ddp:bucket_size=270kB",
+        "ddp:bucket_size=270kB,exchange=ring",
+        "ddp:overlap=false,bucket_size=600kB",
         "parameter_server:servers=2,placement=colocated",
         "parameter_server:servers=3,partition=tensors",
     ],
@@ -266,7 +266,7 @@ def test_cost_model_matches_simulation(text):
     assert simulated == pytest.approx(cost(text, workers, task, batch).step_time, rel=1e-2)
 
 
-@pytest.mark.parametrize("text", ["single", "synchronous", SHARDED, BROADCAST])
+@pytest.mark.parametrize("text", ["single", "ddp", SHARDED, BROADCAST])
 def test_one_worker_sends_nothing(text):
     record = simulate(text, 1, LinearStackTask(), batch=4_096, compute=DEFAULT_COMPUTE)
     expected = cost(text, 1, LinearStackTask(), 4_096)
@@ -287,8 +287,8 @@ def test_overlap_preserves_total_communication_time():
     task, workers, batch = LinearStackTask(), 4, 4 * 16_384
     workload = task_workload(task)
     place = Placement(CLUSTER, workers)
-    whole = Synchronous(overlap=False, bucket_size=270_000, exchange="ring").cost(workload, place, batch)
-    hidden = Synchronous(overlap=True, bucket_size=270_000, exchange="ring").cost(workload, place, batch)
+    whole = DDP(overlap=False, bucket_size=270_000, exchange="ring").cost(workload, place, batch)
+    hidden = DDP(overlap=True, bucket_size=270_000, exchange="ring").cost(workload, place, batch)
     assert max(whole.compute, whole.exposed_communication) <= hidden.step_time <= whole.step_time
     total = hidden.exposed_communication + hidden.hidden_communication
     assert total == pytest.approx(whole.exposed_communication)

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from geartrain.analysis.studies.decoupled_all_reduce_speedup import bucketed_step_time
 from geartrain.common.errors import ConfigurationError
-from geartrain.strategies.data_parallel.dear_decoupled_all_reduce.tuner import BayesianTuner
+from geartrain.papers.studies.dear import bucketed_step_time
+from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
 
 MEGABYTE = 1e6
 

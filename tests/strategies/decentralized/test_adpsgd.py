@@ -14,12 +14,12 @@ from geartrain.distributed.averaging import gossip_graphs
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides, Straggler
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import ConstantCompute
+from geartrain.perf.compute.models import ConstantCompute
 from geartrain.strategies import parse
-from geartrain.strategies.decentralized.adpsgd import ADPSGD, exchange_time
+from geartrain.strategies.decentralized.adpsgd.strategy import ADPSGD, exchange_time
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
@@ -105,7 +105,7 @@ def spread(models):
 def test_uniform_mixing_from_an_equal_start_is_synchronous_sgd(workers):
     task = CurveFitTask(torch.float64, linear=True)
     mine = train(SIMULATED, parse("dpsgd:graph=uniform,order=adapt_then_combine"), task, workers, steps=8, batch=10)
-    other = train(SIMULATED, parse("synchronous"), task, workers, steps=8, batch=10)
+    other = train(SIMULATED, parse("ddp"), task, workers, steps=8, batch=10)
     torch.testing.assert_close(mine[0]["weights"], other[0]["weights"], rtol=1e-12, atol=1e-12)
 
 

@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 import torch
 
-from geartrain.analysis.studies.gossip_peer_bandwidth import slowest_pair_bandwidth
 from geartrain.distributed.averaging.gossip_graphs import pairwise_mixing_matrix, squared_consensus_rate
 from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.papers.studies.gossipfl import slowest_pair_bandwidth
 from geartrain.perf.cluster import parse_cluster
 from geartrain.perf.step_cost import Traffic
 from geartrain.strategies import parse
@@ -38,12 +38,12 @@ intra_node = { bandwidth = "80 Gbit/s", latency = "3 us" }
 
 
 def test_two_dense_workers_equal_dpsgd_and_synchronous():
-    late, dpsgd, ours, synchronous = (
+    late, dpsgd, ours, ddp = (
         history(text, Quadratic(), 6).x[0]
-        for text in ("gossipfl:density=1.0,order=combine_then_adapt", "dpsgd", "gossipfl:density=1.0", "synchronous")
+        for text in ("gossipfl:density=1.0,order=combine_then_adapt", "dpsgd", "gossipfl:density=1.0", "ddp")
     )
     assert all(map(torch.equal, late, dpsgd))
-    for mine, theirs in zip(ours, synchronous, strict=True):
+    for mine, theirs in zip(ours, ddp, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-13, atol=1e-13)
 
 

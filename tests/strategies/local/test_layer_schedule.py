@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from geartrain.strategies.local.dreamddp_layerwise_averaging.layer_schedule import (
+from geartrain.strategies.local.dreamddp.layer_schedule import (
     add_all_reduces_in_idle_time,
     assign_buckets_to_steps,
     assign_layers_to_steps_evenly,

@@ -54,9 +54,9 @@ def test_local_sgd_and_fedavg_weight_models_correctly(weights, shares):
 
 def test_post_local_sgd_is_synchronous_during_warmup():
     task = Quadratic(weights=(1 / 2, 1 / 2), momentum=0.5)
-    ours, synchronous = history("local_sgd:period=3,warmup=4", task, 8), history("synchronous", task, 8)
+    ours, ddp = history("local_sgd:period=3,warmup=4", task, 8), history("ddp", task, 8)
     for t in range(5):
-        assert all(torch.equal(ours.x[worker][t], synchronous.x[worker][t]) for worker in (0, 1))
+        assert all(torch.equal(ours.x[worker][t], ddp.x[worker][t]) for worker in (0, 1))
     differs = [not torch.equal(ours.x[0][t], ours.x[1][t]) for t in range(9)]
     assert differs == [False] * 5 + [True, True, False, True]
 
@@ -283,14 +283,14 @@ def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
 
 
 def test_attached_local_sgd_of_period_1_is_attached_synchronous():
-    ours, synchronous = attached("local_sgd:period=1"), attached("synchronous")
+    ours, ddp = attached("local_sgd:period=1"), attached("ddp")
     for worker in (0, 1):
-        torch.testing.assert_close(ours[worker], synchronous[worker], rtol=1e-6, atol=1e-6)
+        torch.testing.assert_close(ours[worker], ddp[worker], rtol=1e-6, atol=1e-6)
 
 
 def test_attached_post_local_sgd_equals_synchronous_during_warmup():
-    ours, synchronous = attached("local_sgd:warmup=6"), attached("synchronous")
-    assert all(map(torch.equal, ours[1], synchronous[1]))
+    ours, ddp = attached("local_sgd:warmup=6"), attached("ddp")
+    assert all(map(torch.equal, ours[1], ddp[1]))
 
 
 @pytest.mark.parametrize("text", ALL)

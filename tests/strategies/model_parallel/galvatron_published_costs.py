@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from geartrain.strategies.model_parallel.galvatron.layer_parallelism import enumerate_layer_parallelism
-from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
+from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
 
 NUM_LAYERS, LAYER_MB, HIDDEN_SIZE = 32, 76.98, 1280
 MS_PER_MB = {  # by number of stages and group size: for strided and for adjacent ranks

@@ -1,19 +1,19 @@
-"""Tests of FSDP on PyTorch's `fully_shard`: equivalence with synchronous, time, traffic and memory."""
+"""Tests of FSDP on PyTorch's `fully_shard`: equivalence with ddp, time, traffic and memory."""
 
 from dataclasses import replace
 
 import pytest
 import torch
 
-from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import Model, adamw
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.memory import total_bytes
+from geartrain.run.run import Run
 from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import CLUSTER, Placement, train
@@ -60,7 +60,7 @@ def test_fsdp_with_tp_matches_synchronous_losses(text):
     workers = 4 if text == "fsdp:tp=2" else 8
     shared, plain = (
         train(SIMULATED, parse(one), PairedLinearTask(), n, steps=2, batch=16)
-        for one, n in ((text, workers), ("synchronous", workers // 2))
+        for one, n in ((text, workers), ("ddp", workers // 2))
     )
     for worker in range(workers):
         assert shared[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-12)

@@ -10,10 +10,10 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.strategies import parse
-from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
+from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER
-from tests.distributed.parallel.apply_layout.test_layouts import InTurn
+from tests.distributed.parallel.layout.test_layouts import InTurn
 from tests.distributed.parallel.reference import assert_all_close, mlp_recipe, residual_mlp
 from tests.strategies.model_parallel.layout_searches import linked_by, nodes_of, peak_bytes, small_llama
 

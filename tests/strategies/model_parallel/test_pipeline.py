@@ -2,14 +2,14 @@
 
 import pytest
 
-from geartrain.api.run import Run
 from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.graph.pipeline_actions import actions_by_stage, choose_num_microbatches
-from geartrain.perf.trace.mean_step_times import mean_step_statistics
+from geartrain.perf.trace.step_times import mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.run.run import Run
 from geartrain.strategies import parse
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import SIMULATED
@@ -29,7 +29,7 @@ SCHEDULES = {
 def test_losses_match_synchronous(schedule):
     """Two pipelines of two stages, in float64."""
     piped = train(SIMULATED, parse(SCHEDULES[schedule]), DeepMLPTask(), 4, steps=3, batch=16)
-    plain = train(SIMULATED, parse("synchronous"), DeepMLPTask(), 1, steps=3, batch=16)
+    plain = train(SIMULATED, parse("ddp"), DeepMLPTask(), 1, steps=3, batch=16)
     for worker in range(4):  # every stage reports the global loss
         assert piped[worker]["losses"] == pytest.approx(plain[0]["losses"], rel=1e-6)
 
@@ -50,7 +50,7 @@ def test_pipeline_with_tp_matches_single_process_losses(text):
 def test_tied_weights_across_stages_match_synchronous_losses(text, shard):
     """Each has a copy of it, and all copies stay equal."""
     piped = train(SIMULATED, parse(f"{text},fsdp={shard}"), TiedWeightsTask(width=3), 4, steps=3, batch=16)
-    plain = train(SIMULATED, parse("synchronous"), TiedWeightsTask(width=3), 1, steps=3, batch=16)
+    plain = train(SIMULATED, parse("ddp"), TiedWeightsTask(width=3), 1, steps=3, batch=16)
     for worker in range(4):
         assert piped[worker]["losses"] == pytest.approx(plain[0]["losses"], rel=1e-6)
 

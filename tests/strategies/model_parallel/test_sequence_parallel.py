@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.api.run import Run
 from geartrain.common.errors import StrategyError
+from geartrain.run.run import Run
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.data_source import DataSource
@@ -127,7 +127,7 @@ def test_transformer_blocks_and_final_norm_are_sequence_parallel(name):
 
 def test_hugging_face_style_model_matches_synchronous():
     """Compare two TP groups of two ranks with two unsharded workers."""
-    split, plain = (train(SIMULATED, parse(text), RandomTokensTask(), n) for text, n in ((TEXT, 4), ("synchronous", 2)))
+    split, plain = (train(SIMULATED, parse(text), RandomTokensTask(), n) for text, n in ((TEXT, 4), ("ddp", 2)))
     for worker in range(4):
         assert split[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-5)
         torch.testing.assert_close(split[worker]["weights"], plain[0]["weights"], rtol=1e-4, atol=1e-5)
@@ -172,8 +172,6 @@ class PartlyFrozenTask(RandomTokensTask):
 
 @pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "fsdp:tp=2"])
 def test_frozen_and_tied_parameters_are_preserved(text):
-    found, plain = (
-        train(SIMULATED, parse(one), PartlyFrozenTask(), n, steps=2) for one, n in ((text, 4), ("synchronous", 2))
-    )
+    found, plain = (train(SIMULATED, parse(one), PartlyFrozenTask(), n, steps=2) for one, n in ((text, 4), ("ddp", 2)))
     for mine, whole in zip(found[0]["weights"], plain[0]["weights"], strict=True):
         assert mine.allclose(whole, atol=1e-6)

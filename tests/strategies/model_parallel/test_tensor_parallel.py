@@ -6,9 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.api.run import Run
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import Model, adamw, trace_model
 from geartrain.models.workload_options import WorkloadOptions
@@ -20,6 +19,7 @@ from geartrain.perf.graph.cost import layout_cost
 from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.workload.transforms import with_activation_checkpointing
+from geartrain.run.run import Run
 from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
@@ -112,7 +112,7 @@ def test_losses_match_unsharded_training(name):
     task = get_task(name)
     split, plain = (
         train(SIMULATED, parse(text), task, workers, steps=2)
-        for text, workers in (("tensor_parallel:tp=2", 4), ("synchronous", 2))
+        for text, workers in (("tensor_parallel:tp=2", 4), ("ddp", 2))
     )
     for worker in range(4):
         assert split[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-5)

@@ -11,15 +11,15 @@ from torch import nn
 
 from benchmarks.claims.async_sgd import DigitsSubset, study, train
 from geartrain.common.errors import NonFiniteLossError, StrategyError
-from geartrain.distributed.servers import async_server
+from geartrain.distributed.servers import asynchronous
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.models import get_workload
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.workloads import get_workload
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, Roofline
-from geartrain.perf.trace.mean_step_times import mean_step_statistics
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
+from geartrain.perf.trace.step_times import mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import parse
 from geartrain.training.task.batch import Batch
@@ -100,14 +100,14 @@ def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
 @pytest.fixture
 def updates(monkeypatch):
     """The server's log: for each update, (worker, version of its model, gradient) of its gradients, and the model."""
-    found, update_with = [], async_server.AsyncServerService._apply_worker_gradients
+    found, update_with = [], asynchronous.AsyncServerService._apply_worker_gradients
 
     def logged(server, group):
         used = [(worker, server._versions[worker], server._pushed[worker].clone()) for worker in group]
         update_with(server, group)
         found.append((used, server._flat.clone()))
 
-    monkeypatch.setattr(async_server.AsyncServerService, "_apply_worker_gradients", logged)
+    monkeypatch.setattr(asynchronous.AsyncServerService, "_apply_worker_gradients", logged)
     return found
 
 

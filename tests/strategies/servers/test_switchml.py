@@ -8,20 +8,20 @@ from dataclasses import replace
 import pytest
 import torch
 
-from geartrain.analysis.studies.switchml_throughput import elements_per_second, speedup_over_ring_all_reduce
 from geartrain.common.errors import PlacementError, RunError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tracing.tracer import task_workload
+from geartrain.papers.studies.switchml import elements_per_second, speedup_over_ring_all_reduce
 from geartrain.perf.cluster import LinkSpec, Star
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.strategies import parse
-from geartrain.strategies.servers.switchml import SwitchML
 from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.strategies.servers.switchml.protocol import transport
 from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
 from geartrain.strategies.servers.switchml.protocol.sliding_window import num_header_only_packets
 from geartrain.strategies.servers.switchml.protocol.transport import ProtocolConfig
+from geartrain.strategies.servers.switchml.strategy import SwitchML
 from tests.conformance.harness import StepRunner, plain_loop, run, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
 from tests.engines.emulated.support import cluster
@@ -124,7 +124,7 @@ def test_throughput_falls_below_bandwidth_delay_window():
 
 def test_speedup_over_ring_matches_formula():
     numel, workers = 1_000_000, 8
-    ring = communication_time("synchronous:overlap=false,bucket_size=none,exchange=ring", workers, numel)
+    ring = communication_time("ddp:overlap=false,bucket_size=none,exchange=ring", workers, numel)
     mine = seconds(replace(CONFIG, slots=256, values_per_packet=2048, burst=16), numel, workers)
     assert ring / mine > speedup_over_ring_all_reduce(workers), "a ring has 14 latencies besides"
     assert (ring - 2 * (workers - 1) * RTT) / mine == pytest.approx(speedup_over_ring_all_reduce(workers), rel=0.08)

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.analysis.studies.spiking_step_time import SpikingStepShape
 from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.papers.studies.manycore_snn import SpikingStepShape
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies.sparse.manycore_snn.spike_exchange import SpikeExchange
 from geartrain.strategies.sparse.manycore_snn.worker import ShardedSpikingNetwork

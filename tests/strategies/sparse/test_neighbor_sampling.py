@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import geartrain as gt
-from geartrain.analysis.studies.gnn_step_phases import T4_SERVER_TOML, measure_step_phases
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks.graph.networks import import_graph_library
+from geartrain.papers.studies.gnn_phases import T4_SERVER_TOML, measure_step_phases
 from geartrain.perf.cluster import parse_cluster
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
 from tests.graphs import SIMULATED, assert_matches_plain_loop, random_graph, tiny_graph_task

@@ -12,7 +12,7 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
 from geartrain.common.output_files import lock_folder
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.strategies import parse
 from geartrain.training.checkpoint.files import file_checksum
@@ -32,7 +32,7 @@ CLUSTER = load_cluster("ethernet-10g")
 
 def train(folder, *, steps=5, every=2, task=None, **settings):
     kept = CheckpointConfig(folder=folder, every=every, **settings)
-    main = Trainer(strategy=parse("synchronous"), task=task or CurveFitTask(), steps=steps, batch=8, checkpoints=kept)
+    main = Trainer(strategy=parse("ddp"), task=task or CurveFitTask(), steps=steps, batch=8, checkpoints=kept)
     return SimulatedEngine().run(main, CLUSTER, workers=2)
 
 
@@ -117,7 +117,7 @@ def test_unreadable_checkpoint_raises(tmp_path):
 
 def test_saving_takes_no_virtual_time(tmp_path):
     plain = SimulatedEngine().run(
-        Trainer(strategy=parse("synchronous"), task=CurveFitTask(), steps=5, batch=8), CLUSTER, workers=2
+        Trainer(strategy=parse("ddp"), task=CurveFitTask(), steps=5, batch=8), CLUSTER, workers=2
     )
     assert train(tmp_path).logs == plain.logs
 

@@ -8,9 +8,7 @@ from tests.conformance.harness import CLUSTER
 from tests.conformance.tasks import CurveFitTask
 
 
-@pytest.mark.parametrize(
-    ("text", "hears"), [("synchronous", True), ("synchronous:overlap=false", False), ("local_sgd", False)]
-)
+@pytest.mark.parametrize(("text", "hears"), [("ddp", True), ("ddp:overlap=false", False), ("local_sgd", False)])
 def test_grad_hooks_are_registered_only_if_needed(text, hears):
     def main(ctx):
         worker = parse(text).bind(ctx, CurveFitTask())

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError, TaskError
-from geartrain.models.tasks import get_task
+from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
 from geartrain.training.task.dry_run import UNCOUNTED_LABELS_NOTE, validate_task

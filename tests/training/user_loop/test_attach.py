@@ -49,8 +49,8 @@ def reference(train, workers):
 LOOPS = {
     "one bucket": UserLoop(),
     "buckets": UserLoop(BUCKETS),
-    "after backward": UserLoop("synchronous:overlap=false,bucket_size=64B"),
-    "own ring": UserLoop("synchronous:bucket_size=64B,exchange=ring"),
+    "after backward": UserLoop("ddp:overlap=false,bucket_size=64B"),
+    "own ring": UserLoop("ddp:bucket_size=64B,exchange=ring"),
     "clipping": UserLoop(BUCKETS, clip=0.05),
     "accumulation": UserLoop(BUCKETS, num_microbatches=3, clip=0.05),
     "gradients kept": UserLoop(BUCKETS, num_microbatches=2, keep_grads=True, clip=0.05),
@@ -82,7 +82,7 @@ def test_three_workers_match_ddp_within_rounding():
         torch.testing.assert_close(result["weights"], ddp[0]["weights"], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("strategy", [BUCKETS, "synchronous", "synchronous:bucket_size=64B,exchange=ring"])
+@pytest.mark.parametrize("strategy", [BUCKETS, "ddp", "ddp:bucket_size=64B,exchange=ring"])
 @pytest.mark.parametrize("clip", [None, 1e9])
 def test_parameters_unused_on_some_workers_match_reference(strategy, clip):
     train = UserLoop(strategy, uses_optional_layer=uneven, clip=clip)
@@ -99,7 +99,7 @@ def test_uneven_local_batches_match_reference():
     torch.testing.assert_close(first["weights"], reference(train, 2)["weights"], rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.parametrize("strategy", ["single", "synchronous"])
+@pytest.mark.parametrize("strategy", ["single", "ddp"])
 def test_single_worker_matches_plain_loop(strategy):
     train = UserLoop(strategy, uses_optional_layer=uneven, adam=True, num_microbatches=2)
     assert_equal(run(train, 1)[0], run(replace(train, strategy="none"), 1)[0])

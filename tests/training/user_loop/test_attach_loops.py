@@ -260,10 +260,10 @@ def test_error_removes_hooks_and_allows_reattach():
             assert count_hooks(model, optimizer) == 4
             raise ZeroDivisionError
         after = count_hooks(model, optimizer)
-        with geartrain.attach(parse("synchronous:exchange=ring"), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse("ddp:exchange=ring"), model, optimizer, ctx) as stepper:
             assert stepper is optimizer and geartrain.attached(stepper).state_dict() == {}
             with pytest.raises(StrategyError, match="already attached to this model or optimizer"):
-                geartrain.attach(parse("synchronous"), model, optimizer, ctx).__enter__()
+                geartrain.attach(parse("ddp"), model, optimizer, ctx).__enter__()
         with pytest.raises(StrategyError, match="not attached"):
             geartrain.attached(optimizer)
         return after, count_hooks(model, optimizer)
@@ -271,7 +271,7 @@ def test_error_removes_hooks_and_allows_reattach():
     assert run(main) == [(0, 0)] * 2
 
 
-def assert_attach_raises(match, strategy="synchronous", *, model=None, optimizer=None, error=StrategyError, **options):
+def assert_attach_raises(match, strategy="ddp", *, model=None, optimizer=None, error=StrategyError, **options):
     def main(ctx):
         mine = nn.Linear(3, 1) if model is None else model(ctx)
         step = torch.optim.SGD(mine.parameters(), lr=0.1) if optimizer is None else optimizer(mine)
@@ -283,7 +283,7 @@ def assert_attach_raises(match, strategy="synchronous", *, model=None, optimizer
 
 
 def test_incompatible_attach_arguments_raise():
-    instead = r".*attach synchronous instead.*parameter_server:servers=2`, which also starts the server"
+    instead = r".*attach ddp instead.*parameter_server:servers=2`, which also starts the server"
     assert_attach_raises(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
     assert_attach_raises(r"(?s)peer_to_peer cannot be attached.*one shard of the model", "peer_to_peer")
     assert_attach_raises("single trains in one process", "single")

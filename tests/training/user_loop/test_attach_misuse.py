@@ -50,7 +50,7 @@ def test_unrelated_and_nested_optimizers_are_allowed():
     def main(ctx):
         model, _ = make_linear_model(ctx)
         other, its = make_linear_model(ctx)
-        with geartrain.attach(parse("synchronous"), model, Nested(model.parameters(), lr=0.5), ctx) as optimizer:
+        with geartrain.attach(parse("ddp"), model, Nested(model.parameters(), lr=0.5), ctx) as optimizer:
             run_steps(ctx, other, its)
             run_steps(ctx, model, optimizer)
         return model.weight.tolist()
@@ -86,7 +86,7 @@ def assert_change_raises(change, match):
     def main(ctx):
         model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-        with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
+        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
             run_steps(ctx, model, optimizer)
             change(model, optimizer)
             run_steps(ctx, model, optimizer)
@@ -108,7 +108,7 @@ def test_changing_trainable_parameters_raises():
 def test_manually_assigned_gradients_are_synced():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
+        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
             for _ in range(2):
                 parameters = list(model.parameters())
                 found = torch.autograd.grad(model(rank_inputs(ctx)).sum(), parameters)
@@ -131,7 +131,7 @@ def test_optimizer_wrapper_can_be_reattached_after_block():
         with pytest.raises(StrategyError, match="the attach block has ended"):
             running.load_state_dict({})
         # Pass the first block's optimizer wrapper to a second block.
-        with geartrain.attach(parse("synchronous"), model, stepper, ctx) as again:
+        with geartrain.attach(parse("ddp"), model, stepper, ctx) as again:
             assert again is optimizer
             run_steps(ctx, model, again)
         return model.weight.tolist()
@@ -143,13 +143,13 @@ def test_optimizer_wrapper_can_be_reattached_after_block():
 def test_attach_block_must_be_entered_exactly_once():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        block = geartrain.attach(parse("synchronous"), model, optimizer, ctx)
+        block = geartrain.attach(parse("ddp"), model, optimizer, ctx)
         with block:
             run_steps(ctx, model, optimizer)
         with pytest.raises(StrategyError, match=r"call attach\(...\) again"), block:
             pass
         with pytest.warns(RuntimeWarning, match="without `with` does nothing"):
-            geartrain.attach(parse("synchronous"), model, optimizer, ctx)
+            geartrain.attach(parse("ddp"), model, optimizer, ctx)
 
     run(main, 1)
 
@@ -157,7 +157,7 @@ def test_attach_block_must_be_entered_exactly_once():
 def test_mismatched_optimizers_across_workers_raise():
     def rates(ctx):
         model, _ = make_linear_model(ctx)
-        with geartrain.attach(parse("synchronous"), model, torch.optim.SGD(model.parameters(), lr=1.0 + ctx.rank), ctx):
+        with geartrain.attach(parse("ddp"), model, torch.optim.SGD(model.parameters(), lr=1.0 + ctx.rank), ctx):
             pass
 
     def trained(ctx):
@@ -165,7 +165,7 @@ def test_mismatched_optimizers_across_workers_raise():
         optimizer = torch.optim.Adam(model.parameters())
         if ctx.rank == 0:
             run_steps(ctx, model, optimizer)
-        with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
+        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
             pass
 
     for main in (rates, trained):
@@ -178,7 +178,7 @@ def test_optimizer_state_is_broadcast_from_worker_0():
         model, _ = make_linear_model(ctx)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
         run_steps(ctx, model, optimizer)  # with other gradients on each worker
-        with geartrain.attach(parse("synchronous"), model, optimizer, ctx):
+        with geartrain.attach(parse("ddp"), model, optimizer, ctx):
             run_steps(ctx, model, optimizer)
         return model.weight.tolist()
 
@@ -189,7 +189,7 @@ def test_optimizer_state_is_broadcast_from_worker_0():
 def run_with_batch_weights(ask, workers=2):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse("synchronous"), model, optimizer, ctx, batch_weight=lambda: ask(ctx.rank)):
+        with geartrain.attach(parse("ddp"), model, optimizer, ctx, batch_weight=lambda: ask(ctx.rank)):
             run_steps(ctx, model, optimizer)
         return model.weight.grad.tolist()
 
@@ -212,7 +212,7 @@ def test_invalid_batch_weights_raise(weights, told):
 
 def test_non_callable_batch_weight_raises():
     with pytest.raises(StrategyError, match=r"must be a function that returns .*, got 0\.0"):
-        geartrain.attach(parse("synchronous"), nn.Linear(1, 1), None, None, batch_weight=0.0)
+        geartrain.attach(parse("ddp"), nn.Linear(1, 1), None, None, batch_weight=0.0)
 
 
 def test_batch_weight_is_called_once_per_step():

@@ -78,7 +78,7 @@ def test_skipped_wrapper_steps_are_not_counted():
 
 
 def test_a_wrapper_that_always_steps_changes_nothing():
-    assert weights(SetUp, "synchronous", 1) == weights(lambda optimizer: optimizer, "synchronous", 1)
+    assert weights(SetUp, "ddp", 1) == weights(lambda optimizer: optimizer, "ddp", 1)
 
 
 @pytest.mark.parametrize("wrap", [Prepared, SetUp])

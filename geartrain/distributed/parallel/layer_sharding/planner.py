@@ -12,9 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, first_tensor_argument, seeded_rng
-from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit, count_experts
-from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits import (
+from geartrain.distributed.parallel.layer_sharding.activation_splits import (
     ActivationSplit,
     BatchGatherSplit,
     BatchScatterSplit,
@@ -23,21 +21,23 @@ from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits imp
     calls_attention,
     check_sequence_divisible,
 )
+from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, first_tensor_argument, seeded_rng
+from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit, count_experts
 from geartrain.distributed.parallel.layer_sharding.sliced_linear import SlicedLinearSplit
-from geartrain.distributed.parallel.layer_sharding.tensor_parallel_linear import TensorParallelSplit
-from geartrain.distributed.parallel.layer_sharding.tp_sharding_search import (
+from geartrain.distributed.parallel.layer_sharding.tensor_parallel import TensorParallelSplit
+from geartrain.distributed.parallel.layer_sharding.tp_search import (
     common_parent_module,
     search_tp_shardings,
     verify_tp_split,
 )
-from geartrain.distributed.parallel.layer_sharding.verification_model import VerificationModel, upcast_to_fp32
-from geartrain.distributed.parallel.layer_sharding.verify import (
+from geartrain.distributed.parallel.layer_sharding.verification import (
     SplitMismatchError,
     verify_no_per_sample_randomness,
     verify_same_layers_on_all_ranks,
     verify_sharded_block,
     verify_sharded_loss,
 )
+from geartrain.distributed.parallel.layer_sharding.verification_model import VerificationModel, upcast_to_fp32
 from geartrain.distributed.parallel.layer_sharding.vocab_parallel import VocabEmbeddingSplit, VocabHeadSplit
 from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.capture.model_blocks import block_names

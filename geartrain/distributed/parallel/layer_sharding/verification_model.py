@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
+from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.perf.capture.memory_tracker import tensors_in
 
 _NUM_SHARED_WEIGHT_OFFSETS, _SHARED_WEIGHT_OFFSET_STRIDE = 61, 16

@@ -21,7 +21,7 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     override_attributes,
     wrap_forward,
 )
-from geartrain.distributed.parallel.layer_sharding.tensor_parallel_linear import local_linear, shard_output_features
+from geartrain.distributed.parallel.layer_sharding.tensor_parallel import local_linear, shard_output_features
 
 
 class VocabEmbeddingSplit(ModuleSplit):

@@ -18,20 +18,20 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply_layout.fsdp_sharding import ModelWithLoss
-from geartrain.distributed.parallel.apply_layout.model_analysis import (
+from geartrain.distributed.parallel.layout.fsdp_sharding import ModelWithLoss
+from geartrain.distributed.parallel.layout.model_analysis import (
     ModelAnalysis,
     build_meta_model,
     validate_layout_before_launch,
 )
-from geartrain.distributed.parallel.apply_layout.pipeline_stages import (
+from geartrain.distributed.parallel.layout.pipeline_stages import (
     PipelineChunkRunner,
     StagePartition,
     make_placeholder_tensor,
 )
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
-from geartrain.perf.compute.host_work_cost import host_device_copy_cost
+from geartrain.perf.compute.host_work import host_device_copy_cost
 from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.context import Context

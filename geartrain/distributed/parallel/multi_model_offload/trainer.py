@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply_layout.deferred_init import reject_gradient_hooks
 from geartrain.distributed.parallel.cpu_offload_stream import CpuOffloadStream
+from geartrain.distributed.parallel.layout.deferred_init import reject_gradient_hooks
 from geartrain.distributed.parallel.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
 from geartrain.distributed.parallel.multi_model_offload.scheduler import LongestRemainingTimeScheduler, WorkItem
 from geartrain.perf.capture.compute_accounting import HOST_SYNC, add_simulated_op_time, uncharged

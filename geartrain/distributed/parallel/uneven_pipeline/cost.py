@@ -23,7 +23,7 @@ from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import Stage
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import plan_activation_transfers, split_sample_ranges
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
-from geartrain.perf.compute.compute_models import step_times
+from geartrain.perf.compute.models import step_times
 from geartrain.perf.workload.pipeline_chunks import chunks_by_parameter, layers_by_block
 
 Ranks = tuple[int, ...]

@@ -26,7 +26,7 @@ from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineCh
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.context import Context
 from geartrain.training.task.batch import Batch
-from geartrain.training.task.batch_loss import BatchLoss
+from geartrain.training.task.loss import BatchLoss
 
 LOSS_SUMS_SPEC = torch.empty(NUM_LOSS_SUMS, dtype=torch.float64, device="meta")
 """Shape and dtype of the loss statistics at the start of every gradient message."""

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from geartrain.training.core.buckets import clear_unused_gradients
 from geartrain.training.core.context import Context
-from geartrain.training.task.batch_loss import BatchLoss
+from geartrain.training.task.loss import BatchLoss
 
 NUM_LOSS_SUMS = 3
 

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.uneven_pipeline.device_order import BandwidthMatrix
 from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import StageTransferTimes
-from geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order import BandwidthMatrix
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import StageAssignment, StagePlan
 
 
@@ -141,7 +141,7 @@ def partition_stages(
     """Return the pipeline split that minimizes `num_microbatches * bottleneck + all-reduce time`, and that value.
 
     Args:
-        order: Device order. See `geartrain.distributed.parallel.uneven_pipeline.min_cut_device_order`.
+        order: Device order. See `geartrain.distributed.parallel.uneven_pipeline.device_order`.
         replicate: Whether a stage may run on several devices.
         allow_idle: Whether devices at the end of the order may go unused.
 

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import without_dispatch_modes
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.compute.compute_models import OpCost, backward_op_cost, forward_op_cost
+from geartrain.perf.compute.models import OpCost, backward_op_cost, forward_op_cost
 from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, chunks_by_parameter, layers_by_block
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.task.batch import Batch
-from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 
 class StageModel(ABC):

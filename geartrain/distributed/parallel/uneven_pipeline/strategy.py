@@ -6,7 +6,7 @@ from abc import abstractmethod
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Requirements, Strategy
@@ -30,7 +30,7 @@ class UnevenPipelineStrategy(Strategy):
     def check_task(self, task: Task, num_workers: int) -> None:
         if not isinstance(task, TimingOnlyTask):
             # Import lazily: the model analysis loads FSDP, which is slow, and predictions do not need it.
-            from geartrain.distributed.parallel.apply_layout.model_analysis import validate_layout_before_launch
+            from geartrain.distributed.parallel.layout.model_analysis import validate_layout_before_launch
             from geartrain.distributed.parallel.uneven_pipeline.task_stage_model import evenly_replicated_layout
 
             layout = self.chunk_layout(num_workers)

@@ -10,17 +10,17 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.parallel.apply_layout.block_dependencies import intercept_blocks, preserve_numeric_attributes
-from geartrain.distributed.parallel.apply_layout.lazy_tensor_storage import ParameterReplacer, lazily_loaded_parameters
-from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model
-from geartrain.distributed.parallel.apply_layout.pipeline_stages import (
+from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.distributed.parallel.layout.block_dependencies import intercept_blocks, preserve_numeric_attributes
+from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer, lazily_loaded_parameters
+from geartrain.distributed.parallel.layout.model_analysis import ModelAnalysis, build_meta_model
+from geartrain.distributed.parallel.layout.pipeline_stages import (
     BlockShapeInference,
     PipelineChunkRunner,
     StagePartition,
     check_stage_output_shape,
     make_placeholder_tensor,
 )
-from geartrain.distributed.parallel.preserve_module_buffers import preserved_buffers
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.perf.capture.compute_accounting import uncharged
@@ -30,8 +30,8 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.sync_batch_norm import SyncBatchNormMode
 from geartrain.training.task.batch import Batch
-from geartrain.training.task.batch_loss import BatchLoss
 from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 

@@ -20,7 +20,7 @@ from geartrain.distributed.parallel.uneven_pipeline.executor import (
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import SimulatedStageModel, StageModel
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
-from geartrain.models.tasks.timing_only_task import TimingOnlyTask
+from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable
@@ -31,7 +31,7 @@ from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 
 if TYPE_CHECKING:
-    from geartrain.distributed.parallel.apply_layout.full_model_gather import FullModelGatherer
+    from geartrain.distributed.parallel.layout.full_model import FullModelGatherer
 
 _UNPLANNED_NOTE = "without traced costs, the model is split by parameter count"
 _NO_REBATCH_NOTE = (
@@ -52,11 +52,11 @@ class StageWorker(Worker):
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
             self._stage = SimulatedStageModel(workload, layout)
         else:
-            from geartrain.distributed.parallel.apply_layout import full_model_gather  # slow to import
+            from geartrain.distributed.parallel.layout import full_model
             from geartrain.distributed.parallel.uneven_pipeline.task_stage_model import TaskStageModel
 
             self._stage = TaskStageModel(ctx, task, layout)
-            self._full_model = full_model_gather.FullModelGatherer(ctx, task, self._stage.gather_tensors)
+            self._full_model = full_model.FullModelGatherer(ctx, task, self._stage.gather_tensors)
         self.model = self._stage.model
         self._pipeline = PipelineRankResources(ctx, self._stage)
         self._num_batches = 0

@@ -18,7 +18,7 @@ from typing import Any
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from geartrain.common.errors import RunError
-from geartrain.common.lazy_pickled_data import read_lazy_pickle_files
+from geartrain.common.lazy_pickle import read_lazy_pickle_files
 from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.host_discovery import LaunchTopology
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store

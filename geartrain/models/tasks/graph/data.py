@@ -15,7 +15,7 @@ from torch import Tensor
 
 from geartrain.common.errors import TaskError
 from geartrain.common.input_files import record_input_file
-from geartrain.common.lazy_pickled_data import LazyPickledData
+from geartrain.common.lazy_pickle import LazyPickledData
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.training.task.rng import fork_rng
 

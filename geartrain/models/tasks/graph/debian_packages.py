@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from geartrain.models.tasks.debian_package_classification import DEBIAN_PACKAGES_FILE
+from geartrain.models.tasks.debian_packages import DEBIAN_PACKAGES_FILE
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.models.tasks.graph.task import GraphTask
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geartrain.common.errors import TaskError
-from geartrain.common.lazy_pickled_data import LazyPickledData
+from geartrain.common.lazy_pickle import LazyPickledData
 from geartrain.common.optional_imports import import_from_extra
 from geartrain.training.task.rng import fork_rng
 

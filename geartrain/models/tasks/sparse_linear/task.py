@@ -22,7 +22,7 @@ from geartrain.models.tasks.sparse_linear.data import LabeledMatrixSource
 from geartrain.models.tasks.sparse_linear.model import LINEAR_LOSSES, SparseLinearModel, scipy_to_sparse_tensor
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.definition import Task
-from geartrain.training.task.task_kind import TaskKind
+from geartrain.training.task.kind import TaskKind
 
 SPARSE_LINEAR_TASKS = TaskKind(
     description="a sparse linear task",

@@ -17,13 +17,13 @@ from geartrain.models.tasks.spiking.network import LIFNeuron, SpikingNetwork
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.definition import Task
+from geartrain.training.task.kind import TaskKind
 from geartrain.training.task.rng import fork_rng
-from geartrain.training.task.task_kind import TaskKind
 
 SPIKING_TASKS = TaskKind(
     description="a spiking task",
     example="spiking or a geartrain.SpikingTask",
-    strategies=("manycore_snn", "synchronous"),
+    strategies=("manycore_snn", "ddp"),
     exclusive=False,
 )
 

@@ -9,18 +9,18 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
-from geartrain.perf.graph.marginal_block_cost import MarginalBlockCost, marginal_block_cost
+from geartrain.perf.graph.block_cost import MarginalBlockCost, marginal_block_cost
 from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
 from geartrain.perf.graph.nodes import MeshCollective
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
-from geartrain.perf.graph.step_simulator import OpTimeEstimator
+from geartrain.perf.graph.scheduler import OpTimeEstimator
 from geartrain.perf.layout import BlockPlan, exclude_axes
 from geartrain.strategies.model_parallel.galvatron.layer_parallelism import (
     LayerParallelism,
     enumerate_layer_parallelism,
 )
-from geartrain.strategies.model_parallel.layout_option_parsing import factorize_mesh_axis
+from geartrain.strategies.model_parallel.layout_options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.strategies.model_parallel.parallel import Parallel
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from geartrain.perf.layout import ActivationCheckpoint, MeshAxes, exclude_axes
 from geartrain.perf.module_patterns import format_module_pattern
-from geartrain.strategies.model_parallel.layout_option_parsing import factorize_mesh_axis
+from geartrain.strategies.model_parallel.layout_options import factorize_mesh_axis
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 

@@ -14,7 +14,7 @@ from geartrain.perf.memory import total_bytes
 from geartrain.strategies.model_parallel.galvatron.layer_costs import LayerCostModel
 from geartrain.strategies.model_parallel.galvatron.layer_parallelism import LayerParallelism, build_per_layer_strategy
 from geartrain.strategies.model_parallel.layout_search.evaluator import with_microbatches
-from geartrain.strategies.model_parallel.layout_search.per_layer_knapsack import PerLayerKnapsackSolver
+from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 _SWITCH_PENALTY = 0.01

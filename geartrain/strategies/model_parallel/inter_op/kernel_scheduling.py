@@ -13,7 +13,7 @@ from graphlib import TopologicalSorter
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.compute.compute_models import ComputeModel, OpCost
+from geartrain.perf.compute.models import ComputeModel, OpCost
 
 Dependencies = Sequence[Collection[int]]
 """For each kernel, the indices of the earlier kernels that must finish before it starts."""

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from geartrain.common.cache import LRUCache
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, simulated_device, uncharged
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 from geartrain.strategies.model_parallel.inter_op.graph_runners import (
     CudaStreamGraphRunner,
     GraphExecution,

@@ -19,7 +19,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 
 aten = torch.ops.aten
 _RNG_STATE = "random number generator"

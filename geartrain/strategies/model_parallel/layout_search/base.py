@@ -10,14 +10,14 @@ from typing import Any
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.common.units import format_memory
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.layout import FloatDtype
 from geartrain.perf.memory import TIGHT_MEMORY_FRACTION, usable_memory
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
-from geartrain.strategies.model_parallel.layout_search_space import divisors
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.search_space import divisors
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Size

@@ -10,12 +10,12 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.compute.compute_models import ComputeModel
+from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.pipeline_partition import balanced_split_points
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.layout_search_space import candidate_accumulation_rounds
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.search_space import candidate_accumulation_rounds
 
 
 class EvaluatedLayout(NamedTuple):

@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single, run_backward
-from geartrain.distributed.parallel.apply_layout.worker import ParallelWorker
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
 from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, draw_seed
 from geartrain.distributed.parallel.layer_sharding.planner import SplitPlan
-from geartrain.distributed.parallel.layer_sharding.tensor_parallel_linear import local_linear, shard_output_features
+from geartrain.distributed.parallel.layer_sharding.tensor_parallel import local_linear, shard_output_features
+from geartrain.distributed.parallel.layout.worker import ParallelWorker
 from geartrain.perf.layout import MeshAxes, ParallelLayout
-from geartrain.strategies.model_parallel.one_weird_trick.backbone_head_forward import BackboneHeadForward
+from geartrain.strategies.model_parallel.one_weird_trick.forward import BackboneHeadForward
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.strategy_api import Batch, Context, Task
 

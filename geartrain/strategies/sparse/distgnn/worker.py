@@ -12,13 +12,13 @@ import torch.distributed as dist
 from geartrain.models.tasks.graph.batches import NodeBatch
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.strategies.data_parallel.synchronous import Synchronous
+from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.sparse.distgnn.cross_partition_reduce import (
     BlockingCrossPartitionReducer,
     DelayedCrossPartitionReducer,
 )
 from geartrain.strategies.sparse.distgnn.partition import GraphPartition, Partitioner, partition_graph
-from geartrain.strategies.sparse.gnn_subgraph_message_passing import (
+from geartrain.strategies.sparse.message_passing import (
     CrossPartitionReducer,
     LocalGraph,
     patch_layers_for_subgraph,
@@ -36,7 +36,7 @@ class GraphPartitionWorker(TaskWorker):
         self, ctx: Context, task: Task, partitioner: Partitioner, exchange: AggregateExchange, delay: int
     ) -> None:
         # Without overlap, the gradient all-reduce cannot interleave with the exchanges in backward.
-        super().__init__(ctx, task, Synchronous(overlap=False).attach, lambda batches: self._train_batch)
+        super().__init__(ctx, task, DDP(overlap=False).attach, lambda batches: self._train_batch)
         with uncharged():
             partition = _scatter_partitions(ctx, task.unwrap(GraphTask), partitioner).to(ctx.device)
             self.partition = partition

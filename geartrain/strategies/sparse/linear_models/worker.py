@@ -17,7 +17,7 @@ from geartrain.models.tasks.sparse_linear.data import LabeledMatrix
 from geartrain.models.tasks.sparse_linear.model import LINEAR_LOSSES
 from geartrain.models.tasks.sparse_linear.task import FixedOrderRowBatches, SparseLinearTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
-from geartrain.perf.compute.host_work_cost import compiled_cpu_loop_cost
+from geartrain.perf.compute.host_work import compiled_cpu_loop_cost
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task, Worker
 from geartrain.training.task.batch import shard_range

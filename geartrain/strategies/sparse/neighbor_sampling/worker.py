@@ -15,9 +15,9 @@ from geartrain.models.tasks.graph.data import NodeGraph, compute_gcn_degrees, se
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.capture.op_cost import stored_bytes
-from geartrain.perf.compute.host_work_cost import host_device_copy_cost, host_graph_sampling_cost, host_memory_copy_cost
-from geartrain.strategies.data_parallel.synchronous import Synchronous
-from geartrain.strategies.sparse.gnn_subgraph_message_passing import LocalGraph, patch_layers_for_subgraph
+from geartrain.perf.compute.host_work import host_device_copy_cost, host_graph_sampling_cost, host_memory_copy_cost
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.sparse.message_passing import LocalGraph, patch_layers_for_subgraph
 from geartrain.strategies.sparse.neighbor_sampling.sampler import NeighborSampler
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, TaskWorker
 
@@ -54,7 +54,7 @@ class SampledGraphWorker(TaskWorker):
     """
 
     def __init__(self, ctx: Context, task: Task, fanouts: Sequence[int], cache_fraction: float) -> None:
-        super().__init__(ctx, task, Synchronous().attach, lambda batches: self._sampled_batch)
+        super().__init__(ctx, task, DDP().attach, lambda batches: self._sampled_batch)
         self._sampled_batch = Batch(None, 0)
         self._step_values: dict[str, float] = {}
         with uncharged():

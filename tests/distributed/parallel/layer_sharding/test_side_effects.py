@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
-from geartrain.distributed.parallel.apply_layout.model_analysis import ModelAnalysis, build_meta_model
+from geartrain.distributed.parallel.layout.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.strategies import parse
 from tests.distributed.parallel.reference import Recipe, ResidualMLP
 

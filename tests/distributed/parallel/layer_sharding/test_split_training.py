@@ -11,7 +11,7 @@ import geartrain as gt
 from geartrain.models.zoo.dlrm import DLRM, DLRMSize
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER
-from tests.distributed.parallel.apply_layout.test_layouts import InTurn
+from tests.distributed.parallel.layout.test_layouts import InTurn
 from tests.distributed.parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
 
 MEGATRON = "tp=2,sequence_parallel=true,vocab_parallel=true"

@@ -6,11 +6,11 @@ from torch import nn
 from torch.nn import functional as F
 
 from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.layer_sharding.activation_splits import BatchGatherSplit
 from geartrain.distributed.parallel.layer_sharding.base import apply_splits
 from geartrain.distributed.parallel.layer_sharding.experts import EmbeddingTableSplit, ExpertSplit
 from geartrain.distributed.parallel.layer_sharding.planner import plan_splits
-from geartrain.distributed.parallel.layer_sharding.ranks_as_threads import run_ranks_as_threads
-from geartrain.distributed.parallel.layer_sharding.sequence_and_batch_splits import BatchGatherSplit
+from geartrain.distributed.parallel.layer_sharding.thread_ranks import run_ranks_as_threads
 from geartrain.distributed.parallel.layer_sharding.verification_model import (
     copy_sharing_weights,
     copy_with_random_weights,

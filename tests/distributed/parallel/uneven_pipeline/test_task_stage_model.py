@@ -8,7 +8,7 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError
-from tests.distributed.parallel.apply_layout.test_layouts import Irregular
+from tests.distributed.parallel.layout.test_layouts import Irregular
 from tests.distributed.parallel.reference import Recipe, assert_all_close, mlp_recipe, residual_mlp
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.engines.real.engine import RealEngine, launch_script
-from geartrain.perf.cluster.load import load_cluster
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
 from tests.engines import programs

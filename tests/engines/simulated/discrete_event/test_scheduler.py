@@ -14,8 +14,8 @@ from geartrain.common.errors import GeartrainError, RankFailed
 from geartrain.engines.simulated.discrete_event.network import FluidNetwork
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimEvent, SimulationStopped
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.load import load_cluster
-from geartrain.perf.compute.compute_models import ConstantCompute, Roofline
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.perf.compute.models import ConstantCompute, Roofline
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.training.core.context import Context
 

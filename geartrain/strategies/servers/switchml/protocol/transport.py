@@ -19,7 +19,7 @@ from torch import Tensor
 from geartrain.common.errors import RunError
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.capture.op_cost import dtype_key
-from geartrain.perf.compute.compute_models import OpCost
+from geartrain.perf.compute.models import OpCost
 from geartrain.strategies.servers.switchml.protocol.packets import (
     HEADER_BYTES,
     PacketRows,

@@ -1,1 +1,0 @@
-"""Tools that answer questions about training runs: predict, sweep, plan, compare, calibrate and report."""

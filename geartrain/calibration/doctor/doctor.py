@@ -1,0 +1,154 @@
+"""Runs the configuration and network checks on all machines of a launch."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from geartrain.calibration.doctor.connectivity import (
+    ProbeEndpoint,
+    ProbeServer,
+    check_reachability,
+    measure_bandwidth,
+)
+from geartrain.calibration.doctor.machine_info import MachineInfo, inspect_machine, requested_interface
+from geartrain.calibration.doctor.problems import find_problems
+from geartrain.engines.launch.host_discovery import LaunchTopology, rendezvous_processes
+from geartrain.engines.launch.launcher_env import LaunchEnv
+from geartrain.perf.cluster.round_robin import round_robin_pairs
+
+_RENDEZVOUS_TIMEOUT = 60.0  # seconds (heuristic)
+_STORE_KEY_PREFIX = "geartrain/calibration/doctor"
+_NUM_CLOCK_OFFSET_SAMPLES = 5  # heuristic
+
+
+@dataclass(frozen=True)
+class DoctorReport:
+    """The results of `geartrain doctor`.
+
+    Attributes:
+        launch_info: The processes of the launch.
+        machines: The machines, ordered by their first rank.
+        unreachable, bandwidths: See `find_problems`.
+    """
+
+    launch_info: LaunchTopology
+    machines: tuple[MachineInfo, ...]
+    unreachable: Mapping[tuple[int, int], str]
+    bandwidths: Mapping[tuple[int, int], float]
+
+    @property
+    def problems(self) -> list[str]:
+        """One message for each configuration or network problem found on the machines."""
+        return find_problems(self.machines, self.unreachable, self.bandwidths)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the report as a JSON-compatible dict, with all bandwidths in bytes/s."""
+        return {
+            "processes": self.launch_info.env.size,
+            "launcher": self.launch_info.env.launcher,
+            "machines": [asdict(machine) for machine in self.machines],
+            "unreached": [{"from": a, "to": b, "why": reason} for (a, b), reason in self.unreachable.items()],
+            "bandwidths": [
+                {"from": a, "to": b, "bandwidth": bandwidth} for (a, b), bandwidth in self.bandwidths.items()
+            ],
+            "problems": self.problems,
+        }
+
+
+def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
+    """Check the configuration and connectivity of all machines of a distributed job.
+
+    All ranks must call this; rank 0 gets the report and the others None.
+    """
+    requested = requested_interface()
+    store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
+    rank, machine_by_rank, report = launched.rank, launch_info.machine_by_rank, None
+    if machine_by_rank.index(machine_by_rank[rank]) == rank:  # one process checks each machine
+        report = _MachineDiagnostics(store, launch_info, machine_by_rank[rank], requested).run()
+    if rank:
+        store.set(f"{_STORE_KEY_PREFIX}/left/{rank}", "")
+    for other in range(1, 1 if rank else launched.size):
+        store.get(f"{_STORE_KEY_PREFIX}/left/{other}")  # this process may host the store, so it must exit last
+    return report
+
+
+class _MachineDiagnostics:
+    """Runs one machine's configuration and network checks.
+
+    Results go through the rendezvous store, which works when little else does.
+    """
+
+    def __init__(self, store: Any, launch_info: LaunchTopology, index: int, requested: str) -> None:
+        self._store, self._launch_info, self._index, self._requested_interface = store, launch_info, index, requested
+        self._num_machines = launch_info.num_machines
+
+    def run(self) -> DoctorReport | None:
+        machine = replace(
+            inspect_machine(self._launch_info, self._requested_interface), clock_offset=self._clock_offset()
+        )
+        with ProbeServer(machine.address) as listener:
+            endpoints = [
+                ProbeEndpoint(*endpoint)
+                for endpoint in self._all_gather("door", [listener.endpoint.address, listener.endpoint.port])
+            ]
+            others = [index for index in range(self._num_machines) if index != self._index]
+            errors = dict(zip(others, check_reachability([endpoints[index] for index in others]), strict=True))
+            all_errors = self._all_gather("answers", errors)
+            unreachable = {
+                (source, int(target)): reason
+                for source, entry in enumerate(all_errors)
+                for target, reason in entry.items()
+                if reason
+            }
+            measured = self._measure_pairwise_bandwidth(endpoints, unreachable)
+            machines = tuple(_machine_from_json(entry) for entry in self._all_gather("machine", asdict(machine)))
+        return None if self._index else DoctorReport(self._launch_info, machines, unreachable, measured)
+
+    def _measure_pairwise_bandwidth(
+        self, endpoints: Sequence[ProbeEndpoint], unreachable: Mapping[tuple[int, int], str]
+    ) -> dict[tuple[int, int], float]:
+        """Measure the bandwidth in bytes/s between all pairs of machines, testing disjoint pairs concurrently."""
+        bandwidths: dict[tuple[int, int], float] = {}
+        for round_index, pairs in enumerate(round_robin_pairs(self._num_machines)):
+            local: list[Any] = []
+            for pair in pairs:
+                # The machine that can connect initiates; data flows both ways over its connections.
+                a, b = pair if pair not in unreachable else pair[::-1]
+                if a == self._index and (a, b) not in unreachable:
+                    upload, download = measure_bandwidth(endpoints[b])
+                    local += [[a, b, upload], [b, a, download]]
+            for entry in self._all_gather(f"rates/{round_index}", local):
+                bandwidths.update({(a, b): bandwidth for a, b, bandwidth in entry})
+        return dict(sorted(bandwidths.items()))
+
+    def _all_gather(self, key: str, local: Any) -> list[Any]:
+        """Gather one JSON value from every machine through the store."""
+        self._store.set(f"{_STORE_KEY_PREFIX}/{key}/{self._index}", json.dumps(local))
+        return [
+            json.loads(self._store.get(f"{_STORE_KEY_PREFIX}/{key}/{index}")) for index in range(self._num_machines)
+        ]
+
+    def _clock_offset(self) -> float:
+        """Return this clock's median offset from machine 0 in seconds, corrected by half a round trip."""
+        if self._index == 0:
+            for index in range(1, self._num_machines):
+                for sample in range(_NUM_CLOCK_OFFSET_SAMPLES):
+                    self._store.get(f"{_STORE_KEY_PREFIX}/ask/{index}/{sample}")
+                    self._store.set(f"{_STORE_KEY_PREFIX}/time/{index}/{sample}", repr(time.time()))
+            return 0.0
+        offsets = []
+        for sample in range(_NUM_CLOCK_OFFSET_SAMPLES):
+            begin = time.time()
+            self._store.set(f"{_STORE_KEY_PREFIX}/ask/{self._index}/{sample}", "")
+            remote_time = float(self._store.get(f"{_STORE_KEY_PREFIX}/time/{self._index}/{sample}"))
+            offsets.append((begin + time.time()) / 2 - remote_time)
+        return statistics.median(offsets)
+
+
+def _machine_from_json(entry: dict[str, Any]) -> MachineInfo:
+    return MachineInfo(**{**entry, "ports": tuple(entry["ports"]), "devices": tuple(entry["devices"])})

@@ -1,0 +1,72 @@
+"""The `geartrain` command-line interface.
+
+Exit codes: 0 success; 1 a run failed or output could not be written; 2 invalid request; 130 Ctrl-C.
+
+Imports are deferred until `main` runs, so that Ctrl-C during a slow import is handled cleanly.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+
+__all__ = ["main"]
+
+SCRIPT_COMMANDS = (["emulate"], ["run"], ["simulate"])
+"""Commands that run a user's script, which is trusted to load any file."""
+
+
+def main(args: Sequence[str] | None = None) -> None:
+    """Run a command and exit with its exit code. User errors print one message, never a traceback."""
+    try:
+        with _handle_sigint_during_import():
+            _run_command(list(sys.argv[1:] if args is None else args))
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        sys.exit(130)
+
+
+@contextmanager
+def _handle_sigint_during_import() -> Iterator[None]:
+    """Exit immediately on Ctrl-C while PyTorch or NumPy is importing, since their native code swallows exceptions."""
+    import signal
+    import threading
+    from os import _exit  # bound now, because commands may patch os._exit
+
+    def on_sigint(signum: int, frame: object) -> None:
+        specs = (getattr(sys.modules.get(name), "__spec__", None) for name in ("numpy", "torch"))
+        if any(getattr(spec, "_initializing", False) for spec in specs):
+            print("interrupted", file=sys.stderr, flush=True)
+            _exit(130)
+        raise KeyboardInterrupt
+
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    install_handler = is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    try:
+        if install_handler:
+            signal.signal(signal.SIGINT, on_sigint)
+        yield
+    finally:
+        if install_handler:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _run_command(args: list[str]) -> None:
+    from geartrain.cli.output import escape_unencodable_output, flush_stdout, unset_invalid_terminal_sizes
+
+    unset_invalid_terminal_sizes()
+    escape_unencodable_output()
+    from geartrain.cli.app import app
+    from geartrain.cli.errors import exit_with_error
+    from geartrain.cli.output import print_notes
+    from geartrain.common.usercode.trust_policy import trust_command_line_scripts
+
+    try:
+        try:
+            with nullcontext() if args[:1] in SCRIPT_COMMANDS else trust_command_line_scripts(args, print_notes):
+                app(args, prog_name="geartrain")
+        finally:
+            flush_stdout()
+    except Exception as error:
+        exit_with_error(error)

@@ -1,0 +1,24 @@
+"""Parses the value of `--ranks`, and other lists of integers."""
+
+from __future__ import annotations
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.option_strings import parse_int
+from geartrain.common.resource_limits import MAX_RANKS, check_int_range
+
+
+def parse_int_list(flag: str, text: str, example: str) -> list[int]:
+    """Parse comma-separated integers, or raise a `ConfigurationError` that shows `flag` with `example`."""
+    try:
+        return [parse_int(part) for part in text.split(",")]
+    except ValueError:
+        raise ConfigurationError(f"{flag} {text!r} is not a list of integers; write it like {flag} {example}") from None
+
+
+def parse_worker_counts(text: str) -> list[int]:
+    """Parse worker counts such as "2,4,8", keeping their order and dropping duplicates."""
+    counts = parse_int_list("--ranks", text, "2,4,8")
+    if min(counts) < 1:
+        raise ConfigurationError(f"--ranks {text!r}: a run needs at least 1 worker")
+    check_int_range("--ranks", max(counts), maximum=MAX_RANKS)
+    return list(dict.fromkeys(counts))

@@ -1,0 +1,119 @@
+"""Activation checkpointing that keeps a model's module tree and parameter names."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.perf.capture.compute_accounting import add_simulated_op_time
+from geartrain.perf.compute.host_work import host_device_copy_cost
+from geartrain.perf.layout import ParallelLayout
+
+_SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
+
+
+def apply_activation_checkpointing(
+    model: nn.Module, blocks: Sequence[str], layout: ParallelLayout, changed_buffers: Sequence[str]
+) -> None:
+    """Enable activation checkpointing on the model blocks for which `layout` requests it.
+
+    The default plan applies to the layers in a `ModuleList` or `Sequential`, or to all blocks if there are none.
+    """
+    blocks = [name for name in blocks if any(True for _ in model.get_submodule(name).parameters())]
+    containers = nn.ModuleList, nn.ModuleDict, nn.Sequential
+    layers = [name for name in blocks if isinstance(model.get_submodule(name.rpartition(".")[0]), containers)]
+    for name in blocks:
+        plan, block = layout.plan_for(name), model.get_submodule(name)
+        if plan.activation_checkpoint != "none" and (name in (layers or blocks) or plan != layout.default):
+            state = [key.removeprefix(f"{name}.") for key in changed_buffers if key.startswith(f"{name}.")]
+            block.forward = _checkpointed_forward(block, state, selective=plan.activation_checkpoint == "selective")
+            if plan.activation_offload and plan.activation_checkpoint == "full":
+                block.forward = _with_inputs_saved_on_host(block.forward)
+
+
+def _with_inputs_saved_on_host(checkpointed: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep the inputs that a checkpointed function saves in host memory. The copies run on the compute stream."""
+    hooks = torch.autograd.graph.save_on_cpu(pin_memory=torch.cuda.is_initialized())
+
+    def pack(tensor: Tensor) -> Any:
+        if tensor.is_cpu:  # a simulated device
+            add_simulated_op_time(host_device_copy_cost(tensor.nbytes))
+        return hooks.pack_hook(tensor)
+
+    def unpack(packed: Any) -> Tensor:
+        tensor = hooks.unpack_hook(packed)
+        if tensor.is_cpu:
+            add_simulated_op_time(host_device_copy_cost(tensor.nbytes))
+        return tensor
+
+    @functools.wraps(checkpointed)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+            return checkpointed(*args, **kwargs)
+
+    return run
+
+
+def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: bool) -> Callable[..., Any]:
+    forward = block.forward
+
+    def contexts() -> tuple[Any, Any]:
+        first, again = (
+            create_selective_checkpoint_contexts(_SELECTIVE_CHECKPOINT_SAVED_OPS)
+            if selective
+            else (nullcontext(), nullcontext())
+        )
+        return first, _RecomputationContext(block, state, again)
+
+    @functools.wraps(forward)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        # `checkpoint` passes only positional tensors to the hooks that offload them.
+        names = [key for key, value in kwargs.items() if isinstance(value, Tensor) and value.requires_grad]
+        inputs = [*map(kwargs.pop, names), *map(_drop_kv_cache, args)]
+        bound = functools.partial(forward, **{key: _drop_kv_cache(value) for key, value in kwargs.items()})
+
+        def call_block(*values: Any) -> Any:
+            return bound(*values[len(names) :], **dict(zip(names, values, strict=False)))
+
+        return checkpoint(call_block, *inputs, use_reentrant=False, context_fn=contexts)
+
+    return run
+
+
+class _RecomputationContext(AbstractContextManager[None]):
+    """Context that keeps activation recomputation from updating buffers, such as batch-norm statistics, twice.
+
+    It is reusable, because zero-bubble pipeline schedules recompute more than once.
+    """
+
+    def __init__(self, block: nn.Module, state: Sequence[str], inner: AbstractContextManager[Any]) -> None:
+        self._block, self._inner = block, inner
+        # A block that reads and updates a buffer, like a codebook, must see the same values in both passes.
+        self._before = {name: block.get_buffer(name).detach().clone() for name in state}
+
+    @contextmanager
+    def _preserve_buffers(self) -> Iterator[None]:
+        with preserved_buffers(self._block):
+            for name, value in self._before.items():
+                self._block.get_buffer(name).copy_(value)
+            with self._inner:
+                yield
+
+    def __enter__(self) -> None:
+        self._current = self._preserve_buffers()
+        self._current.__enter__()
+
+    def __exit__(self, *error: Any) -> None:
+        self._current.__exit__(*error)
+
+
+def _drop_kv_cache(value: Any) -> Any:
+    """Replace a Transformers key/value cache by None, as its own checkpointing does: it would be filled twice."""
+    return None if hasattr(value, "get_seq_length") else value

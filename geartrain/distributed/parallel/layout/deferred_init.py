@@ -1,0 +1,286 @@
+"""Builds a meta model whose parameters can be recomputed one at a time, with the values of an ordinary build.
+
+The model function runs normally, so it draws the same random numbers and may inspect values. Each large tensor is freed
+soon after it is written; only the operators and generator states that produced it are kept. Tensors that no operator
+produced, such as memory-mapped safetensors, are referenced. Checksums confirm every recomputed value.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os  # noqa: TID251 (Transformers has no other switch for its loader threads)
+import warnings
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage, nn
+
+from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat.modules import has_gradient_hooks, mutated_arguments
+from geartrain.distributed.parallel.layout.lazy_storage import (
+    MIN_PAGED_BYTES,
+    EvictingStorageManager,
+    ParameterReplacer,
+    WeightLoader,
+    is_plain_tensor,
+    tensor_storages_in,
+)
+from geartrain.perf.capture.memory_tracker import tensors_in
+
+_OVERWRITING_OPS = {"uniform_", "normal_", "fill_", "zero_", "copy_"}
+_MAX_REPLAYED_OP_CHAIN_LENGTH = 48
+"""Longest operator chain replayed to recompute an initial weight. Tensors with longer ones stay in memory."""
+
+
+class DeferredInitModel:
+    """A model built with meta parameters and real buffers, whose parameters can be materialized one at a time.
+
+    Args:
+        build: Returns a new model with the same weights on every call.
+
+    Attributes:
+        model: The model.
+        loaders: Loader of each parameter, by name.
+        checksum: CRC-32 that identifies the initial parameters and buffers.
+    """
+
+    def __init__(self, build: Callable[[], nn.Module]) -> None:
+        self._build = build
+        self._eager_weights: dict[str, nn.Parameter] | None = None
+        recorder = _InitOpRecorder()
+        with _single_threaded_pretrained_loading(), recorder.active():
+            self._replace_parameters_with_loaders(build(), recorder)
+        if recorder.mismatches:
+            recorder = _InitOpRecorder()
+            self._replace_parameters_with_loaders(self._build_eagerly(), recorder)
+        self._mismatches = recorder.mismatches
+
+    def _replace_parameters_with_loaders(self, model: nn.Module, recorder: _InitOpRecorder) -> None:
+        self.model, slots = model, ParameterReplacer(model)
+        self.loaders: dict[str, WeightLoader] = {}
+        with recorder.paused():
+            checksums = [_tensor_checksum(buffer) for buffer in model.buffers() if is_plain_tensor(buffer)]
+            for name in slots.aliases:
+                _check_parameter_shardable(name, slots[name])
+                value = recorder.lazy_tensor_reference(slots[name])
+                if isinstance(value, _LazyTensorReference):
+                    recorder.record_checksum(slots[name].untyped_storage())
+                checksums.append(_tensor_checksum(value) if isinstance(value, Tensor) else value.source.checksum or 0)
+                self.loaders[name] = partial(self._load_parameter, name, value)
+                slots[name] = torch.empty(slots[name].shape, dtype=slots[name].dtype, device="meta")
+        self.checksum = zlib.crc32(repr(checksums).encode())
+
+    def _load_parameter(self, name: str, value: Tensor | _LazyTensorReference) -> Tensor:
+        if self._eager_weights is None:
+            tensor = value if isinstance(value, Tensor) else value.view_of_storage(value.source())
+            if not self._mismatches:
+                return tensor
+            self._eager_weights = dict(self._build_eagerly().named_parameters())
+        return self._eager_weights[name].detach()
+
+    def _build_eagerly(self) -> nn.Module:
+        warnings.warn(
+            "the model function overwrites tensors that its weights were computed from, so every rank builds the "
+            "whole model in host memory",
+            stacklevel=2,
+        )
+        return self._build()
+
+    def free_recorded_init(self) -> None:
+        """Free the recorded initialization and cached weights once no more parameters need to be loaded."""
+        self.loaders, self._eager_weights = {}, None
+
+
+def reject_gradient_hooks(name: str, parameter: nn.Parameter) -> None:
+    """Raise `StrategyError` if `parameter` has a gradient hook. The copies that backward runs on would lack it."""
+    if has_gradient_hooks(parameter):
+        raise StrategyError(f"the parameter {name} has a gradient hook, which sharding would drop.\n  use ddp")
+
+
+def _check_parameter_shardable(name: str, parameter: nn.Parameter) -> None:
+    reject_gradient_hooks(name, parameter)
+    if not is_plain_tensor(parameter) or parameter.is_meta:
+        raise StrategyError(
+            f"the parameter {name} is not an initialized dense tensor, so it cannot be sharded.\n"
+            "  return an ordinary model from the model function; its weights are never all in memory at once"
+        )
+
+
+@contextmanager
+def _single_threaded_pretrained_loading() -> Iterator[None]:
+    """Make Hugging Face's `from_pretrained` load weights in this thread, since other threads' ops are not recorded."""
+    name = "HF_DEACTIVATE_ASYNC_LOAD"
+    was_set = name in os.environ
+    os.environ.setdefault(name, "1")
+    try:
+        yield
+    finally:
+        if not was_set:
+            os.environ.pop(name, None)
+
+
+def _checksum(address: int, nbytes: int) -> int:
+    return zlib.crc32((ctypes.c_char * nbytes).from_address(address)) if nbytes else 0
+
+
+def _tensor_checksum(tensor: Tensor) -> int:
+    dense = tensor.cpu().contiguous()
+    return _checksum(dense.data_ptr(), dense.nbytes)
+
+
+@dataclass(frozen=True)
+class _LazyTensorReference:
+    """Describes a tensor without holding its memory: its dtype, geometry and the op that recomputes its storage."""
+
+    source: _RecordedInitOp
+    dtype: torch.dtype
+    geometry: tuple[Any, ...]
+
+    def view_of_storage(self, storage: UntypedStorage) -> Tensor:
+        return torch.empty(0, dtype=self.dtype, device="cpu").set_(storage, *self.geometry)
+
+
+def _map_arguments(value: Any, kind: type, function: Callable[[Any], Any]) -> Any:
+    if isinstance(value, dict):
+        return {key: _map_arguments(item, kind, function) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_map_arguments(item, kind, function) for item in value]
+    return function(value) if isinstance(value, kind) else value
+
+
+class _RecordedInitOp:
+    """A recorded operator call that initialized a tensor storage. Calling it recomputes the contents.
+
+    Args:
+        arguments: `(args, kwargs)`, with a `_LazyTensorReference` for each paged tensor.
+        mismatches: Receives the operator's name if a recomputed value is wrong.
+        in_place: Whether the operator writes to its first argument.
+    """
+
+    def __init__(self, func: Any, arguments: Any, mismatches: list[str], *, in_place: bool = False) -> None:
+        self._func, self._arguments, self._mismatches, self._in_place = func, arguments, mismatches, in_place
+        self._default_dtype = torch.get_default_dtype()
+        self._rng = None
+        if torch.Tag.nondeterministic_seeded in func.tags:
+            generators = [torch.default_generator]
+            _map_arguments(arguments, torch.Generator, generators.append)
+            self._rng = generators[-1], generators[-1].get_state()
+        inputs = list[_LazyTensorReference]()
+        _map_arguments(arguments, _LazyTensorReference, inputs.append)
+        self.depth: int = 1 + max((view.source.depth for view in inputs), default=0)
+        self.checksum: int | None = None
+        self.nbytes = 0
+
+    def __call__(self) -> UntypedStorage:
+        storage = self._replay({})
+        if _checksum(storage.data_ptr(), storage.nbytes()) != self.checksum:
+            self._mismatches.append(str(self._func))
+        return storage
+
+    def _replay(self, done: dict[_RecordedInitOp, UntypedStorage]) -> UntypedStorage:
+        if self not in done:
+            args, kwargs = _map_arguments(
+                self._arguments, _LazyTensorReference, lambda view: view.view_of_storage(view.source._replay(done))
+            )
+            if self._in_place:
+                args[0] = self._arguments[0][0].view_of_storage(args[0].untyped_storage().clone())
+            with ExitStack() as restore:
+                restore.callback(torch.set_default_dtype, torch.get_default_dtype())
+                torch.set_default_dtype(self._default_dtype)
+                if self._rng is not None:
+                    generator, state = self._rng
+                    restore.callback(generator.set_state, generator.get_state())
+                    generator.set_state(state)
+                done[self] = _run_op_zeroing_uninitialized_memory(self._func, args, kwargs).untyped_storage()
+        return done[self]
+
+
+def _run_op_zeroing_uninitialized_memory(func: Any, args: Any, kwargs: Any) -> Any:
+    """Run an operator, zeroing the memory that `empty` and its variants leave undefined."""
+    result = func(*args, **kwargs)
+    return result.zero_() if "empty" in func.__name__ and not result.is_meta else result
+
+
+class _InitOpRecorder(EvictingStorageManager):
+    """Records the operators that initialize a model, so that large CPU tensors can be freed and later recomputed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.mismatches: list[str] = []
+        self._recording = True
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Suspend the recording of operators. Accessing the storage of a freed tensor then does not recompute it."""
+        self._recording = False
+        yield
+        self._recording = True
+
+    def before_raw_memory_access(self, value: Any, *, escapes: bool = False) -> None:
+        if self._recording or escapes:
+            super().before_raw_memory_access(value, escapes=escapes)
+
+    def lazy_tensor_reference(self, tensor: Tensor) -> Tensor | _LazyTensorReference:
+        """Return a recipe for recomputing `tensor`, so that its memory can be freed, or its value if there is none."""
+        source = self.sources.get(tensor.untyped_storage())
+        if isinstance(source, _RecordedInitOp):
+            return _LazyTensorReference(source, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
+        return tensor.detach().clone() if tensor.nbytes < MIN_PAGED_BYTES else tensor.detach()
+
+    def run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
+        mutated = mutated_arguments(func, args, kwargs)
+        if not (self._recording and self._is_replayable(func, args, kwargs, mutated)):
+            return super().run_operator(func, args, kwargs)
+        inputs = tensor_storages_in((args, kwargs))
+        if mutated and func.overloadpacket.__name__ in _OVERWRITING_OPS and inputs.count(inputs[0]) == 1:
+            self._drop_recorded_ops_before_overwrite(args[0])
+        self.page_in(inputs)
+        arguments = _map_arguments((args, kwargs), Tensor, self.lazy_tensor_reference)
+        op = _RecordedInitOp(func, arguments, self.mismatches, in_place=bool(mutated))
+        result = _run_op_zeroing_uninitialized_memory(func, args, kwargs)
+        if (
+            not (isinstance(result, Tensor) and result.is_cpu and is_plain_tensor(result))
+            or op.depth > _MAX_REPLAYED_OP_CHAIN_LENGTH
+        ):
+            self.keep_resident(tensor_storages_in(mutated))
+            return result
+        storage = result.untyped_storage()
+        if mutated or (storage not in inputs and storage.nbytes() >= MIN_PAGED_BYTES and storage.resizable()):
+            self.sources[storage], op.nbytes = op, storage.nbytes()
+            self.page_in([storage])
+        return result
+
+    def _is_replayable(self, func: Any, args: Any, kwargs: Any, mutated: list[Any]) -> bool:
+        if getattr(func, "is_view", True) or torch.Tag.inplace_view in func.tags:
+            return False
+        if not all(tensor.is_cpu and is_plain_tensor(tensor) for tensor in tensors_in((args, kwargs))):
+            return False
+        writes_first = len(mutated) == 1 and isinstance(mutated[0], Tensor) and mutated[0] is args[0]
+        return not mutated or (writes_first and args[0].untyped_storage() in self.sources)
+
+    def _drop_recorded_ops_before_overwrite(self, tensor: Tensor) -> None:
+        """Drop the recorded ops behind `tensor` if its whole storage is about to be overwritten, to avoid replaying
+        them.
+        """
+        storage = tensor.untyped_storage()
+        source = self.sources[storage]
+        if isinstance(source, _RecordedInitOp) and tensor.is_contiguous() and tensor.nbytes == source.nbytes:
+            arguments = [[tensor.nbytes]], {"dtype": torch.uint8, "device": tensor.device}
+            self.sources[storage] = _RecordedInitOp(torch.ops.aten.zeros.default, arguments, self.mismatches)
+            if not storage.nbytes():
+                storage.resize_(tensor.nbytes)
+
+    def record_checksum(self, storage: UntypedStorage) -> None:
+        """Save the checksum of a storage that is still in memory, to verify its recomputed contents later."""
+        source = self.sources[storage]
+        if isinstance(source, _RecordedInitOp) and storage.nbytes():
+            source.checksum = _checksum(storage.data_ptr(), storage.nbytes())
+
+    def evict(self, storage: UntypedStorage) -> None:
+        self.record_checksum(storage)
+        super().evict(storage)

@@ -1,0 +1,80 @@
+"""The task's optimizer, run on this rank's shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from geartrain.common.torch_compat.modules import has_gradient_hooks
+from geartrain.distributed.parallel.layout.deferred_init import reject_gradient_hooks
+from geartrain.training.core.local_shards import LocalShards, as_dtensor_like, is_dtensor, local_tensor
+from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.task.definition import Task
+
+
+class ShardOptimizerStep(OptimizerStep):
+    """Builds the optimizer for the whole model, with its names and shapes, and then restricts it to local shards.
+
+    Plain tensors avoid DTensor's dispatch overhead, and let fused kernels span parameters on different meshes.
+
+    Args:
+        parameters: The parameters of `model` that this rank holds, by name.
+        norm_group, norm_exclude: See `OptimizerStep`.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        model: nn.Module,
+        parameters: Mapping[str, nn.Parameter],
+        norm_group: dist.ProcessGroup | None,
+        norm_exclude: Iterable[Tensor],
+    ) -> None:
+        sharded = {name: p for name, p in parameters.items() if is_dtensor(p) and not has_gradient_hooks(p)}
+        super().__init__(task, model, norm_group=norm_group, norm_exclude=norm_exclude)
+        for name, parameter in sharded.items():  # the task's optimizer function may have added hooks
+            reject_gradient_hooks(name, parameter)
+        self._held, self.shards = parameters, LocalShards(parameters)
+        local, state = self.shards.local, self.optimizer.state
+        state.update({shard: _dtensors_to_local(state[p]) for p, shard in local.items() if p in state})
+        self.replace_parameters({parameter: [shard] for parameter, shard in local.items()})
+        self._named_parameters = {name: local[parameter] for name, parameter in parameters.items()}
+        # The gradient norm needs the placements.
+        self.parameters = [parameter for parameter in parameters.values() if parameter.requires_grad]
+
+    def update(self) -> None:
+        self.shards.refresh_views()
+        super().update()
+
+    def zero_grad(self) -> None:
+        super().zero_grad()
+        self.shards.release_gradients()
+
+    def finish(self) -> None:
+        """Apply an update that is still running in the background to the model."""
+
+    def close(self) -> None:
+        """Stop background work."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state by parameter name, with DTensors for sharded values."""
+        state = super().state_dict()
+        placed = {
+            name: {key: self._state_to_dtensor(name, value) for key, value in values.items()}
+            for name, values in state["state"].items()
+        }
+        return {**state, "state": placed}
+
+    def _state_to_dtensor(self, name: str, value: Any) -> Any:
+        is_shard = isinstance(value, Tensor) and value.shape == self._named_parameters[name].shape
+        return as_dtensor_like(value, self._held[name]) if is_shard else value
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict({**state, "state": {name: _dtensors_to_local(v) for name, v in state["state"].items()}})
+
+
+def _dtensors_to_local(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: local_tensor(value) if is_dtensor(value) else value for key, value in values.items()}

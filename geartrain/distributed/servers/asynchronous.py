@@ -1,0 +1,536 @@
+"""Asynchronous parameter server: workers push gradients and pull the model without a barrier.
+
+    worker i:   g <- gradient at w_i;  push g;  w_i <- what the server replies
+    server:     on a gradient of worker i, computed at version v_i:  tau = v - v_i
+                once K = `grads_per_update` gradients wait (or one per active worker, if fewer):
+                    w <- update(w, mean of these gradients);  v <- v + 1;  reply w to their workers, v_i <- v
+
+A worker waits only for its own reply. The server tracks v_i, so gradients carry no version. They are scaled to
+`weight_i * W / K * g_i`, which gives the mean for equal local batches.
+
+With `on_stale="drop"`, a gradient with tau > `max_staleness` is discarded and its worker receives w. With "block", the
+oldest gradients go first, and an update waits while a gradient still being computed could exceed the bound. Worker i's
+deadline is v_i + `max_staleness`. All deadlines can be met after an update at version v if and only if, for every
+version d, at most K (d - v) of the other workers have a deadline of d or earlier.
+
+The server does not wait for paused, finished or dead workers, but still uses a dead worker's completed push. When all
+have finished, it sends them the final model. Checkpoints are consistent because all workers pause after the same step
+with no gradient in flight, leaving the server with only its model, optimizer and versions.
+
+One server step in the log spans W replies and records the staleness of used and dropped gradients.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar, Literal, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, shard_layout
+from geartrain.perf.cluster.placement import ServicePlacement
+from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
+from geartrain.training.core.context import Context
+from geartrain.training.core.shardability import OptimizerScope
+from geartrain.training.core.strategy import Requirements, Roles, Strategy, TrainingEffect
+from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.core.worker import Service, StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.task.definition import Task
+
+_PUSH_TAG, _PULL_TAG, _CONTROL_TAG, _ACK_TAG, _SHUTDOWN_TAG = 1, 2, 3, 4, 5
+
+_WORKER_PUSHED, _WORKER_PAUSED, _WORKER_FINISHED, _WORKER_LEFT, _WORKER_LOST = 0, 1, 2, 3, 4
+"""Events seen by the parameter server: a worker sent a gradient, paused, finished, left early or was lost."""
+
+StalePolicy = Literal["drop", "block"]
+AsyncSendRecvFn = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AsyncServerConfig:
+    """Update and reply policy of an asynchronous parameter server.
+
+    Attributes:
+        grads_per_update: Number of gradients averaged in one update.
+        max_staleness: Bound on staleness in updates, or None for no bound.
+        on_stale: Whether the bound is enforced by dropping gradients or by blocking.
+        blocking: Whether the server waits for each reply to be sent. Otherwise it sends a copy, overlapped with later
+            updates. Replies are always sequential: concurrent ones would share the link and keep their workers pushing
+            at the same time.
+    """
+
+    grads_per_update: int
+    max_staleness: int | None = None
+    on_stale: StalePolicy = "drop"
+    blocking: bool = False
+
+    def staleness_bound(self, num_workers: int) -> int:
+        """Return the largest gradient staleness to expect, in server updates.
+
+        This is `max_staleness` if set, and otherwise the staleness that results when workers take turns.
+        """
+        return -(-num_workers // self.grads_per_update) - 1 if self.max_staleness is None else self.max_staleness
+
+    def check(self, strategy: Strategy, num_workers: int) -> AsyncServerConfig:
+        """Return self, or raise `StrategyError` if `grads_per_update` or `max_staleness` is infeasible for
+        `num_workers`.
+        """
+        grads_per_update, bound = self.grads_per_update, self.max_staleness
+        if grads_per_update > num_workers:
+            raise StrategyError(
+                f"{strategy.name}: grads_per_update={grads_per_update} waits for more gradients than {num_workers} "
+                "worker(s) can have in flight.\n"
+                f"  use grads_per_update={num_workers} or less, or grads_per_update=none for all"
+            )
+        if self.on_stale == "block" and bound is not None and grads_per_update * (bound + 1) < num_workers:
+            min_staleness = -(-num_workers // grads_per_update) - 1
+            raise StrategyError(
+                f"{strategy}: with {num_workers} workers and {grads_per_update} gradient(s) per update, "
+                f"the first gradients are up to {min_staleness} updates old, "
+                f"so blocking cannot enforce a staleness bound of {bound}.\n"
+                f"  use max_staleness={min_staleness}, or on_stale=drop"
+            )
+        return self
+
+
+class ServerOptimizer(Protocol):
+    """Server-side optimizer that updates the flat model in place.
+
+    Attributes:
+        gradient: 1-D buffer for the next gradient.
+    """
+
+    gradient: Tensor
+
+    def apply(self, staleness: Sequence[int]) -> None:
+        """Take one step with `gradient`, the mean of gradients with the given staleness values."""
+
+    def advance_lr_schedule(self) -> None:
+        """Advance the learning rate schedule. Called once per global batch of received gradients."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any]) -> None: ...
+
+
+class ModelHistory:
+    """A worker's recent models, sampled at random to inject staleness without other workers.
+
+    Args:
+        max_delay: Largest delay in updates.
+        generator: Generator used to sample delays.
+    """
+
+    def __init__(self, max_delay: int, generator: torch.Generator) -> None:
+        self._models: deque[Tensor] = deque(maxlen=max_delay + 1)
+        self._generator = generator
+
+    def load_random_past_model(self, flat: Tensor) -> int:
+        """Copy a randomly chosen recent model into `flat` and return its age in updates."""
+        delay = int(torch.randint(len(self._models), (), generator=self._generator, device=self._generator.device))
+        flat.copy_(self._models[-1 - delay])
+        return delay
+
+    def append(self, flat: Tensor) -> None:
+        """Store a copy of the newest model."""
+        self._models.append(flat.clone())
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"models": list(self._models), "generator": self._generator.get_state()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._models.clear()
+        self._models.extend(model.to(self._generator.device) for model in state["models"])
+        self._generator.set_state(state["generator"])
+
+
+def single_server_roles() -> Roles:
+    """Declare one parameter server, on a node of its own, in addition to the workers."""
+    return Roles((ServicePlacement("server"),))
+
+
+def build_flat_model(ctx: Context, task: Task) -> tuple[torch.nn.Module, BucketLayout, Tensor]:
+    """Build the model with its trainable parameters as views of one flat tensor. Return `(model, layout, flat)`."""
+    model = task.build_model(ctx.seed).to(ctx.device)
+    layout = shard_layout(model, 1, "even")
+    return model, layout, flatten_parameters(layout)
+
+
+class AsyncServerStrategy(Strategy):
+    """Base class for strategies with one server that updates as gradients arrive."""
+
+    effect: ClassVar[TrainingEffect] = "asynchronous"
+    needs_dense_gradients = True
+    requirements = Requirements(background_tasks=True)
+    on_lost_worker = "survives"
+    on_resize = "own"
+
+    @abstractmethod
+    def server_config(self, num_workers: int) -> AsyncServerConfig:
+        """Return the server's gradient batching and staleness rules, or raise `StrategyError` if they cannot be met."""
+
+    @abstractmethod
+    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
+        """Create the server's update rule from the task's `optimizer`, whose only shard is the flat model."""
+
+    @property
+    def optimizer_split_granularity(self) -> OptimizerScope | None:
+        return "model"
+
+    def make_stale_weights_buffer(self, ctx: Context) -> ModelHistory | None:
+        """Return a history of old models to compute gradients at, or None to use the latest."""
+        return None
+
+    def roles(self, num_workers: int) -> Roles:
+        self.server_config(num_workers)
+        return single_server_roles()
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        config = self.server_config(ctx.num_workers)
+        if ctx.role == "worker":
+            return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_stale_weights_buffer(ctx))
+        model, layout, flat = build_flat_model(ctx, task)
+        optimizer = ShardOptimizer(task, model, layout, {0: (flat, torch.zeros_like(flat))}, "model")
+        return AsyncServerService(config, ctx, flat, self.make_server_optimizer(optimizer, ctx.num_workers))
+
+
+class AsyncServerClient:
+    """Worker side of the asynchronous parameter server protocol.
+
+    Args:
+        flat: The worker's 1-D parameters, overwritten by each reply.
+    """
+
+    def __init__(self, ctx: Context, flat: Tensor) -> None:
+        self._ctx, self._flat, self._server = ctx, flat, ctx.num_workers
+        self._control_group, self._shutdown_group = _new_control_group(ctx), _new_control_group(ctx)
+        self._finished = False
+
+    def push(self, flat: Tensor) -> None:
+        """Send a gradient or other update and block until the server replies with the model."""
+        wait_all(post_send(flat, self._server, self._ctx.everyone, _PUSH_TAG))
+        self._pull()
+
+    def pause(self) -> None:
+        """Notify the server that this worker will send no gradients until all workers have paused."""
+        self._send_control(_WORKER_PAUSED)
+        wait_all(post_recv(_control_message_tensor(self._ctx), self._server, self._control_group, _ACK_TAG))
+
+    def finish(self) -> None:
+        """Wait for all workers to finish and receive the final model."""
+        self._send_control(_WORKER_FINISHED)
+        self._pull()
+        self._finished = True
+
+    def close(self) -> None:
+        if not self._finished:
+            self._send_control(_WORKER_LEFT)
+        wait_all(post_send(_control_message_tensor(self._ctx), self._server, self._shutdown_group, _SHUTDOWN_TAG))
+
+    def _pull(self) -> None:
+        wait_all(post_recv(self._flat, self._server, self._ctx.everyone, _PULL_TAG))
+
+    def _send_control(self, code: int) -> None:
+        wait_all(post_send(_control_message_tensor(self._ctx, code), self._server, self._control_group, _CONTROL_TAG))
+
+
+class AsyncServerWorker(Worker):
+    """Worker that pushes each gradient to an asynchronous server and pulls the latest model.
+
+    Args:
+        grads_per_update: Number of gradients in one server update.
+        history: If given, supplies an older model for each gradient.
+    """
+
+    def __init__(self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None = None) -> None:
+        self._ctx, self._history = ctx, history
+        self.model, layout, self._flat = build_flat_model(ctx, task)
+        self._backward = TaskBackward(task, self.model, ctx.workers if grads_per_update == ctx.num_workers else None)
+        self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
+        self._scale, self._server = ctx.num_workers / grads_per_update, AsyncServerClient(ctx, self._flat)
+        if history is not None:
+            history.append(self._flat)
+
+    def step(self, batches: Batches) -> StepResult:
+        ctx = self._ctx
+        batch = batches.take().to(ctx.device)
+        staleness = None if self._history is None else self._history.load_random_past_model(self._flat)
+        scaled = Batch(batch.data, batch.num_samples, batch.weight * self._scale)
+        loss = self._backward.backward_into_buckets(self._buckets, scaled)
+        self._server.push(self._buckets.flat_buffers[0])
+        if self._history is not None:
+            self._history.append(self._flat)
+        return StepResult(
+            None if ctx.uses_meta_tensors else loss.mean.item(),
+            batch.num_samples,
+            items=loss.items,
+            staleness=staleness,
+        )
+
+    def pause(self) -> None:
+        self._server.pause()
+
+    def finish(self) -> None:
+        """Wait for all workers to finish and receive the final model."""
+        self._server.finish()
+
+    def close(self) -> None:
+        self._buckets.close()
+        self._backward.close()
+        self._server.close()
+
+    def state_dict(self) -> dict[str, Any]:
+        history = None if self._history is None else self._history.state_dict()
+        return {"model": self.model.state_dict(), "backward": self._backward.state_dict(), "past": history}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.model.load_state_dict(state["model"])
+        self._backward.load_state_dict(state["backward"])
+        if self._history is not None:
+            self._history.load_state_dict(state["past"])
+
+
+class AsyncServerService(Service):
+    """Parameter server that applies gradients as they arrive.
+
+    Per-worker background tasks receive messages and detect lost workers. Another task applies the updates.
+
+    Args:
+        flat: 1-D model parameters.
+        optimizer: Updates `flat` in place.
+    """
+
+    def __init__(self, config: AsyncServerConfig, ctx: Context, flat: Tensor, optimizer: ServerOptimizer) -> None:
+        self._config, self._ctx, self._flat, self._optimizer = config, ctx, flat, optimizer
+        workers = range(ctx.num_workers)
+        self._pushed = [torch.empty_like(flat) for _ in workers]
+        self._replies = [flat if config.blocking else torch.empty_like(flat) for _ in workers]
+        self._version, self._step, self._in_step = 0, 0, False
+        self._unscheduled = 0  # gradients since the schedule last advanced
+        self._used, self._dropped = list[int](), list[int]()
+        self._versions = [0 for _ in workers]
+        self._training, self._waiting = set(workers), list[int]()
+        self._finishing, self._gone = set[int](), set[int]()
+        self._control_group, self._shutdown_group = _new_control_group(ctx), _new_control_group(ctx)
+        self._events, self._outgoing = ctx.queue(), ctx.queue()
+
+    def run(self) -> None:
+        """Serve in background tasks until every worker has shut down or been lost."""
+        ctx = self._ctx
+        for worker in range(ctx.num_workers):
+            ctx.spawn(partial(self._receive_pushes, worker), f"pushes-{worker}", daemon=True)
+            ctx.spawn(partial(self._receive_control, worker), f"words-{worker}", daemon=True)
+        ctx.spawn(self._serve, "serve", daemon=True)
+        if not self._config.blocking:
+            ctx.spawn(self._send_replies, "replies", daemon=True)
+        codes = [_control_message_tensor(ctx) for _ in range(ctx.num_workers)]
+        for end in [post_recv(code, worker, self._shutdown_group, _SHUTDOWN_TAG) for worker, code in enumerate(codes)]:
+            _wait_unless_worker_lost(end)
+
+    def _receive_pushes(self, worker: int) -> None:
+        gradient, group = self._pushed[worker], self._ctx.everyone
+        while _wait_unless_worker_lost(_post_unless_worker_lost(post_recv, gradient, worker, group, _PUSH_TAG)):
+            self._events.put((worker, _WORKER_PUSHED))
+        self._events.put((worker, _WORKER_LOST))
+
+    def _receive_control(self, worker: int) -> None:
+        code = _control_message_tensor(self._ctx)
+        while _wait_unless_worker_lost(
+            _post_unless_worker_lost(post_recv, code, worker, self._control_group, _CONTROL_TAG)
+        ):
+            self._events.put((worker, int(code.item())))
+
+    def _serve(self) -> None:
+        while True:
+            worker, event = self._events.get()
+            if event == _WORKER_PUSHED:
+                self._training.add(worker)
+                self._waiting.append(worker)
+                self._drop_stale_gradients()
+            else:
+                self._mark_worker_inactive(worker, event)
+            while group := self._workers_for_next_update():
+                self._apply_worker_gradients(group)
+                self._drop_stale_gradients()
+            if not self._training:
+                self._end_step()
+                all_workers = set(range(self._ctx.num_workers))
+                self._training = all_workers - self._finishing - self._gone  # Resume once all have paused.
+            if event == _WORKER_PAUSED:
+                _wait_unless_worker_lost(
+                    _post_unless_worker_lost(
+                        post_send, _control_message_tensor(self._ctx), worker, self._control_group, _ACK_TAG
+                    )
+                )
+            if len(self._finishing | self._gone) == self._ctx.num_workers:
+                for finished in sorted(self._finishing):
+                    self._reply(finished)
+                self._finishing.clear()
+
+    def _mark_worker_inactive(self, worker: int, event: int) -> None:
+        """Stop expecting gradients from a worker that paused, finished, left or was lost."""
+        self._training.discard(worker)
+        if event == _WORKER_FINISHED:
+            self._finishing.add(worker)
+        elif event in (_WORKER_LEFT, _WORKER_LOST):
+            self._gone.add(worker)
+            self._finishing.discard(worker)
+            if worker in self._waiting and event == _WORKER_LOST:
+                self._training.add(worker)  # Its last push is still used, but gets no reply.
+
+    def _staleness(self, worker: int) -> int:
+        return self._version - self._versions[worker]
+
+    def _drop_stale_gradients(self) -> None:
+        """Discard queued gradients that are more than `max_staleness` updates old, and reply to their workers.
+
+        With `on_stale="block"`, this happens only after a worker has paused.
+        """
+        bound = self._config.max_staleness
+        for worker in [] if bound is None else [w for w in self._waiting if self._staleness(w) > bound]:
+            self._log_staleness_and_reply(worker, self._dropped, self._staleness(worker))
+
+    def _workers_for_next_update(self) -> list[int]:
+        """Return the sorted workers whose gradients form the next update, or `[]` if it must wait."""
+        size = min(self._config.grads_per_update, len(self._training))
+        if not size or len(self._waiting) < size:
+            return []
+        oldest = sorted(self._waiting, key=lambda worker: self._versions[worker])[:size]
+        return sorted(oldest) if self._keeps_staleness_bound(oldest) else []
+
+    def _keeps_staleness_bound(self, group: Sequence[int]) -> bool:
+        """Return whether applying the gradients of the workers `group` lets all others stay within `max_staleness`."""
+        config = self._config
+        all_waiting = len(self._waiting) == len(self._training)
+        if config.on_stale != "block" or config.max_staleness is None or all_waiting:
+            return True
+        slack = sorted(config.max_staleness - self._staleness(worker) for worker in self._training.difference(group))
+        in_time = [updates for updates in slack if updates >= 0]
+        return all(index < config.grads_per_update * updates for index, updates in enumerate(in_time))
+
+    def _apply_worker_gradients(self, group: Sequence[int]) -> None:
+        self._begin_step()
+        stalenesses = [self._staleness(worker) for worker in group]
+        gradient = self._optimizer.gradient
+        gradient.copy_(self._pushed[group[0]])
+        for worker in group[1:]:
+            gradient.add_(self._pushed[worker])
+        if len(group) < self._config.grads_per_update:
+            gradient.mul_(self._config.grads_per_update / len(group))
+        self._optimizer.apply(stalenesses)
+        self._version += 1
+        for worker, staleness in zip(group, stalenesses, strict=True):
+            self._log_staleness_and_reply(worker, self._used, staleness)
+
+    def _log_staleness_and_reply(self, worker: int, log: list[int], staleness: int) -> None:
+        """Finish handling a worker's gradient: append its staleness to `log` and send back the current parameters."""
+        self._begin_step()
+        log.append(staleness)
+        self._unscheduled += 1
+        if self._unscheduled >= self._ctx.num_workers - len(self._gone):
+            self._unscheduled = 0
+            self._optimizer.advance_lr_schedule()
+        self._waiting.remove(worker)
+        self._versions[worker] = self._version  # Set before replying, so that a checkpoint sees the new version.
+        if worker in self._gone:
+            self._training.discard(worker)
+        else:
+            self._reply(worker)
+
+    def _reply(self, worker: int) -> None:
+        """Reply to a worker with the current model parameters."""
+        if self._config.blocking:
+            self._send(worker)
+        else:
+            self._replies[worker].copy_(self._flat)
+            self._outgoing.put(worker)
+
+    def _send_replies(self) -> None:
+        while True:
+            self._send(self._outgoing.get())
+
+    def _send(self, worker: int) -> None:
+        # The receiving tasks report lost workers.
+        _wait_unless_worker_lost(
+            _post_unless_worker_lost(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL_TAG)
+        )
+
+    def _begin_step(self) -> None:
+        """Start a new step in the server's log if needed. A logged step covers as many gradients as there are
+        workers.
+        """
+        if len(self._used) + len(self._dropped) == self._ctx.num_workers:
+            self._end_step()
+        if not self._in_step:
+            self._ctx.mark_step(self._step, "begin")
+            self._in_step = True
+
+    def _end_step(self) -> None:
+        if not self._in_step:
+            return
+        dropped = {"dropped": self._dropped} if self._dropped else {}
+        self._ctx.mark_step(self._step, "end", staleness=self._used, **dropped)
+        self._used, self._dropped, self._in_step = [], [], False
+        self._step += 1
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "flat": self._flat,
+            "update": self._optimizer.state_dict(),
+            "version": self._version,
+            "versions": list(self._versions),
+            "step": self._step,
+            "unscheduled": self._unscheduled,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._flat.copy_(state["flat"])
+        self._optimizer.load_state_dict(state["update"])
+        self._version, self._step, self._unscheduled = state["version"], state["step"], state["unscheduled"]
+        if len(state["versions"]) == len(self._versions):
+            self._versions = list(state["versions"])
+        else:  # The worker count changed: treat all as up to date.
+            self._versions = [self._version for _ in self._versions]
+
+
+def _post_unless_worker_lost(
+    post: AsyncSendRecvFn, tensor: Tensor, worker: int, group: dist.ProcessGroup, tag: int
+) -> list[dist.Work]:
+    """Post a send or receive. Return no work handles if the worker is already lost."""
+    try:
+        return post(tensor, worker, group, tag)
+    except RuntimeError:
+        return []
+
+
+def _wait_unless_worker_lost(works: Sequence[dist.Work]) -> bool:
+    """Wait for `works`. Return False if there are none or the worker is lost.
+
+    Simulated ranks raise other errors and never count as lost.
+    """
+    try:
+        wait_all(works)
+    except RuntimeError:
+        return False
+    return bool(works)
+
+
+def _control_message_tensor(ctx: Context, code: int = 0) -> Tensor:
+    """Return a one-element message that holds the control `code`. It has real data even in a run on meta tensors."""
+    return torch.full((1,), float(code), device="cpu" if ctx.uses_meta_tensors else ctx.device)
+
+
+def _new_control_group(ctx: Context) -> dist.ProcessGroup:
+    """Create a process group of all ranks for one kind of control message, so that a thread can block on it alone."""
+    group = ctx.group(range(ctx.world_size))
+    assert group is not None, "every rank is in it"
+    return group

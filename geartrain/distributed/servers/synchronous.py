@@ -1,0 +1,321 @@
+"""Synchronous parameter servers, which sum the gradients of all workers before each update.
+
+    worker:         push each chunk's gradient to its rack's server;  receive the new values
+    owned chunks:   sum this rack's gradients and the other racks' sums in order;  update;
+                    send the new values to this rack's workers and the other racks' servers
+    relayed chunks: sum this rack's gradients in order;  send the sum to the owner;  forward its new values
+
+With one rack nothing is relayed. Servers send new values without a request.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, sum_in_fixed_order
+from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
+from geartrain.distributed.servers.synchronous_cost import sync_server_step_cost
+from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
+from geartrain.training.core.optimizer_step import blocked_overlap_warnings, reason_update_needs_all_gradients
+from geartrain.training.core.shardability import check_optimizer_shardable
+from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.strategy_api import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
+
+_ChunkHandler = Callable[[int], list[dist.Work]]
+
+_SHUTDOWN_TAG = 1
+
+
+class SyncServerStrategy(Strategy):
+    """Base class for synchronous parameter server strategies. Subclasses define the partition.
+
+    Attributes:
+        placement: "dedicated" gives servers their own nodes. "colocated" shares devices with workers.
+    """
+
+    placement: Literal["dedicated", "colocated"]
+    needs_dense_gradients = True
+    requirements = Requirements(background_tasks=True)
+    on_resize = "equal"
+
+    @abstractmethod
+    def make_partition(self, numels: Sequence[int], element_size: int) -> ServerPartition:
+        """Partition tensors of `numels` elements, each `element_size` bytes, across the servers."""
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        model = task.build_model(0)
+        scope = ServerPartition.from_model(model, self.make_partition).optimizer_split_granularity
+        check_optimizer_shardable(task.build_optimizer(model), scope, str(self))
+
+    def warnings_for_task(self, task: Task) -> tuple[str, ...]:
+        if len(ServerPartition.from_model(task.build_model(0), self.make_partition).sizes) == 1:
+            return ()
+        return blocked_overlap_warnings(task, "updates and replies do not overlap with backward or with other pushes")
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        return (
+            SyncServerWorker(ctx, task, self.make_partition)
+            if ctx.role == "worker"
+            else SyncServerService(ctx, task, self.make_partition)
+        )
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
+        return sync_server_step_cost(
+            self.make_partition, workload, placement, batch, compute_model, colocated=self.placement == "colocated"
+        )
+
+
+class SyncServerWorker(Worker):
+    """Worker that pushes gradients to synchronous servers and pulls new values, chunk by chunk."""
+
+    def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
+        self._ctx = ctx
+        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self._backward = TaskBackward(task, self.model, ctx.workers)
+        self._partition = partition = ServerPartition.from_model(self.model, partition_fn)
+        self._rack = next(r for r in range(partition.num_racks) if ctx.rank in partition.workers(r, ctx.num_workers))
+        layout = partition.layout(self.model)
+        self._flat = flatten_parameters(layout)
+        # During backward the old values are still needed; after it the new ones are received into their place.
+        self._new_params = torch.empty_like(self._flat) if partition.overlap else self._flat
+        self._recv_views = [self._new_params[chunk] for chunk in layout.slices()]
+        overlap = partition.overlap and self._backward.scaler is None
+        self._buckets = GradientBuckets([layout], self._push_and_pull_chunk, overlap=overlap, in_order=False)
+        self._works: list[dist.Work] = []
+        _grad_norm_group(ctx, task, partition)
+        self._control = _control_group(ctx)
+
+    def _push_and_pull_chunk(self, chunk: Bucket) -> None:
+        """Start sending a gradient chunk to its parameter server and receiving the updated parameters."""
+        server = self._ctx.num_workers + self._partition.rack_server(chunk.index, self._rack)
+        self._works += post_send(chunk.flat, server, self._ctx.everyone, _gradient_message_tag(chunk.index))
+        self._works += post_recv(
+            self._recv_views[chunk.index], server, self._ctx.everyone, _parameter_message_tag(chunk.index)
+        )
+
+    def step(self, batches: Batches) -> StepResult:
+        batch = batches.take().to(self._ctx.device)
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
+        wait_all(self._works)
+        self._works.clear()
+        if self._new_params is not self._flat:
+            self._flat.copy_(self._new_params)
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"model": self.model.state_dict(), "backward": self._backward.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.model.load_state_dict(state["model"])
+        self._backward.load_state_dict(state["backward"])
+
+    def close(self) -> None:
+        self._buckets.close()
+        self._backward.close()
+        end = torch.zeros(1, device=self._ctx.device)
+        servers = range(self._ctx.num_workers, self._ctx.num_workers + self._partition.num_servers)
+        wait_all([work for server in servers for work in post_send(end, server, self._control, _SHUTDOWN_TAG)])
+
+
+class SyncServerService(Service):
+    """Synchronous parameter server that sums gradients and runs the optimizer for its chunks of the model.
+
+    With several racks, it also relays gradients and parameters between its rack's workers and the servers of other
+    racks.
+
+    One background task receives each ordered message stream, and another handles chunks as they arrive.
+    """
+
+    def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
+        self._ctx, self._step, server = ctx, 0, ctx.rank - ctx.num_workers
+        model = task.build_model(ctx.seed).to(ctx.device)
+        self._partition = partition = ServerPartition.from_model(model, partition_fn)
+        self._rack = partition.rack_of(server)
+        self._workers = partition.workers(self._rack, ctx.num_workers)
+        self._other_racks = [rack for rack in range(partition.num_racks) if rack != self._rack]
+        self._owned, self._relayed = partition.owned_chunks(server), partition.chunks_relayed_between_racks(server)
+        layout = partition.layout(model)
+        flat, slices = flatten_parameters(layout), layout.slices()
+        self._values = {chunk: flat[slices[chunk]].clone() for chunk in (*self._owned, *self._relayed)}
+        self._pushed = {
+            chunk: [torch.empty_like(value) for _ in self._workers] for chunk, value in self._values.items()
+        }
+        # The rack's sum is accumulated in its first worker's buffer.
+        self._sums = {chunk: self._per_rack_gradient_buffers(chunk) for chunk in self._owned}
+        shards = {chunk: (self._values[chunk], self._pushed[chunk][0]) for chunk in self._owned}
+        norm_group = _grad_norm_group(ctx, task, partition)
+        self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_split_granularity, norm_group)
+        self._needs_all_gradients = reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None
+        self._num_summed = 0  # chunks in this step, owned or relayed
+        self._events, self._control = ctx.queue(), _control_group(ctx)
+
+    def _per_rack_gradient_buffers(self, chunk: int) -> list[Tensor]:
+        """Return one buffer per rack for that rack's gradient sum."""
+        local_sum, racks = self._pushed[chunk][0], range(self._partition.num_racks)
+        return [local_sum if rack == self._rack else torch.empty_like(local_sum) for rack in racks]
+
+    def run(self) -> None:
+        """Serve in daemon background tasks until every worker has sent its shutdown message."""
+        ctx = self._ctx
+        listeners = [
+            ("gradients", self._owned, self._receive_gradients, self._update),
+            ("pushes", self._relayed, self._receive_pushes, self._relay_rack_gradient_sum),
+            ("values", self._relayed, self._receive_parameters, self._send_to_workers),
+        ]
+        for name, chunks, receive, handler in listeners:
+            if chunks:
+                ctx.spawn(partial(self._listen, chunks, receive, handler), name, daemon=True)
+        if self._values:
+            ctx.spawn(partial(self._serve, len(self._owned) + 2 * len(self._relayed)), "serve", daemon=True)
+        ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
+        wait_all([work for w, end in enumerate(ends) for work in post_recv(end, w, self._control, _SHUTDOWN_TAG)])
+
+    def _listen(self, chunks: Sequence[int], receive: _ChunkHandler, handler: _ChunkHandler) -> None:
+        while True:
+            for chunk, works in [(chunk, receive(chunk)) for chunk in chunks]:
+                wait_all(works)
+                self._events.put((handler, chunk))
+
+    def _serve(self, events_per_step: int) -> None:
+        """Process arriving gradient and parameter chunks forever. Every `events_per_step` of them are logged as
+        a step.
+        """
+        while True:
+            handler, chunk = self._events.get()
+            step, self._step = self._step, self._step + 1  # Advance before replying, so that a checkpoint sees it.
+            self._ctx.mark_step(step, "begin")
+            sent = handler(chunk)
+            for _ in range(events_per_step - 1):
+                handler, chunk = self._events.get()
+                sent += handler(chunk)
+            wait_all(sent)
+            self._ctx.mark_step(step, "end")
+
+    def _update(self, chunk: int) -> list[dist.Work]:
+        """Sum a parameter chunk's gradients over workers and racks, step the optimizer, and start sending the result.
+
+        An update that needs all gradients, as with clipping, is postponed until the step's last chunk.
+        """
+        sum_in_fixed_order(self._pushed[chunk], into=0)
+        sum_in_fixed_order(self._sums[chunk], into=self._rack)
+        if self._needs_all_gradients:
+            return self._finish_step_if_last_chunk()
+        self._optimizer.step_shard(chunk)
+        return self._finish_step_if_last_chunk() + self._send_parameters(chunk)
+
+    def _finish_step_if_last_chunk(self) -> list[dist.Work]:
+        """Count one summed gradient chunk. After the last, run any postponed update and advance the LR schedule.
+
+        Chunks relayed to other servers count too, because those servers need them before they can all-reduce the
+        gradient norm.
+        """
+        self._num_summed = (self._num_summed + 1) % len(self._values)
+        if self._num_summed:
+            return []
+        delayed = self._owned if self._needs_all_gradients else []
+        if delayed:
+            self._optimizer.clip_and_step()
+        self._optimizer.advance_lr_schedule()
+        return [work for chunk in delayed for work in self._send_parameters(chunk)]
+
+    def _send_parameters(self, chunk: int) -> list[dist.Work]:
+        remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
+        return self._send(self._values[chunk], remote_servers, _parameter_message_tag(chunk)) + self._send_to_workers(
+            chunk
+        )
+
+    def _relay_rack_gradient_sum(self, chunk: int) -> list[dist.Work]:
+        sum_in_fixed_order(self._pushed[chunk], into=0)
+        return (
+            self._send(self._pushed[chunk][0], [self._chunk_owner_rank(chunk)], _gradient_message_tag(chunk))
+            + self._finish_step_if_last_chunk()
+        )
+
+    def _send_to_workers(self, chunk: int) -> list[dist.Work]:
+        return self._send(self._values[chunk], self._workers, _parameter_message_tag(chunk))
+
+    def _send(self, tensor: Tensor, ranks: Iterable[int], tag: int) -> list[dist.Work]:
+        return [work for rank in ranks for work in post_send(tensor, rank, self._ctx.everyone, tag)]
+
+    def _receive(self, into: Sequence[Tensor], ranks: Iterable[int], tag: int) -> list[dist.Work]:
+        pairs = zip(into, ranks, strict=True)
+        return [work for tensor, rank in pairs for work in post_recv(tensor, rank, self._ctx.everyone, tag)]
+
+    def _receive_pushes(self, chunk: int) -> list[dist.Work]:
+        return self._receive(self._pushed[chunk], self._workers, _gradient_message_tag(chunk))
+
+    def _receive_gradients(self, chunk: int) -> list[dist.Work]:
+        """Start receiving a chunk's gradients from this rack's workers, and its gradient sums from the other racks."""
+        sums = [self._sums[chunk][rack] for rack in self._other_racks]
+        remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
+        return self._receive_pushes(chunk) + self._receive(sums, remote_servers, _gradient_message_tag(chunk))
+
+    def _receive_parameters(self, chunk: int) -> list[dist.Work]:
+        return self._receive([self._values[chunk]], [self._chunk_owner_rank(chunk)], _parameter_message_tag(chunk))
+
+    def _rack_server_rank(self, chunk: int, rack: int) -> int:
+        """Return the rank of the server that handles `chunk` for `rack`."""
+        return self._ctx.num_workers + self._partition.rack_server(chunk, rack)
+
+    def _chunk_owner_rank(self, chunk: int) -> int:
+        return self._ctx.num_workers + self._partition.chunk_owner(chunk)
+
+    def state_dict(self) -> dict[str, Any]:
+        owned = sorted(self._owned)
+        return {
+            "shard": torch.cat([self._values[chunk] for chunk in owned]) if owned else torch.empty(0),
+            "update": self._optimizer.state_dict(),
+            "step": self._step,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        owned = sorted(self._owned)
+        self._step = state["step"]
+        for chunk, values in zip(
+            owned, state["shard"].split([self._partition.sizes[chunk] for chunk in owned]), strict=True
+        ):
+            self._values[chunk].copy_(values)
+        self._optimizer.load_state_dict(state["update"])
+
+
+def _gradient_message_tag(chunk: int) -> int:
+    """Return the message tag for a chunk's gradients."""
+    return _SHUTDOWN_TAG + 1 + 2 * chunk
+
+
+def _parameter_message_tag(chunk: int) -> int:
+    """Return the tag of the message in which a server sends the updated parameters of `chunk`."""
+    return _SHUTDOWN_TAG + 2 + 2 * chunk
+
+
+def _control_group(ctx: Context) -> dist.ProcessGroup:
+    """Create the group for shutdown messages, separate from the one used for serving."""
+    group = ctx.group(range(ctx.world_size))
+    assert group is not None, "every rank is in it"
+    return group
+
+
+def _grad_norm_group(ctx: Context, task: Task, partition: ServerPartition) -> dist.ProcessGroup | None:
+    """Create the process group in which the servers all-reduce the gradient norm for clipping. Call on all ranks.
+
+    Returns None if the task does not clip, or if one server holds all parameters.
+    """
+    owners = sorted(
+        {ctx.num_workers + partition.chunk_owner(chunk) for chunk, size in enumerate(partition.sizes) if size}
+    )
+    return ctx.group(owners) if task.max_grad_norm is not None and len(owners) > 1 else None

@@ -1,0 +1,71 @@
+"""Records the training steps and host work of a script that runs in real time, for the summary's diagnosis."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from geartrain.common.torch_compat.compiler import disable_compile
+from geartrain.common.torch_compat.dataloader_hooks import wrap_loader_next
+from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.perf.capture.call_sites import current_script_line, is_user_script_frame
+from geartrain.perf.capture.training_steps import TrainingStepTracker
+from geartrain.perf.trace.script_events import HostActivityInterval, ScriptActivity, TimeCategory
+
+
+@disable_compile
+class HostActivityRecorder:
+    """Logs when the main thread loads data, collects garbage, saves or sleeps. Nested work counts as the outer one."""
+
+    def __init__(self, recorder: RankLogRecorder) -> None:
+        self._recorder, self._activity = recorder, ScriptActivity()
+        self._open: tuple[TimeCategory, float] | None = None
+
+    def install(self) -> None:
+        """Patch this process, before the script starts."""
+        recorder, steps = self._recorder, TrainingStepTracker()
+        recorder.log.activity = self._activity
+        steps.install_hooks(recorder.now)
+        steps.on_step_end.append(lambda _, end_time: recorder.log.step_ends.append(end_time))
+        wrap_loader_next(lambda _, load: self._record_call(TimeCategory.DATA_LOADER, load))
+        torch.save = torch.serialization.save = self._wrap_to_record_calls(TimeCategory.CHECKPOINT, torch.save)
+        time.sleep = self._wrap_to_record_calls(TimeCategory.SLEEP, time.sleep)
+        gc.callbacks.append(self._on_garbage_collection)
+
+    def _wrap_to_record_calls(self, category: TimeCategory, function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def recorded(*args: Any, **kwargs: Any) -> Any:
+            call = functools.partial(function, *args, **kwargs)
+            return self._record_call(category, call) if is_user_script_frame(sys._getframe(1)) else call()
+
+        return recorded
+
+    def _record_call(self, category: TimeCategory, call: Callable[[], Any]) -> Any:
+        is_outermost = self._begin_interval(category)
+        try:
+            return call()
+        finally:
+            if is_outermost:
+                self._end_interval(category)
+
+    def _on_garbage_collection(self, phase: str, info: dict[str, int]) -> None:
+        if info["generation"] == 2:
+            (self._begin_interval if phase == "start" else self._end_interval)(TimeCategory.GARBAGE_COLLECTION)
+
+    def _begin_interval(self, category: TimeCategory) -> bool:
+        if self._open is not None or threading.get_ident() != threading.main_thread().ident:
+            return False
+        self._open = category, self._recorder.now()
+        return True
+
+    def _end_interval(self, category: TimeCategory) -> None:
+        if self._open is not None and self._open[0] is category:
+            begin, end, self._open = self._open[1], self._recorder.now(), None
+            self._activity.host_intervals.append(HostActivityInterval(begin, end, category, current_script_line(), end))

@@ -1,0 +1,211 @@
+"""State of a simulated run: `SimulationState` is shared by all ranks, and `RankState` is per rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from geartrain.common.torch_compat import ProcessGroupTable
+from geartrain.engines.simulated.discrete_event.network import FluidNetwork
+from geartrain.engines.simulated.discrete_event.scheduler import ErrorFactory, Scheduler, SimEvent, SimThread
+from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.comm.transfer_times import route_collective, route_uneven_all_to_all
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads
+from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
+from geartrain.perf.trace.script_findings import Finding
+from geartrain.perf.trace.script_memory import PeakGpuMemory, PlaceholderUse
+
+_T = TypeVar("_T")
+
+if TYPE_CHECKING:
+    from geartrain.perf.cluster.fault_schedule import FaultSchedule
+
+
+@dataclass(frozen=True, slots=True)
+class CollectiveNetworkLoad:
+    """The latency and the bytes per network link of one built-in collective, such as `dist.all_reduce`.
+
+    Attributes:
+        algorithm: Name of the algorithm, e.g. "ring".
+        latency: Seconds before the busiest link is continuously busy: latency terms plus waits for earlier rounds.
+        max_link_bytes: Bytes on the busiest link.
+        bytes_by_link: Bytes on each link, used as the weights of a flow of size `max_link_bytes`.
+        traffic_by_rank: Payload bytes and message count sent by each group rank.
+    """
+
+    algorithm: str
+    latency: float
+    max_link_bytes: float
+    bytes_by_link: dict[int, float]
+    traffic_by_rank: tuple[tuple[int, int], ...]
+
+
+@dataclass(slots=True)
+class RankState:
+    """The simulation state of one rank."""
+
+    rank: int
+    log: RankLog
+    process_group_table: ProcessGroupTable = field(default_factory=ProcessGroupTable)
+    step: int | None = None
+    resample_speed: Callable[[], None] | None = None  # set if the speed varies; for programs that mark no steps
+    context: Any = None  # the rank's `Context`, once created
+    overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
+    _first_pending_op: int = 0
+
+    def has_pending_communication(self) -> bool:
+        """Return whether a collective, send or receive that this rank has posted is still incomplete."""
+        ops = self.log.ops
+        while self._first_pending_op < len(ops) and ops[self._first_pending_op].done >= 0:
+            self._first_pending_op += 1
+        return self._first_pending_op < len(ops)
+
+
+@dataclass(slots=True)
+class SimThreadState:
+    """State of one simulated thread: its rank's state and its RNG states, swapped on thread switches.
+
+    `group_table_version` identifies the process groups that this thread has registered by name. It is negative
+    until the thread starts.
+    """
+
+    rank: RankState
+    simulation: SimulationState
+    random: Any = None
+    group_table_version: int = -1
+
+
+class SimulationState:
+    """Simulation state shared by all ranks: the scheduler, the network and the process groups.
+
+    Args:
+        placement: Assignment of ranks to devices. Its links form the network.
+        algorithms: Algorithm for each collective type, overriding the cluster's setting and the size-based choice.
+        explain: See `Scheduler`.
+        compute: The run's compute model. If it includes a training framework, that also slows communication.
+    """
+
+    def __init__(
+        self, placement: Placement, algorithms: dict[str, str], explain: ErrorFactory, compute: ComputeModel | None
+    ) -> None:
+        self.placement = placement
+        self.algorithms = algorithms
+        timing = framework_comm_overheads(compute)
+        self.collective_efficiency = timing.collective_efficiency
+        # A slowdown that was calibrated for the cluster replaces the framework's, and `predict` adds it.
+        self.overlap_slowdown = 0.0 if placement.overlap_slowdown else timing.overlap_slowdown
+        self.network = FluidNetwork([link.capacity * self.collective_efficiency for link in placement.links])
+        self.scheduler = Scheduler(self.network, explain)
+        self.ranks: list[RankState] = []
+        self.running_ranks: Sequence[int] = range(placement.num_ranks)  # fewer if equivalent ranks share a process
+        # Replaces the default group state.
+        self.make_group_state: Callable[[SimulationState, str, tuple[int, ...]], Any] | None = None
+        self.gpu_memory: dict[int, PeakGpuMemory] = {}
+        self.placeholder_uses: list[PlaceholderUse] = []
+        self.num_messages = 0
+        self.fault_schedule: FaultSchedule  # set once the seed is known
+        self.elastic = False  # whether workers may leave and join during the run
+        self.lost_ranks: dict[int, str] = {}  # failed rank -> cause, if the other ranks continue
+        self.loss_detected_at = 0.0  # when the other ranks detect the latest failure
+        self.loses_datagrams = False
+        self.sample_delivery: Callable[[Sequence[int]], bool] = lambda links: True  # whether a datagram arrives
+        self.shared_tensors: dict[tuple[str, int, int], torch.Tensor] = {}  # by (scope, node, index)
+        self.control_logs: dict[str, Any] = {}  # out-of-band messages between ranks, by log name
+        self.findings: Callable[[], Sequence[Finding]] = tuple  # non-fatal warnings about the program
+        self.notes: list[str] = []  # caveats about the run, shown with its results
+        self._load_cache: dict[tuple[Any, ...], CollectiveNetworkLoad] = {}
+        self._registries: dict[type, dict[Hashable, Any]] = {}
+
+    def shared_objects_of_type(self, cls: type[_T]) -> dict[Hashable, _T]:
+        """Return the mutable table of `cls` instances that all ranks share, such as process group states."""
+        return self._registries.setdefault(cls, {})
+
+    def collective_link_load(
+        self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int
+    ) -> CollectiveNetworkLoad:
+        """Return the latency and the bytes per network link of a collective whose unsharded tensor has `nbytes`."""
+        key = (kind, ranks, nbytes, element_size, root)
+        load = self._load_cache.get(key)
+        if load is None:
+            load = self._load_cache[key] = self._compute_collective_load(kind, ranks, nbytes, element_size, root)
+        return load
+
+    def _compute_collective_load(
+        self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int
+    ) -> CollectiveNetworkLoad:
+        placed = route_collective(
+            self.placement,
+            kind,
+            ranks,
+            nbytes,
+            element_size=element_size,
+            root=root,
+            algorithm=self.algorithms.get(kind),
+        )
+        loads = {link: float(load) for link, load in placed.bytes_per_link.items()}
+        return CollectiveNetworkLoad(
+            placed.algorithm, placed.overhead_seconds, max(loads.values(), default=0.0), loads, placed.traffic_per_rank
+        )
+
+    def uneven_all_to_all_load(
+        self, ranks: tuple[int, ...], split_bytes: Sequence[Sequence[int]]
+    ) -> CollectiveNetworkLoad:
+        """Return the latency and bytes per link of an all-to-all where rank i sends `split_bytes[i][j]` to rank j."""
+        routed = route_uneven_all_to_all(self.placement, ranks, split_bytes, self.algorithms.get("all_to_all"))
+        loads = {link: float(nbytes) for link, nbytes in routed.bytes_per_link.items()}
+        return CollectiveNetworkLoad(
+            routed.algorithm, routed.overhead_seconds, max(loads.values(), default=0.0), loads, routed.traffic_per_rank
+        )
+
+    def link_bytes(self) -> dict[str, float]:
+        """Return the bytes carried so far by each link, omitting unused links."""
+        links = zip(self.placement.links, self.network.link_bytes, strict=True)
+        return {link.name: carried for link, carried in links if carried}
+
+    def wait(self, event: SimEvent, key: OpKey | None, reason: str, deadline: float | None = None) -> bool:
+        """Block on `event`, record the blocked time, and return whether the event fired.
+
+        A point-to-point message's `CommOp.key` is known only after the wait, so it must be recorded afterwards.
+        """
+        thread = self.scheduler.current_thread()
+        begin = thread.now
+        fired = self.scheduler.wait(event, deadline)
+        self.record_blocked(thread, begin, key, reason)
+        return fired
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for `seconds` of virtual time."""
+        scheduler = self.scheduler
+        self.wait(SimEvent("sleep"), None, "sleep", scheduler.current_thread().now + max(0.0, seconds))
+
+    def record_blocked(self, thread: SimThread, begin: float, key: OpKey | None, reason: str) -> None:
+        if thread.now > begin:
+            rank: RankState = thread.state.rank
+            rank.log.blocked.append(BlockedInterval(begin, thread.now, key, thread.name, reason))
+            if rank.resample_speed is not None and rank.step is None:
+                rank.resample_speed()
+            if not thread.name:
+                rank.overlap.record_stall(begin, thread.now)
+                if not rank.has_pending_communication():  # which would hide the delay
+                    thread.now += rank.overlap.pop_compute_delay()
+
+
+def format_ranks(ranks: Sequence[int], max_ranges: int = 8) -> str:
+    """Format ranks compactly, e.g. `rank 3` or `ranks 0-3, 7`."""
+    ordered = sorted(ranks)
+    if not ordered:
+        return "no rank"
+    ranges: list[list[int]] = []
+    for rank in ordered:
+        if ranges and ranges[-1][1] == rank - 1:
+            ranges[-1][1] = rank
+        else:
+            ranges.append([rank, rank])
+    parts = [str(a) if a == b else f"{a}-{b}" if b > a + 1 else f"{a}, {b}" for a, b in ranges]
+    text = ", ".join(parts[:max_ranges]) + (", ..." if len(parts) > max_ranges else "")
+    return f"{'rank' if len(ordered) == 1 else 'ranks'} {text}"

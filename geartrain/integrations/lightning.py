@@ -1,0 +1,240 @@
+"""A strategy for Lightning: `Trainer(strategy=GeartrainStrategy("diloco:period=50"))`, and the same for Fabric."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Literal
+
+from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
+from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from geartrain.common.errors import StrategyError
+from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
+from geartrain.training.core.strategy import Strategy
+
+StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
+
+
+class GeartrainStrategy(DDPStrategy):
+    """A Lightning `DDPStrategy` that uses a geartrain strategy instead of DDP's all-reduce.
+
+    Processes, devices, samplers and metrics work as with DDP, and the LightningModule needs no changes. Gradient
+    accumulation, clipping, schedulers, callbacks and checkpoints are supported. If the strategy has state, it is saved
+    in a folder `NAME.ckpt.geartrain` next to `NAME.ckpt`.
+
+    Args:
+        strategy: An attachable `Strategy`, or its string form.
+        skip_unused: Like DDP's `find_unused_parameters`; see `geartrain.attach`.
+        process_group_backend, timeout, start_method: See Lightning's `DDPStrategy`.
+
+    Raises:
+        StrategyError: For a non-attachable strategy, multiple optimizers, or float16 mixed precision with a strategy
+            whose replicas diverge.
+
+    Example:
+        trainer = Trainer(accelerator="gpu", devices=8, strategy=GeartrainStrategy("diloco:period=50"))
+    """
+
+    def __init__(
+        self,
+        strategy: str | Strategy,
+        *,
+        skip_unused: bool = False,
+        process_group_backend: str | None = None,
+        timeout: timedelta = timedelta(minutes=30),
+        start_method: StartMethod = "popen",
+    ) -> None:
+        super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
+        self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
+        self._accumulating = False
+        self._validation = ExitStack()
+
+    def configure_ddp(self) -> None:
+        """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
+
+    def on_train_start(self) -> None:
+        """Attach the strategy, now that the weights and optimizer are initialized or restored."""
+        super().on_train_start()
+        trainer = self.lightning_module.trainer
+        self._loop.attach_strategy(
+            self.lightning_module,
+            self.optimizers,
+            num_microbatches=trainer.accumulate_grad_batches,
+            last_backward=lambda: not self._accumulating,
+            uses_grad_scaler=getattr(self.precision_plugin, "scaler", None) is not None,
+            clips_gradients=bool(trainer.gradient_clip_val),
+        )
+        if trainer.ckpt_path is not None:
+            self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
+
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Mark the backward passes inside this block as gradient accumulation, so that they do not synchronize."""
+        previous, self._accumulating = self._accumulating, True
+        try:
+            yield
+        finally:
+            self._accumulating = previous
+
+    def optimizer_step(
+        self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **options: Any
+    ) -> Any:
+        """Run the closure (forward and backward) before the optimizer step rather than inside it."""
+        cached_loss = [closure()]
+        active_optimizer = self._loop.optimizer or optimizer
+        return super().optimizer_step(
+            active_optimizer, lambda: cached_loss.pop() if cached_loss else closure(), model, **options
+        )
+
+    def on_validation_start(self) -> None:
+        super().on_validation_start()
+        self._validation.enter_context(self._loop.use_synchronized_model())
+
+    def on_validation_end(self) -> None:
+        super().on_validation_end()
+        self._validation.close()
+
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        self._loop.detach_strategy()
+
+    def teardown(self) -> None:
+        """Detach the strategy. Lightning also calls this after errors."""
+        self._validation.close()
+        self._loop.abort()
+        super().teardown()
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Return the weights to checkpoint: those used for validation, averaged over workers if replicas differ."""
+        with self._loop.use_synchronized_model():
+            state: dict[str, Any] = super().lightning_module_state_dict()
+            if self._loop.optimizer is not None and self.is_global_zero:  # the block ends before the state is written
+                state.update(
+                    {key: value.to("cpu", copy=True) for key, value in state.items() if isinstance(value, Tensor)}
+                )
+        return state
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+        if "optimizer_states" in checkpoint:  # skip weights-only checkpoints
+            self._loop.save_strategy_state(_strategy_state_folder(filepath))
+
+    def remove_checkpoint(self, filepath: str | Path) -> None:
+        super().remove_checkpoint(filepath)
+        if self.local_rank == 0:
+            shutil.rmtree(_strategy_state_folder(filepath), ignore_errors=True)
+
+
+class GeartrainFabricStrategy(FabricDDPStrategy):
+    """The Lightning Fabric counterpart of `GeartrainStrategy`. Call `finish()` after training.
+
+    Args:
+        strategy, skip_unused, process_group_backend, timeout, start_method: See `GeartrainStrategy`.
+
+    Example:
+        fabric = Fabric(devices=8, strategy=GeartrainFabricStrategy("diloco:period=50"))
+        fabric.launch()
+        model, optimizer = fabric.setup(model, optimizer)
+        ...  # the training loop
+        fabric.strategy.finish()
+    """
+
+    def __init__(
+        self,
+        strategy: str | Strategy,
+        *,
+        skip_unused: bool = False,
+        process_group_backend: str | None = None,
+        timeout: timedelta = timedelta(minutes=30),
+        start_method: StartMethod = "popen",
+    ) -> None:
+        super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
+        self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
+        self._backward_sync_control = _BackwardSyncControl()
+        self._modules: list[nn.Module] = []
+        self._optimizers: list[Optimizer] = []
+
+    def setup_module(self, module: nn.Module) -> nn.Module:
+        """Return the module without a DDP wrapper, because the geartrain strategy does all communication."""
+        self._modules.append(module)
+        return module
+
+    def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
+        """Attach the strategy to the optimizer and the module that has its parameters."""
+        self._optimizers.append(optimizer)
+        first_param = optimizer.param_groups[0]["params"][0]
+        owners = [
+            module for module in self._modules if any(first_param is parameter for parameter in module.parameters())
+        ]
+        if not owners:
+            raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
+        self._model = owners[0]
+        self._attach_strategy()
+        return optimizer
+
+    def _attach_strategy(self) -> None:
+        self._loop.attach_strategy(
+            self._model,
+            self._optimizers,
+            num_microbatches=1,
+            last_backward=lambda: not self._backward_sync_control.accumulating,
+            uses_grad_scaler=getattr(self.precision, "scaler", None) is not None,
+        )
+
+    def optimizer_step(self, optimizer: Optimizer, **options: Any) -> Any:
+        return super().optimizer_step(self._loop.optimizer or optimizer, **options)
+
+    def finish(self) -> None:
+        """Complete in-flight communication and detach the strategy. All workers then have the same model."""
+        self._loop.detach_strategy()
+        self._optimizers.clear()
+
+    def common_model(self) -> AbstractContextManager[None]:
+        """Return a context manager that temporarily gives all workers the same weights, for evaluation.
+
+        Replicas that have diverged are averaged. `fabric.save` saves these same weights.
+        """
+        return self._loop.use_synchronized_model()
+
+    def save_checkpoint(self, path: str | Path, state: dict[str, Any], *options: Any, **named: Any) -> None:
+        with self._loop.use_synchronized_model():
+            super().save_checkpoint(path, state, *options, **named)
+            self._loop.save_strategy_state(_strategy_state_folder(path))
+
+    def load_checkpoint(self, path: str | Path, state: Any = None, *options: Any, **named: Any) -> Any:
+        remainder = super().load_checkpoint(path, state, *options, **named)
+        if isinstance(state, Mapping) and self._loop.optimizer is not None:  # otherwise nothing is restored
+            self._loop.abort()
+            self._attach_strategy()
+            self._loop.load_strategy_state(_strategy_state_folder(path))
+        return remainder
+
+
+class _BackwardSyncControl:
+    """Implements Fabric's `no_backward_sync` by tracking whether gradients are being accumulated."""
+
+    accumulating = False
+
+    def no_backward_sync(self, module: nn.Module, enabled: bool) -> AbstractContextManager[None]:
+        return self._set_accumulating(enabled)
+
+    @contextmanager
+    def _set_accumulating(self, enabled: bool) -> Iterator[None]:
+        previous, self.accumulating = self.accumulating, enabled
+        try:
+            yield
+        finally:
+            self.accumulating = previous
+
+
+def _strategy_state_folder(checkpoint: str | Path) -> Path:
+    """Return the folder for the strategy state of a checkpoint, resolving symbolic links."""
+    if "://" in str(checkpoint):
+        raise StrategyError(f"checkpoints of this strategy are folders on a file system, and {checkpoint} is not")
+    return Path(str(Path(checkpoint).resolve()) + STATE_FOLDER_SUFFIX)

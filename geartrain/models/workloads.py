@@ -1,0 +1,119 @@
+"""Model definitions and their training-step costs, which are traced on first use and cached per process."""
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+
+from geartrain.common.errors import UnknownNameError
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config, strip_finetune_suffix
+from geartrain.models.hf_config_file import read_hf_config
+from geartrain.models.hf_workloads import builtin_config_preset, find_config_file, hf_workload
+from geartrain.models.trace_cache import cached_workload
+from geartrain.models.tracing.model_preset import ModelPreset
+from geartrain.models.user_model import user_workload
+from geartrain.models.workload_options import (
+    check_devices_support_dtype,
+    default_transformer_dtype,
+    parse_workload_name,
+)
+from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception, llama, resnet, t5, vgg
+from geartrain.perf.cluster.device import Device
+from geartrain.perf.workload.spec import Workload
+
+PRESETS: Mapping[str, ModelPreset] = {
+    **alexnet.PRESETS,
+    **vgg.PRESETS,
+    **googlenet.PRESETS,
+    **inception.PRESETS,
+    **resnet.PRESETS,
+    **bert.PRESETS,
+    **gpt2.PRESETS,
+    **gpt2.GPT3_PRESETS,
+    **llama.PRESETS,
+    **{
+        name: builtin_config_preset(known, f"dimensions of {known.hub_names[0]}; AdamW")
+        for name, known in NAMED_CONFIGS.items()
+    },
+    **t5.PRESETS,
+    **dlrm.PRESETS,
+}
+"""All model presets by name. Register a new one in the `PRESETS` of its model's file."""
+
+WORKLOADS: Mapping[str, Callable[[], Workload]] = {
+    name: partial(preset.workload, name) for name, preset in PRESETS.items()
+}
+"""Workload factories by preset name."""
+
+HF_PREFIX = "hf:"
+"""Prefix that marks the name or path of a Hugging Face configuration."""
+
+
+def get_workload(text: str, *devices: Device) -> Workload:
+    """Return the traced training-step costs of the model named by `text`, cached per process.
+
+    Args:
+        text: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.models.hf_workloads`); or
+            "path/to/file.py:function" (see `geartrain.models.user_model`). Options may follow, as in
+            ":dtype=bf16,activation_checkpoint=blocks" (see `geartrain.models.workload_options`).
+        devices: The devices that will run it. Transformers default to bf16 mixed precision and fused attention, unless
+            one of them lacks these.
+
+    Raises:
+        UnknownNameError: If the name, an option or its value is unknown.
+        TaskError: If the model cannot be traced.
+    """
+    name, options = parse_workload_name(text)
+    check_devices_support_dtype(options.dtype, devices)
+    preset = find_preset(name)
+    if preset is None and _is_unprefixed_hf_name(name):
+        name, text = HF_PREFIX + name, HF_PREFIX + text
+    if not (name.startswith(HF_PREFIX) or (preset and preset.is_transformer)):
+        devices = ()  # Other models are the same on all devices, so they are traced only once.
+    return _build_workload(text, default_transformer_dtype(devices), _source_mtime(name))
+
+
+def find_preset(name: str) -> ModelPreset | None:
+    """Return the preset called `name`, or None. Case and punctuation are ignored, and "llama3.1-8b" is llama3-8b."""
+    aliases = {hub.rpartition("/")[2]: PRESETS[key] for key, known in NAMED_CONFIGS.items() for hub in known.hub_names}
+    presets = {_normalize_name(key): preset for key, preset in {**aliases, **PRESETS}.items()}
+    return PRESETS.get(name) or presets.get(_normalize_name(name))
+
+
+def _is_unprefixed_hf_name(name: str) -> bool:
+    """Return whether `name` is a Hub name or a configuration file that was given without "hf:"."""
+    if ":" in name or name.endswith(".py"):
+        return False
+    return "/" in name or name.endswith(".json") or find_builtin_hf_config(name) is not None
+
+
+def _normalize_name(name: str) -> str:
+    # The point in a size is kept: gpt3-13b is not gpt3-1.3b.
+    return re.sub(r"[-_]|\.(?!\d+b)", "", strip_finetune_suffix(name).lower())
+
+
+def _source_mtime(name: str) -> int:
+    """Return the mtime in ns of the model file that a name such as "model.py:build" refers to, or 0 without a file."""
+    path = Path(name.removeprefix(HF_PREFIX) if name.startswith(HF_PREFIX) else name.rpartition(":")[0])
+    if name.startswith(HF_PREFIX) and os.path.isdir(path):  # Path.is_dir raises for long names
+        path /= "config.json"
+    return path.stat().st_mtime_ns if path.suffix in (".py", ".json") and path.is_file() else 0
+
+
+@cache
+def _build_workload(text: str, transformer_dtype: str, mtime: int) -> Workload:
+    name, options = parse_workload_name(text)
+    options = replace(options, transformer_dtype=transformer_dtype)
+    cache_key = f"{text} {transformer_dtype}"
+    if preset := find_preset(name):
+        return cached_workload(cache_key, partial(preset.workload, text, options))
+    if name.startswith(HF_PREFIX):
+        hub_name = name.removeprefix(HF_PREFIX)
+        config = find_builtin_hf_config(hub_name) or read_hf_config(find_config_file(hub_name))
+        return cached_workload(f"{cache_key} {config}", partial(hf_workload, hub_name, options, name=text))
+    path, _, function = name.rpartition(":")
+    if path.endswith(".py"):
+        return user_workload(Path(path), function, options, name=text)
+    raise UnknownNameError("workload", name, [*WORKLOADS, "hf:ID", "FILE.py:FUNCTION"])

@@ -1,0 +1,1 @@
+"""Published results, and the experiments that hold our results against them."""

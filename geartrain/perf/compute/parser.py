@@ -1,0 +1,70 @@
+"""Parsing of compute models from strings such as "roofline:efficiency=0.5"."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NoReturn
+
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.option_strings import parse_float, parse_key_values
+from geartrain.common.units import parse_time
+from geartrain.perf.compute.async_launch import KernelLaunch as KernelLaunch
+from geartrain.perf.compute.device_profile import ProfiledCompute, load_profile
+from geartrain.perf.compute.models import (
+    DEFAULT_COMPUTE,
+    ComputeModel,
+    ConstantCompute,
+    MeasuredCompute,
+    Roofline,
+)
+from geartrain.perf.compute.op_table import TimingTable
+
+
+def parse_compute(text: str, measure: Callable[[], TimingTable] | None = None) -> ComputeModel:
+    """Parse a compute model from a string in one of these forms.
+
+        fitted | roofline[:efficiency=0.5] | constant:10 us | table:FILE | profile:NAME | profile:FILE | measured
+
+    Args:
+        text: String to parse.
+        measure: Callable that measures a table on this host. Required for "measured".
+    """
+    kind, _, rest = text.partition(":")
+    if text == "fitted":
+        return DEFAULT_COMPUTE
+    if kind == "roofline":
+        return Roofline(_parse_efficiency(rest)) if rest else Roofline()
+    if kind == "constant" and rest:
+        return ConstantCompute(parse_time(rest))
+    if kind == "profile" and rest:
+        return ProfiledCompute(load_profile(rest), path=rest)
+    if kind == "table" and rest:
+        return MeasuredCompute(TimingTable.load(rest), path=rest)
+    if text == "measured":
+        if measure is None:
+            raise ConfigurationError(
+                "'measured' needs a task to run; use 'table:FILE' for times that were measured earlier"
+            )
+        return MeasuredCompute(measure())
+    known = [
+        "fitted",
+        "roofline",
+        "roofline:efficiency=0.5",
+        "constant:10 us",
+        "table:FILE",
+        "profile:NAME|FILE",
+        "measured",
+    ]
+    raise UnknownNameError("compute model", text, known)
+
+
+def _parse_efficiency(text: str) -> float:
+    pairs = parse_key_values(text, f"roofline:{text}", ConfigurationError)
+    try:
+        return parse_float(pairs.pop("efficiency")) if len(pairs) == 1 else _raise_invalid_roofline_option(text)
+    except (KeyError, ValueError):
+        return _raise_invalid_roofline_option(text)
+
+
+def _raise_invalid_roofline_option(text: str) -> NoReturn:
+    raise ConfigurationError(f"'roofline' accepts only 'efficiency=NUMBER', like efficiency=0.5; got {text!r}")

@@ -1,0 +1,75 @@
+"""Estimates the time and memory that one model block adds to a pipeline stage, by modeling a few copies of it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+
+from geartrain.perf.graph.builder import build_step_graph
+from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
+from geartrain.perf.graph.nodes import GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
+from geartrain.perf.graph.partitioned_model import FSDPUnitSpec, LocalModelChunk, PartitionedModel, RankLocalModelBlock
+from geartrain.perf.graph.scheduler import OpTimeEstimator, simulate_step_time
+from geartrain.perf.layout import BlockPlan
+from geartrain.perf.memory import total_bytes
+
+
+class MarginalBlockCost(NamedTuple):
+    """The seconds that one model block adds to a training step, and the peak bytes it adds on each pipeline stage."""
+
+    seconds: float
+    bytes_by_stage: list[float]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class _RepeatedBlockModel(PartitionedModel):
+    """A model in which every pipeline stage consists of copies of one block."""
+
+    block: RankLocalModelBlock
+    num_copies: int
+
+    @cached_property
+    def chunks(self) -> tuple[LocalModelChunk, ...]:
+        units = self.block.units or (self._build_root_fsdp_unit([self.block]),)
+        copies = [
+            replace(self.block, units=tuple(map(replace, units)), root_parameters=()) for _ in range(self.num_copies)
+        ]
+        return (LocalModelChunk(tuple(copies), FSDPUnitSpec(BlockPlan(), (), (), 1)),) * self.layout.pp
+
+
+def marginal_block_cost(
+    model: PartitionedModel,
+    index: int,
+    local_batch: int,
+    num_microbatches: int,
+    timer: OpTimeEstimator,
+    network: MeshCommCostModel,
+) -> MarginalBlockCost:
+    """Return the marginal time and memory of model block `index`, excluding pipeline bubbles and sends."""
+    layout = replace(model.layout, num_microbatches=num_microbatches)
+    seconds, peaks = [], []
+    for count in (2, 3):  # the first and the last block overlap differently
+        stages = _RepeatedBlockModel(
+            model.workload, layout, model.framework, block=model.blocks[index], num_copies=count
+        )
+        graphs = [build_step_graph(stages, stage, local_batch).nodes for stage in sorted({0, layout.pp - 1})]
+        seconds.append(simulate_step_time([_without_pipeline_communication(graphs[0])], [timer], network))
+        peaks.append([total_bytes(graph.memory.peak) for graph in graphs])
+    added_bytes = np.subtract(peaks[1], peaks[0])
+    in_flight = np.minimum(layout.pp - np.arange(layout.pp), num_microbatches)
+    bytes_by_stage = np.interp(in_flight, [1, in_flight[0]], [added_bytes[-1], added_bytes[0]])
+    return MarginalBlockCost(seconds[1] - seconds[0], bytes_by_stage.tolist())
+
+
+def _without_pipeline_communication(graph: Subgraph) -> Subgraph:
+    receives = {node.tag for node in graph.nodes if isinstance(node, StageRecv)}
+
+    def crosses_stages(node: GraphNode) -> bool:
+        if isinstance(node, WaitEvent):
+            return node.event in receives
+        return bool(node.stages) if isinstance(node, MeshCollective) else isinstance(node, StageSend | StageRecv)
+
+    return Subgraph(tuple(node for node in graph.nodes if not crosses_stages(node)))

@@ -1,0 +1,122 @@
+"""Runs published auto-parallelism searches (OSDP, PaRO, Galvatron, DT-FM) and compares them with a plain mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
+from geartrain.planning.auto_parallel_summary import describe_gain_over_uniform_layout
+from geartrain.planning.predictor import Predictor
+from geartrain.planning.types import PlanCandidate
+from geartrain.strategies.model_parallel.dt_fm.strategy import DTFM
+from geartrain.strategies.model_parallel.galvatron.strategy import Galvatron
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch, default_memory_limit
+from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
+from geartrain.strategies.model_parallel.osdp.strategy import OSDP
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.paro import PaRO
+
+_MAX_RANKS = 128
+_MAX_PLACED_MESHES = 2
+_MIN_SPEEDUP = 1.03
+"""A searched layout is harder to read and to port, so it must beat the best uniform one by this factor."""
+
+
+class AutoParallelSearchRunner:
+    """Runs several auto-parallelism algorithms for `ranks` devices and a global batch of `batch` samples.
+
+    Args:
+        candidates: The configurations found so far, best first.
+
+    Attributes:
+        notes: After `run`, the result of each search that did not beat the best uniform layout.
+    """
+
+    def __init__(self, predict: Predictor, candidates: Sequence[PlanCandidate], ranks: int, batch: int) -> None:
+        self._predict = predict
+        self._spec = predict.request.run_spec(Galvatron(), ranks, batch)
+        self._placement = self._spec.placement()
+        comparable = [candidate for candidate in candidates if candidate.batch == batch]
+        self._uniform = next((item for item in comparable if item.layout or item.strategy.name == "ddp"), None)
+        self._meshes = [candidate.layout for candidate in comparable if candidate.layout]
+        self.notes = list[str]()
+
+    def run(self) -> list[PlanCandidate]:
+        """Return each auto-parallelism result that beats the best layout in which all layers are sharded alike."""
+        if self._spec.ranks == 1 or not self._spec.framework_profile.is_eager:
+            return []
+        winners = []
+        for search in (OSDP(), PaRO(), Galvatron(), DTFM()):
+            if reason := self._reason_to_skip(search):
+                self.notes.append(f"{search.name}: not run, because {reason}")
+            elif candidate := self._run_search(replace(search, framework=self._spec.framework_spec_string)):
+                if not self._uniform or candidate.ranking_score * _MIN_SPEEDUP < self._uniform.ranking_score:
+                    winners.append(candidate)
+                else:
+                    self.notes.append(f"{search.name}: {describe_gain_over_uniform_layout(candidate)}")
+        return winners
+
+    def _reason_to_skip(self, search: LayoutSearch) -> str | None:
+        if self._predict.request.uniform_only:
+            return "several GPU types or counts were compared; give one --gpu and one --ranks"
+        if not self._predict.request.optimizer_allows_tensor_sharding:
+            return f"it splits tensors, which {self._spec.workload.recipe.optimizer} updates whole"
+        if self._spec.ranks > _MAX_RANKS:
+            return f"there are over {_MAX_RANKS} devices; `predict --strategies {search.name}` runs it"
+        if isinstance(search, DTFM):
+            return "all links are alike" if self._placement.homogeneous or self._placement.num_nodes == 1 else None
+        if self._uniform and self._uniform.strategy.name == "ddp" and not self._uniform.checkpointing:
+            return "plain data parallelism fits, and is the best uniform layout"
+        if isinstance(search, PaRO):
+            return None if 1 < self._placement.num_nodes < self._spec.ranks else "it needs several multi-device nodes"
+        if not self._predict.request.layout_space.per_layer_plans:
+            return "the names of your model's modules are unknown; give --task"
+        return None
+
+    def _run_search(self, search: LayoutSearch) -> PlanCandidate | None:
+        spec, limit = self._spec, default_memory_limit(self._placement)
+        evaluator = LayoutEvaluator(spec.workload, self._placement, spec.batch, spec.framework_compute_model, limit)
+        self._predict.progress(f"{spec.cluster.name} with {spec.ranks} worker(s): the search of {search.name}")
+        problem = "none of its layouts fits with a safe margin"
+        try:
+            for variant in self._narrow_search_options(search):
+                variant.propose_layouts(evaluator)
+        except ConfigurationError as error:
+            problem = str(error).splitlines()[0]
+        strategies = [_without_default_split_points(evaluator.best.strategy, evaluator)] if evaluator.best else []
+        if isinstance(search, DTFM):
+            for mesh in [mesh.to_parallel_strategy() for mesh in self._meshes if mesh.pp > 1][:_MAX_PLACED_MESHES]:
+                strategies += [
+                    replace(mesh, rank_order=order) for order in search.search_device_placements(mesh, evaluator)
+                ]
+        candidates = [
+            PlanCandidate(analytical=prediction, found_by=search.name, best_uniform=self._uniform)
+            for strategy in strategies
+            if (prediction := self._predict(strategy, spec.ranks, spec.batch)) and prediction.fits
+        ]
+        if not candidates:
+            self.notes.append(f"{search.name}: {problem}")
+        return min(candidates, key=lambda candidate: candidate.ranking_score, default=None)
+
+    def _narrow_search_options(self, search: LayoutSearch) -> list[LayoutSearch]:
+        """Limit a per-layer sharding search to the pipeline degrees and checkpointing of the best uniform layouts."""
+        if not self._meshes:
+            return [replace(search, activation_checkpoint="full") if isinstance(search, OSDP | PaRO) else search]
+        if isinstance(search, OSDP | PaRO):
+            return [replace(search, activation_checkpoint=self._meshes[0].activation_checkpoint)]
+        if isinstance(search, Galvatron):
+            schedules = {mesh.pp: mesh.schedule for mesh in reversed(self._meshes[:3])}
+            return [
+                replace(search, pp=pp, schedule="1f1b" if schedule == "interleaved" else schedule)
+                for pp, schedule in schedules.items()
+            ]
+        assert isinstance(search, DTFM)
+        is_irregular = is_heterogeneous_cluster(self._spec.cluster)
+        return [search if is_irregular else replace(search, pp=max(mesh.pp for mesh in self._meshes[:3]))]
+
+
+def _without_default_split_points(strategy: Parallel, evaluator: LayoutEvaluator) -> Parallel:
+    shorter = replace(strategy, split_points=None)
+    return shorter if evaluator.resolve_strategy_options(shorter) == strategy else strategy

@@ -1,0 +1,163 @@
+"""Choose the per-device batch size and activation checkpointing: the planner's first step.
+
+Larger batches use a device better and amortize the gradient exchange, until memory is full. Beyond that they need
+recomputation, and each sample contributes less to convergence. The planner therefore takes the smallest batch whose
+throughput is close to the best.
+
+Source: Zou and others, 2017, arXiv 1709.06622, step 1: filter by memory, rank by throughput. Preferring the smallest
+near-optimal batch is our choice, since the effect of batch size on step count is unknown at this point.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from geartrain.distributed.cost_terms import local_batch_sizes
+from geartrain.perf.workload.spec import Workload
+from geartrain.planning.predictor import Predictor
+from geartrain.planning.recomputation import select_recomputed_blocks
+from geartrain.planning.types import DEFAULT_CHECKPOINTING
+from geartrain.run.predict.prediction import Prediction
+from geartrain.strategies import parse
+from geartrain.training.core.strategy import Strategy
+
+_TOKENS_PER_STEP_BY_MODEL_SIZE = ((1e9, 2**19), (6e9, 2**20), (math.inf, 2**22))
+_LORA_TOKENS_PER_STEP = 2**17
+_MIN_OPTIMIZER_STEPS = 500
+
+MAX_LOCAL_BATCH = 1024
+"""Largest per-device batch size that is tried."""
+
+NEAR_BEST_THROUGHPUT_FRACTION = 0.98
+"""A smaller batch is preferred if it reaches this fraction of the best throughput."""
+
+MIN_THROUGHPUT_FRACTION = 0.7
+"""Training with or without activation checkpointing is ruled out below this fraction of the best throughput."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchPlan:
+    """A batch size that fits in memory.
+
+    Attributes:
+        local_batch_size: Largest local batch size.
+        global_batch_size: Global batch size.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with_activation_checkpointing`.
+        prediction: Prediction for the simplest strategy that fits; see `feasible_batch_plans`.
+    """
+
+    local_batch_size: int
+    global_batch_size: int
+    checkpointing: str
+    prediction: Prediction
+
+
+def default_lm_batch_size(workload: Workload, ranks: int, total_tokens: float | None) -> int:
+    """Return a customary global batch size for a language model, in sequences. It is a multiple of `ranks`.
+
+    Pretraining uses 0.5M tokens per step below a billion parameters and 4M from six billion, roughly as GPT-3 and
+    Llama did. LoRA uses 128k. Short runs get smaller batches, so that they still make enough optimizer steps.
+    """
+    tokens: float = next(size for limit, size in _TOKENS_PER_STEP_BY_MODEL_SIZE if workload.num_parameters < limit)
+    if workload.recipe.tuning != "full":
+        tokens = _LORA_TOKENS_PER_STEP
+    if total_tokens:
+        tokens = min(tokens, 2 ** math.floor(math.log2(total_tokens / _MIN_OPTIMIZER_STEPS)))
+    local_batch = max(1, tokens / workload.recipe.seq_len / ranks)
+    return ranks << round(math.log2(local_batch))  # a power of two leaves many ways to form micro-batches
+
+
+def strategy_for_batch_search(ranks: int) -> Strategy:
+    """Return the strategy used to evaluate batch sizes: synchronous data parallelism, or `single` for one rank."""
+    return parse("single" if ranks == 1 else "ddp")
+
+
+def feasible_batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...]:
+    """Return the batch sizes that fit in device memory, in increasing order.
+
+    Tries synchronous data parallelism, then `fsdp`, then `fsdp` with CPU offload, and stops at the first with which any
+    batch fits. All activations are stored if they fit; otherwise some model blocks use activation checkpointing.
+    """
+    if predict.request.layouts_only and predict.request.batch:
+        return ()  # nothing to choose: layouts have their own micro-batches and checkpointing
+    strategies = [
+        strategy_for_batch_search(ranks),
+        *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ()),
+    ]
+    return next(
+        (plans for strategy in strategies if (plans := _batch_plans_for_strategy(predict, strategy, ranks))), ()
+    )
+
+
+def _batch_plans_for_strategy(predict: Predictor, strategy: Strategy, ranks: int) -> tuple[BatchPlan, ...]:
+    plans = []
+    for batch in _global_batch_sizes(predict.request.batch, ranks):
+        plan = _plan_batch_if_fits(predict, strategy, ranks, batch)
+        if plan is None:
+            break
+        plans.append(plan)
+    return tuple(plans)
+
+
+def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> BatchPlan | None:
+    request, baseline = predict.request, predict(strategy, ranks, batch)
+    if baseline is None:
+        return None
+    samples = max(local_batch_sizes(baseline.spec.placement(), batch))
+    if baseline.fits:
+        return BatchPlan(
+            local_batch_size=samples, global_batch_size=batch, checkpointing=DEFAULT_CHECKPOINTING, prediction=baseline
+        )
+    memory = baseline.peak_memory
+    device = baseline.spec.placement().device(memory.rank)
+    selected_blocks = (
+        select_recomputed_blocks(request.workload, samples, device, request.compute_model, memory)
+        if request.allow_recompute
+        else None
+    )
+    # The integer program counts the largest block twice, so recomputing all blocks may fit where it fails.
+    for checkpointing in (selected_blocks, "blocks") if request.allow_recompute else ():
+        prediction = predict(strategy, ranks, batch, checkpointing) if checkpointing else None
+        if prediction is not None and checkpointing and prediction.fits:
+            return BatchPlan(
+                local_batch_size=samples, global_batch_size=batch, checkpointing=checkpointing, prediction=prediction
+            )
+    return None
+
+
+def shortlist_batch_plans(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
+    """Select up to two batch sizes to search further: one with activation checkpointing and one without.
+
+    Each is the smallest whose throughput is close to the best of its kind. A kind that is far slower than the other is
+    dropped.
+    """
+    if not plans:
+        return []
+    best = max(plan.prediction.throughput for plan in plans)
+    shortlist = []
+    for recomputes in (False, True):
+        group = [plan for plan in plans if bool(plan.checkpointing) == recomputes]
+        group_best = max((plan.prediction.throughput for plan in group), default=0.0)
+        chosen = next(
+            (plan for plan in group if plan.prediction.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * group_best), None
+        )
+        if chosen is not None and group_best >= MIN_THROUGHPUT_FRACTION * best:
+            shortlist.append(chosen)
+    return shortlist
+
+
+def candidate_batch_sizes() -> Iterator[int]:
+    """Yield 1, 2, 3, 4, 6, 8, 12, 16, ...: powers of two and their midpoints."""
+    power = 1
+    while power <= MAX_LOCAL_BATCH:
+        yield power
+        if 1 < power < MAX_LOCAL_BATCH:
+            yield power * 3 // 2
+        power *= 2
+
+
+def _global_batch_sizes(fixed_batch: int | None, ranks: int) -> list[int]:
+    """Return the global batch sizes to try in increasing order, or only `fixed_batch` if it is given."""
+    return [ranks * samples for samples in candidate_batch_sizes()] if fixed_batch is None else [fixed_batch]

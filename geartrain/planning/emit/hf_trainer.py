@@ -1,0 +1,151 @@
+"""Write a plan as an Accelerate or DeepSpeed config, with matching arguments for the Hugging Face Trainer and PEFT."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import yaml
+
+from geartrain.perf.workload.spec import Workload
+from geartrain.planning.emit.target import (
+    LAUNCH_SCRIPT,
+    MASTER_ADDR_ARGUMENT,
+    NODE_RANK_ARGUMENT,
+    TargetFramework,
+    count_nodes,
+    planned_layout,
+    render_launch_script,
+    torchrun_command,
+)
+from geartrain.planning.export import ModelAndClusterNames
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, CandidateLayout
+
+_TORCH_DTYPE_NAMES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}
+_CLASS_BY_CONFIG_FILE = {
+    "training_args.json": "transformers.TrainingArguments",
+    "lora_config.json": "peft.LoraConfig",
+    "quantization_config.json": "transformers.BitsAndBytesConfig",
+}
+
+
+def _render_accelerate_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
+    layout, dtype = planned_layout(job), job.plan.request.workload.dtype
+    config: dict[str, Any] = {
+        "compute_environment": "LOCAL_MACHINE",
+        "distributed_type": "MULTI_GPU" if layout.ranks > 1 else "NO",
+        "mixed_precision": "no" if dtype == "fp32" else dtype,
+        "num_machines": count_nodes(job),
+        "num_processes": layout.ranks,
+    }
+    arguments = _training_arguments(job)
+    if layout.dp_shard > 1:
+        config |= _accelerate_fsdp_settings(layout)
+        arguments["gradient_checkpointing"] = False  # FSDP applies it
+        # By default the Trainer accumulates unsharded gradients, which takes far more memory.
+        arguments["accelerator_config"] = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
+    command = ['accelerate launch --config_file "$here/accelerate.yaml"']
+    if count_nodes(job) > 1:
+        config["main_process_port"] = 29500
+        command += [f"--machine_rank {NODE_RANK_ARGUMENT}", f"--main_process_ip {MASTER_ADDR_ARGUMENT}"]
+    return {"accelerate.yaml": yaml.safe_dump(config), **_render_trainer_files(job, arguments, command)}
+
+
+def _accelerate_fsdp_settings(layout: CandidateLayout) -> dict[str, Any]:
+    settings = {
+        "distributed_type": "FSDP",
+        "fsdp_config": {
+            "fsdp_version": 2,
+            "fsdp_auto_wrap_policy": "TRANSFORMER_BASED_WRAP",
+            "fsdp_reshard_after_forward": layout.sharding == "zero3",
+            "fsdp_activation_checkpointing": layout.activation_checkpoint == "full",
+            "fsdp_offload_params": layout.cpu_offload,
+            "fsdp_cpu_ram_efficient_loading": True,
+            "fsdp_state_dict_type": "SHARDED_STATE_DICT",
+        },
+    }
+    if layout.dp_replicate > 1:
+        degrees = {"dp_replicate": layout.dp_replicate, "dp_shard": layout.dp_shard}
+        settings["parallelism_config"] = {f"parallelism_config_{axis}_size": size for axis, size in degrees.items()}
+    return settings
+
+
+def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
+    layout, dtype = planned_layout(job), job.plan.request.workload.dtype
+    stage = int(layout.sharding.removeprefix("zero")) if layout.dp_shard > 1 or layout.cpu_offload else 0
+    zero: dict[str, Any] = {"stage": stage, "overlap_comm": True}
+    if stage == 3:
+        zero["stage3_gather_16bit_weights_on_model_save"] = True
+    if layout.cpu_offload:
+        for key in ("offload_optimizer", "offload_param") if stage == 3 else ("offload_optimizer",):
+            zero[key] = {"device": "cpu", "pin_memory": True}
+    config = {
+        "train_batch_size": layout.batch,
+        "train_micro_batch_size_per_gpu": layout.microbatch_size,
+        "gradient_accumulation_steps": layout.num_microbatches,
+        "gradient_clipping": 1.0,
+        "bf16": {"enabled": dtype == "bf16"},
+        "fp16": {"enabled": dtype == "fp16"},
+        "zero_optimization": zero,
+    }
+    arguments = _training_arguments(job) | {"deepspeed": "deepspeed.json"}
+    return {"deepspeed.json": _format_json(config), **_render_trainer_files(job, arguments, torchrun_command(job))}
+
+
+def _training_arguments(job: JobEstimate) -> dict[str, Any]:
+    """Return the keyword arguments of `transformers.TrainingArguments` for the planned configuration."""
+    layout, dtype = planned_layout(job), job.plan.request.workload.dtype
+    return {
+        "per_device_train_batch_size": layout.microbatch_size,
+        "gradient_accumulation_steps": layout.num_microbatches,
+        "gradient_checkpointing": layout.activation_checkpoint == "full",
+        "bf16": dtype == "bf16",
+        "fp16": dtype == "fp16",
+        **({"max_steps": job.num_steps} if job.tokens else {}),
+    }
+
+
+def _lora_configs(workload: Workload) -> dict[str, dict[str, Any]]:
+    """Return the keyword arguments for PEFT and bitsandbytes that LoRA and QLoRA need, by file name."""
+    recipe, configs = workload.recipe, dict[str, dict[str, Any]]()
+    if recipe.tuning != "full":
+        configs["lora_config.json"] = {"r": recipe.lora_rank, "target_modules": "all-linear"}
+    if recipe.tuning == "qlora":
+        configs["quantization_config.json"] = {
+            "load_in_4bit": True,
+            "bnb_4bit_quant_type": "nf4",
+            "bnb_4bit_use_double_quant": True,
+            "bnb_4bit_compute_dtype": _TORCH_DTYPE_NAMES[workload.dtype],
+            "bnb_4bit_quant_storage": _TORCH_DTYPE_NAMES[workload.dtype],  # only floats can be sharded
+        }
+    return configs
+
+
+def _render_trainer_files(job: JobEstimate, arguments: dict[str, Any], command: list[str]) -> dict[str, str]:
+    workload = job.plan.request.workload
+    configs = {"training_args.json": arguments, **_lora_configs(workload)}
+    uses = " and ".join(f"{name} to {_CLASS_BY_CONFIG_FILE[name]}" for name in configs)
+    usage = f"Usage, in this folder: sh {LAUNCH_SCRIPT} SCRIPT.py [ARGS]. The script must pass the values in {uses}."
+    if workload.recipe.tuning != "full":
+        usage += f" It must load the base model in {_TORCH_DTYPE_NAMES[workload.dtype]}."
+    if planned_layout(job).activation_checkpoint == "full" and not arguments["gradient_checkpointing"]:
+        usage += " Leave gradient_checkpointing off: FSDP checkpoints the activations."
+    files = {name: _format_json(config) for name, config in configs.items()}
+    return files | {LAUNCH_SCRIPT: render_launch_script(job, usage, command)}
+
+
+def _format_json(config: dict[str, Any]) -> str:
+    return json.dumps(config, indent=2) + "\n"
+
+
+ACCELERATE_TARGET: TargetFramework = TargetFramework(
+    framework="transformers",
+    layout_space=lambda workload: LAYOUTS_BY_FRAMEWORK["transformers"],
+    render=_render_accelerate_files,
+)
+DEEPSPEED_TARGET: TargetFramework = TargetFramework(
+    framework="deepspeed",
+    layout_space=lambda workload: LAYOUTS_BY_FRAMEWORK["deepspeed"],
+    render=_render_deepspeed_files,
+)

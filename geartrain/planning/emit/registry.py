@@ -1,0 +1,43 @@
+"""The frameworks that `geartrain plan --emit` can write config files for."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.option_strings import parse_key_values
+from geartrain.perf.graph.framework_profiles import load_framework, with_framework_options
+from geartrain.planning.emit.hf_trainer import ACCELERATE_TARGET, DEEPSPEED_TARGET
+from geartrain.planning.emit.megatron import MEGATRON_TARGET
+from geartrain.planning.emit.target import TargetFramework
+from geartrain.planning.emit.torchtitan import TORCHTITAN_TARGET
+from geartrain.planning.emit.train_command import GEARTRAIN_TARGET
+
+EMIT_TARGETS: Mapping[str, TargetFramework] = {
+    "geartrain": GEARTRAIN_TARGET,
+    "torchtitan": TORCHTITAN_TARGET,
+    "deepspeed": DEEPSPEED_TARGET,
+    "accelerate": ACCELERATE_TARGET,
+    "megatron": MEGATRON_TARGET,
+}
+
+
+def framework_for_target(emit: str, framework: str | None) -> str:
+    """Return the performance model of the framework that `emit` names, with the timing options of `framework`.
+
+    Raises:
+        ConfigurationError: If the target is unknown, or `framework` asks for kernels that the files would not select.
+    """
+    if emit not in EMIT_TARGETS:
+        raise UnknownNameError("target of --emit", emit, EMIT_TARGETS)
+    own = EMIT_TARGETS[emit].framework
+    if framework is None:
+        return own
+    options = parse_key_values(framework.partition(":")[2].replace(":", ","), framework, ConfigurationError)
+    merged = with_framework_options(own, **options)
+    if load_framework(framework).name != load_framework(own).name or load_framework(merged) != load_framework(own):
+        raise ConfigurationError(
+            f"--emit {emit} writes files for {own}, not for {framework}\n"
+            "  leave out --framework, or change only its timing, such as time_scale"
+        )
+    return merged

@@ -1,0 +1,107 @@
+"""`TargetFramework`, which describes a framework that plans can be written for, and helpers for its launch script."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.graph.model_structure import analyze_structure
+from geartrain.perf.workload.spec import Workload
+from geartrain.planning.export import ModelAndClusterNames
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.run.predict.assumptions import describe_training_settings
+from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
+
+LAUNCH_SCRIPT = "train.sh"
+NODE_RANK_ARGUMENT = '"${NODE_RANK:?set it to the index of this node}"'
+MASTER_ADDR_ARGUMENT = '"${MASTER_ADDR:?set it to the address of node 0}"'
+
+
+@dataclass(frozen=True, kw_only=True)
+class TargetFramework:
+    """A training framework for which the planner can write config files.
+
+    Attributes:
+        framework: The framework profile that predicts the written configuration.
+        precisions, tunings: The values of the workload options `dtype` and `tuning` that can be written.
+        layout_space: Returns the layouts that the framework supports for a model.
+        render: Returns the text of each file, by file name.
+    """
+
+    framework: str
+    precisions: tuple[str, ...] = ("bf16_mixed", "fp16_mixed", "fp32")
+    tunings: tuple[str, ...] = ("full", "lora", "qlora")
+    layout_space: Callable[[Workload], LayoutSearchSpace]
+    render: Callable[[JobEstimate, ModelAndClusterNames], Mapping[str, str]]
+
+    def check_workload(self, name: str, workload: Workload) -> None:
+        """Raise `ConfigurationError` if the framework `name` cannot be configured with these training settings."""
+        recipe = workload.recipe
+        for option, value, supported in (
+            ("dtype", recipe.precision, self.precisions),
+            ("tuning", recipe.tuning, self.tunings),
+        ):
+            if value not in supported:
+                raise ConfigurationError(
+                    f"--emit {name} cannot write {option}={value}; give {option}={' or '.join(supported)} in the "
+                    "workload, or another target"
+                )
+        if self.framework != "eager" and recipe.optimizer not in ("adam", "adamw"):
+            raise ConfigurationError(
+                f"--emit {name} trains with AdamW, which needs more memory than optimizer={recipe.optimizer}; "
+                "give optimizer=adamw in the workload"
+            )
+        if "activation_checkpoint=" in workload.name:
+            raise ConfigurationError("--emit chooses activation checkpointing itself; remove it from the workload")
+
+
+def planned_layout(job: JobEstimate) -> CandidateLayout:
+    """Return the parallel layout that the planner chose for a third-party training framework."""
+    assert job.plan.best.layout is not None, "other frameworks run only parallel layouts"
+    return job.plan.best.layout
+
+
+def count_nodes(job: JobEstimate) -> int:
+    """Return the number of nodes to launch on. Raises `ConfigurationError` if they cannot run equally many ranks."""
+    ranks, node_size = job.plan.best.ranks, job.plan.request.cluster.nodes[0].devices_per_node
+    if job.plan.request.cluster.name.startswith(("gb200", "gb300")):
+        node_size = 4  # the cluster's "node" is an NVLink rack, but each tray of four GPUs is a host
+    if ranks > node_size and ranks % node_size:
+        raise ConfigurationError(f"--emit needs whole nodes of {node_size} devices; give a multiple as --ranks")
+    return math.ceil(ranks / node_size)
+
+
+def count_layers_per_chunk(job: JobEstimate) -> list[int]:
+    """Return the number of transformer layers in each pipeline chunk, as the prediction has split the model."""
+    spec = job.plan.best.analytical.spec
+    strategy = spec.resolve_strategy(spec.placement(), spec.framework_compute_model)
+    split_points, counts = str(getattr(strategy, "split_points", "")).split("+"), [0]
+    for block in analyze_structure(spec.workload).blocks:
+        if block.block.modules[0] in split_points:
+            counts.append(0)
+        counts[-1] += any(layer.role in ("columns", "experts") for layer in block.template.layers)
+    return counts
+
+
+def torchrun_command(job: JobEstimate) -> list[str]:
+    """Return the lines of a `torchrun` command that starts the planned ranks, up to the script name."""
+    nodes = count_nodes(job)
+    lines = [f"torchrun --nnodes {nodes} --nproc-per-node {job.plan.best.ranks // nodes}"]
+    return lines + ([f"--node-rank {NODE_RANK_ARGUMENT}", f"--master-addr {MASTER_ADDR_ARGUMENT}"] if nodes > 1 else [])
+
+
+def render_launch_script(job: JobEstimate, usage: str, command: Iterable[str]) -> str:
+    """Return a shell script that runs the lines of `command` with its own arguments. `$here` is the script's folder."""
+    workload = job.plan.request.workload
+    paragraphs = [
+        f"Planned by geartrain for {workload.name} on {job.hardware}, assuming {describe_training_settings(workload)}.",
+        usage,
+    ]
+    if count_nodes(job) > 1:
+        paragraphs.append("Run it on every node, with NODE_RANK and MASTER_ADDR set.")
+    comments = [f"# {line}" for text in paragraphs for line in textwrap.wrap(text, 100, break_on_hyphens=False)]
+    lines = ["#!/bin/sh", *comments, 'here=$(dirname "$0")', " \\\n  ".join([*command, '"$@"'])]
+    return "\n".join(lines) + "\n"

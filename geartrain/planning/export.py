@@ -1,0 +1,201 @@
+"""Export a planned training configuration as equivalent, ready-to-run Python, TOML or a command line.
+
+For a task, the Python script trains on local processes. A workload has only shapes, so its script predicts a step.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import asdict, dataclass, fields
+from typing import Any
+
+import tomlkit
+
+from geartrain.planning.types import Plan, append_workload_option
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_options
+
+EXPORTED_SCRIPT_STEPS = 50
+"""Number of steps that the exported script trains; the same as `geartrain compare`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelAndClusterNames:
+    """The model and cluster of a plan as the user specified them, for use in exported scripts and commands.
+
+    Attributes:
+        kind: "workload" or "task".
+        model_name: Name of the workload or task.
+        cluster: Preset name or file path.
+        batch_split: Batch split policy, unless it is "equal".
+    """
+
+    kind: str
+    model_name: str
+    cluster: str
+    batch_split: str | None = None
+
+    def model_with_checkpointing(self, checkpointing: str) -> str:
+        """Return the model's spec string with the activation checkpointing option appended."""
+        return (
+            append_workload_option(self.model_name, f"activation_checkpoint={checkpointing}")
+            if checkpointing
+            else self.model_name
+        )
+
+
+def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
+    """Return the command that simulates the plan or, for rented GPUs and other frameworks, repeats its prediction."""
+    best, request = plan.best, plan.request
+    command = "predict" if request.gpu or request.framework else "compare"
+    argv = ["geartrain", command, f"--{names.kind}", names.model_with_checkpointing(best.checkpointing)]
+    argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]
+    argv += ["--ranks", str(best.ranks), "--batch", str(best.batch), "--strategies", str(best.strategy)]
+    if request.framework:
+        argv += ["--framework", request.framework]
+    if names.batch_split:
+        argv += ["--batch-split", names.batch_split]
+    if str(plan.request.compute_model) != "fitted":
+        argv += ["--compute", str(plan.request.compute_model)]
+    return shlex.join(argv)
+
+
+def as_toml(plan: Plan, names: ModelAndClusterNames) -> str:
+    """Return the planned training configuration as TOML. `from_table` can parse its strategy table."""
+    best = plan.best
+    document = tomlkit.document()
+    document[names.kind] = names.model_with_checkpointing(best.checkpointing)
+    document["gpu" if plan.request.gpu else "cluster"] = names.cluster
+    if plan.request.framework:
+        document["framework"] = plan.request.framework
+    document["ranks"] = best.ranks
+    document["batch"] = best.batch
+    if names.batch_split:
+        document["batch_split"] = names.batch_split
+    table = tomlkit.table()
+    table["name"] = best.strategy.name
+    for name in _non_default_options(best.strategy):
+        value = getattr(best.strategy, name)
+        # Sizes with units and None are written as strings.
+        is_native = isinstance(value, bool | float) or format_options(best.strategy)[name] == repr(value)
+        table[name] = value if is_native else format_options(best.strategy)[name]
+    document["strategy"] = table
+    return tomlkit.dumps(document)
+
+
+def as_python(plan: Plan, names: ModelAndClusterNames) -> str:
+    """Return a Python script that trains with the planned configuration.
+
+    For a workload, which has only shapes, the script predicts the step time instead.
+    """
+    spec = plan.best.analytical.spec
+    # Resolve model- and cluster-dependent options here, so that all ranks get the same strategy.
+    strategy = spec.resolve_strategy(spec.placement(), spec.framework_compute_model)
+    gpu = plan.request.gpu
+    return (_TRAINING_SCRIPT_TEMPLATE if names.kind == "task" else _PREDICTION_SCRIPT_TEMPLATE).format(
+        kind=type(strategy).__name__,
+        settings=", ".join(f"{name}={getattr(strategy, name)!r}" for name in _non_default_options(strategy)),
+        subject=names.model_with_checkpointing(plan.best.checkpointing),
+        imports="\nfrom geartrain.perf.cluster import typical_cluster" if gpu else "",
+        cluster=f"typical_cluster({gpu!r}, {spec.ranks})" if gpu else repr(names.cluster),
+        framework=f"\n    framework={spec.framework!r}," if spec.framework else "",
+        ranks=spec.ranks,
+        batch=spec.batch,
+        shares=f"\n    batch_split={names.batch_split!r}," if names.batch_split else "",
+        steps=EXPORTED_SCRIPT_STEPS,
+        model=str(spec.compute_model),
+    )
+
+
+def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
+    """Return the best configuration, its runners-up and the notes on the search as plain values."""
+    best = plan.best
+    return {
+        "format": 1,
+        names.kind: names.model_with_checkpointing(best.checkpointing),
+        "cluster": names.cluster,
+        "ranks": best.ranks,
+        "services": best.num_service_ranks,
+        "batch": best.batch,
+        "batch_split": plan.request.cluster.batch_split,
+        "activation_checkpoint": best.checkpointing or None,
+        "strategy": str(best.strategy),
+        "layout": asdict(best.layout) if best.layout else None,
+        "found_by": best.found_by,
+        "best_uniform_step_time": best.best_uniform.step_time if best.best_uniform else None,
+        "options": format_options(best.strategy),
+        "step_time": best.step_time,
+        "steps_factor": best.relative_step_count,
+        "analytical": best.analytical.as_json(),
+        "simulated": best.simulated.as_json() if best.simulated else None,
+        "command": as_command(plan, names),
+        "toml": as_toml(plan, names),
+        "python": as_python(plan, names),
+        "why": list(plan.explanations),
+        "runners_up": [
+            {
+                "strategy": str(candidate.strategy),
+                "ranks": candidate.ranks,
+                "batch": candidate.batch,
+                "activation_checkpoint": candidate.checkpointing or None,
+                "step_time": candidate.step_time,
+                "steps_factor": candidate.relative_step_count,
+                "simulated": candidate.simulated is not None,
+            }
+            for candidate in plan.runners_up
+        ],
+        "faster_per_sample": [
+            {
+                "strategy": str(candidate.strategy),
+                "ranks": candidate.ranks,
+                "batch": candidate.batch,
+                "step_time": candidate.step_time,
+            }
+            for candidate in plan.faster_inexact_candidates
+        ],
+        "rejected": [{"candidate": candidate, "reason": reason} for candidate, reason in plan.rejected],
+        "notes": list(plan.notes),
+    }
+
+
+def _non_default_options(strategy: Strategy) -> list[str]:
+    """Return the names of the options that differ from their defaults."""
+    return [
+        field.name
+        for field in fields(strategy)  # type: ignore[arg-type]  # every strategy is a dataclass
+        if getattr(strategy, field.name) != field.default
+    ]
+
+
+_TRAINING_SCRIPT_TEMPLATE = """\
+import geartrain as gt
+
+run = gt.Run(
+    task={subject!r},
+    strategy=gt.{kind}({settings}),
+    workers={ranks},
+    batch={batch},
+    engine="real",
+)
+
+if __name__ == "__main__":
+    # Workers are processes of this machine, so a step takes another time than on the cluster.
+    print(run.train(steps={steps}))
+"""
+
+_PREDICTION_SCRIPT_TEMPLATE = """\
+import geartrain as gt{imports}
+
+run = gt.Run(
+    workload={subject!r},
+    cluster={cluster},
+    strategy=gt.{kind}({settings}),
+    workers={ranks},
+    batch={batch},{shares}
+    compute={model!r},{framework}
+)
+
+if __name__ == "__main__":
+    # A workload has no weights or data, so this predicts the step time instead of training.
+    print(run.predict())
+"""

@@ -1,0 +1,71 @@
+"""Hourly GPU rental prices: dated list prices, and the user's own."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from importlib import resources
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.option_strings import parse_key_values
+from geartrain.perf.cluster import resolve_gpu_name
+from geartrain.perf.cluster.device import Device, load_device
+
+PricesLike = float | str | Mapping[str, float]
+"""USD per GPU-hour: one number, a dict by GPU name, or a string such as "h100=2.5,a100=1.3"."""
+
+
+@dataclass(frozen=True)
+class GpuPrice:
+    """The USD per hour of one GPU, and a phrase that says where the price comes from."""
+
+    usd_per_hour: float
+    source: str
+
+
+@cache
+def load_list_prices() -> Mapping[str, GpuPrice]:
+    """Return the median on-demand price of each GPU that has one, by device preset."""
+    data = tomllib.loads(resources.files(__package__).joinpath("gpu_prices.toml").read_text("utf-8"))
+    source = f"median on-demand list price of {data['date']}; change with --price"
+    return {gpu: GpuPrice(round(statistics.median(offers), 2), source) for gpu, offers in data["offers"].items()}
+
+
+def find_list_price(device: Device) -> GpuPrice | None:
+    """Return the list price of a device, or None if there is none."""
+    return next((price for gpu, price in load_list_prices().items() if load_device(gpu).name == device.name), None)
+
+
+def parse_prices(prices: PricesLike | None, device_names: set[str]) -> dict[str, GpuPrice]:
+    """Return the user's prices by `Device.name`.
+
+    Raises:
+        ConfigurationError: If a price is not positive, or does not refer to exactly one of `device_names`.
+    """
+    if prices is None:
+        return {}
+    by_gpu = (
+        parse_key_values(prices, "--price", ConfigurationError) if isinstance(prices, str) and "=" in prices else prices
+    )
+    if not isinstance(by_gpu, Mapping):
+        if len(device_names) > 1:
+            raise ConfigurationError(f"--price {prices} names none of several GPU types; write it like h100={prices}")
+        return dict.fromkeys(device_names, _parse_price(by_gpu))
+    parsed = {load_device(resolve_gpu_name(gpu)).name: _parse_price(value) for gpu, value in by_gpu.items()}
+    if unused := parsed.keys() - device_names:
+        raise ConfigurationError(f"--price names {min(unused)}, which is not being planned for; add it to --gpu")
+    return parsed
+
+
+def _parse_price(value: float | str) -> GpuPrice:
+    try:
+        usd = float(str(value).removeprefix("$"))
+    except ValueError:
+        usd = math.nan
+    if not 0 < usd < math.inf:
+        raise ConfigurationError(f"--price {value!r} is not a positive number of USD per GPU-hour, like 2.5")
+    return GpuPrice(usd, "your price")

@@ -1,0 +1,104 @@
+"""The HTML page of a plan: its summary, memory breakdown, timeline and alternatives."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from rich.table import Table
+
+from geartrain.common.units import format_memory
+from geartrain.planning import summary
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.planning.timeline import step_timeline_figure
+from geartrain.planning.types import PlanCandidate
+from geartrain.report import charts
+from geartrain.report.rendering import render_template
+from geartrain.report.result import Paragraph
+from geartrain.report.views import CellView, FigureView, RowView, TableView
+from geartrain.run.predict.number_format import format_duration
+from geartrain.run.predict.prediction import describe_memory, memory_by_category
+
+_MAX_CHARTED_LAYOUTS = 6
+
+
+def render_plan_page(
+    job: JobEstimate, compared: Sequence[JobEstimate], fields: Sequence[Paragraph], files: Mapping[str, str]
+) -> str:
+    """Return a self-contained HTML document.
+
+    Args:
+        job: The chosen plan.
+        compared: The plans for all GPU types and counts, including `job`.
+        fields: The labeled paragraphs of the summary.
+        files: Commands and config files to show, by name.
+    """
+    best = job.plan.best
+    return render_template(
+        "plan",
+        title=job.plan.request.workload.name,
+        headline=summary.format_plan_headline(job),
+        fields=fields,
+        hardware=list(_gpu_cost_figures(job, compared)) if len(compared) > 1 else [],
+        step=[_memory_figure(best), step_timeline_figure(best)],
+        alternatives=list(_runner_up_figures(job)) if job.plan.runners_up else [],
+        explanations=summary.explanation_sections(job.plan),
+        files=files,
+    )
+
+
+def _memory_figure(best: PlanCandidate) -> FigureView:
+    memory = best.analytical.peak_memory
+    sizes = memory_by_category(memory) | {"free": max(0, (memory.limit or 0) - memory.required)}
+    bars = [(name, size, f"{name}: {format_memory(size)}") for name, size in sizes.items()]
+    chart = charts.bar_chart(bars, charts.ChartAxis(title="memory", quantity="memory"))
+    return FigureView(
+        "Memory at its peak",
+        f"On the device that uses the most memory; {describe_memory(best.analytical)}.",
+        chart=chart,
+    )
+
+
+def _gpu_cost_figures(chosen: JobEstimate, jobs: Sequence[JobEstimate]) -> Iterator[FigureView]:
+    table = _table_view(summary.time_and_cost_table(jobs, chosen))
+    yield FigureView(
+        "GPU types and counts", f"Time and cost {chosen.job_size_text}. *: chosen.", table=table, width="double"
+    )
+    points = dict[str, list[tuple[float, float]]]()
+    for job in jobs:
+        if job.cost is not None:
+            points.setdefault(job.plan.request.cluster.name, []).append((job.seconds / 3600, job.cost))
+    if points:
+        series = [charts.LineSeries(name=name, points=points[name], color=index) for index, name in enumerate(points)]
+        hours = charts.auto_axis([job.seconds / 3600 for job in jobs], "hours")
+        chart = charts.line_chart(series, hours, charts.ChartAxis(title="cost (USD)"))
+        yield FigureView("Cost against time", "Each point is a GPU count. The lower left is best.", chart=chart)
+
+
+def _runner_up_figures(job: JobEstimate) -> Iterator[FigureView]:
+    best = job.plan.best
+    candidates = (best, *job.plan.runners_up)
+    bars = []
+    for candidate in candidates[:_MAX_CHARTED_LAYOUTS]:
+        step, seconds = candidate.analytical, candidate.effective_time_per_sample * best.batch
+        parts = (step.compute + step.codec, step.exposed_communication, step.wait + step.bubble)
+        segments = [part * seconds / step.step_time for part in parts]
+        bars.append(
+            charts.StackedTimeBar(
+                name=candidate.label,
+                label_suffix=" (tight)" if step.verdict == "tight" else "",
+                segments=segments,
+                note=format_duration(seconds),
+                is_best=candidate is best,
+            )
+        )
+    caption = f"Time for {best.batch:,} samples. Pipeline bubbles count as wait."
+    yield FigureView("Where the time goes", caption, chart=charts.stacked_time_chart(bars))
+    table = _table_view(summary.alternatives_table(job, candidates))
+    yield FigureView("Speed and memory", "The best options found for each.", table=table, width="double")
+
+
+def _table_view(table: Table) -> TableView:
+    """Convert a terminal table whose columns after the first are numbers to an HTML table."""
+    headers = [CellView(str(column.header), "numeric" if index else None) for index, column in enumerate(table.columns)]
+    rows = zip(*(column.cells for column in table.columns), strict=True)
+    return TableView(headers, [RowView([CellView(str(cell), "numeric") for cell in row]) for row in rows])

@@ -1,0 +1,344 @@
+"""Implements `geartrain.plan`, which searches for the best training configuration and the GPUs to rent for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
+from pathlib import Path
+
+from rich.console import Console
+
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError
+from geartrain.common.garbage_collection import collect_garbage_less_often
+from geartrain.common.units import format_memory, parse_time
+from geartrain.perf.cluster import Cluster, Placement, typical_cluster
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.graph.framework_profiles import load_framework
+from geartrain.perf.workload.spec import Workload
+from geartrain.planning import rental_cost
+from geartrain.planning.batch_size import default_lm_batch_size
+from geartrain.planning.convergence_stats import ConvergenceStats
+from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
+from geartrain.planning.export import ModelAndClusterNames
+from geartrain.planning.gpu_prices import PricesLike, load_list_prices, parse_prices
+from geartrain.planning.mesh_search import MeshSearch
+from geartrain.planning.predictor import Predictor, ProgressFn
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.planning.result import PlanResult
+from geartrain.planning.search import plan as find_plan
+from geartrain.planning.types import Plan, PlanRequest
+from geartrain.report.progress import ProgressOption, ProgressUpdate
+from geartrain.run import arguments
+from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
+from geartrain.run.config import DEFAULT_BATCH_PER_WORKER
+from geartrain.run.run import Run
+from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
+from geartrain.training.task.definition import Task
+
+_DEFAULT_CLUSTER, _DEFAULT_CLUSTER_WORKERS = "ethernet-10g", 8
+_GC_THRESHOLD = 50_000  # with the default, scanning cached step graphs takes a fifth of a large search
+
+
+def plan(
+    *,
+    workload: WorkloadLike | None = None,
+    task: TaskLike | None = None,
+    gpu: str | Iterable[str] | None = None,
+    cluster: ClusterLike | None = None,
+    workers: int | Iterable[int] | None = None,
+    batch: int | None = None,
+    tokens: float | str | None = None,
+    max_time: float | str | None = None,
+    price: PricesLike | None = None,
+    framework: str | None = None,
+    emit: str | None = None,
+    min_efficiency: float = 0.0,
+    statistics: str | Path | None = None,
+    compute: str | ComputeModel | None = None,
+    progress: ProgressOption = None,
+) -> PlanResult:
+    """Find the fastest way to train a model, what it costs, and the cheapest of several GPU types and counts.
+
+    Args:
+        workload, task, compute, framework: See `geartrain.Run`.
+        gpu: GPU types to rent, such as "h100" or ["h100", "a100"]. "all" means those with a list price, which is the
+            default for a language-model workload. It plans PCIe servers only singly, unless `workers` is given.
+        cluster: Your own machines, instead of `gpu`. The search then includes parameter servers and other strategies.
+        workers: Numbers of GPUs; by default the cheapest count. With `cluster`, upper limits; by default all
+            its devices, rounded down to a multiple of 8, or 8 if it has no fixed size.
+        batch: Global batch size. Default: a customary number of tokens for a language model, 32 per worker for a task,
+            otherwise chosen by memory and throughput.
+        tokens: Length of the job, such as 2e9 or "100B".
+        max_time: Choose the cheapest plan that finishes within this time, in seconds or like "24 h".
+        price: USD per GPU-hour, or a dict of them by GPU type. Default: dated list prices.
+        emit: Plan for "geartrain", "torchtitan", "deepspeed", "accelerate" or "megatron", and generate its config
+            files. The result has them as `config_files`, and its `save` writes them.
+        min_efficiency: Lowest acceptable per-worker throughput relative to a single worker, from 0 to 1. Fewer workers
+            are used if needed.
+        statistics: Output folder of a `geartrain.compare` with a target. Strategies that change convergence are then
+            considered too, using their measured steps to the target.
+        progress: See `geartrain.compare`.
+
+    Raises:
+        InsufficientMemoryError: If no configuration fits in device memory.
+
+    Example:
+        >>> result = plan(workload="gpt2", gpu="h100", workers=2, tokens="10B", emit="deepspeed")
+        >>> result.job.hardware, list(result.config_files)
+        ('2 x h100-sxm5', ['deepspeed.json', 'training_args.json', 'train.sh'])
+    """
+    with (
+        use_argument_names_in_errors(),
+        collect_garbage_less_often(_GC_THRESHOLD),
+        status_reporter(progress) as report_status,
+    ):
+        options = PlanOptions(
+            workload=workload
+            if workload is None or isinstance(workload, str)
+            else arguments.resolve_workload(workload),
+            task=None if task is None else arguments.resolve_task(task),
+            batch=batch,
+            tokens=None if tokens is None else rental_cost.parse_token_count(tokens),
+            max_time=parse_time(max_time) if isinstance(max_time, str) else max_time,
+            framework=framework_for_target(emit, framework) if emit else framework,
+            emit=emit,
+            min_efficiency=min_efficiency,
+            statistics=ConvergenceStats.read(Path(statistics)) if statistics else None,
+            compute=compute,
+        )
+        counts = None if workers is None else arguments.resolve_worker_counts(workers)
+        hardware = _resolve_hardware(gpu, cluster, options.workload)
+        prices = parse_prices(price, {_device_name(_build_cluster(item, 1)) for item in hardware})
+        plans, infeasible = _plan_on_all_hardware(options, hardware, counts, report_status, gpu in (None, "all"))
+        jobs = [JobEstimate(item, options.tokens, prices.get(_device_name(item.request.cluster))) for item in plans]
+        job = rental_cost.choose_cheapest_job(jobs, options.max_time)
+        names = _input_names(job.plan.request, workload, task, cluster)
+        return PlanResult(
+            job=job,
+            compared=tuple(jobs),
+            infeasible=infeasible,
+            skipped=rental_cost.explain_rejected_hardware(jobs, job, options.max_time),
+            with_megatron=_plan_with_megatron(job, report_status) if len(jobs) == 1 else None,
+            config_files=EMIT_TARGETS[emit].render(job, names) if emit else {},
+            names=names,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanOptions:
+    """The parsed arguments of `plan` that are the same for every type and number of devices."""
+
+    workload: str | Workload | None
+    task: Task | None
+    batch: int | None
+    tokens: float | None
+    max_time: float | None = None
+    framework: str | None
+    emit: str | None = None
+    min_efficiency: float = 0.0
+    statistics: ConvergenceStats | None = None
+    compute: str | ComputeModel | None
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.min_efficiency <= 1:
+            raise ConfigurationError(
+                f"--min-efficiency {self.min_efficiency:g} is out of range; give a number from 0 to 1"
+            )
+        if self.max_time is not None and not (self.tokens and self.max_time > 0):
+            raise ConfigurationError("--max-time needs a positive time, and the length of the job as --tokens")
+        if self.statistics and not load_framework(self.framework or "eager").is_eager:
+            raise ConfigurationError(
+                "--statistics ranks strategies that only geartrain has; plan for no other framework"
+            )
+
+    def build_request(self, hardware: str | Cluster, workers: int, uniform_only: bool) -> PlanRequest:
+        """Return the planner's input for `workers` devices of a GPU type or a cluster."""
+        cluster, gpu = _build_cluster(hardware, workers), hardware if isinstance(hardware, str) else None
+        if _is_heterogeneous(cluster, workers) and not self.emit:
+            cluster = arguments.resolve_cluster(cluster, "speed")
+        spec = Run(
+            workload=self.workload,
+            task=self.task,
+            cluster=cluster,
+            workers=workers,
+            batch=self.batch,
+            compute=self.compute,
+            framework=self.framework,
+        ).to_spec()
+        layouts_only = (gpu is not None and not self.statistics) or not spec.framework_profile.is_eager
+        may_checkpoint = "activation_checkpoint=" not in spec.workload.name
+        request = PlanRequest(
+            workload=spec.workload,
+            cluster=cluster,
+            gpu=gpu,
+            ranks=workers,
+            batch=self._choose_batch(spec.workload, workers),
+            compute_model=spec.compute_model,
+            framework=self.framework,
+            min_efficiency=self.min_efficiency,
+            statistics=self.statistics,
+            allow_recompute=may_checkpoint and not (self.task or layouts_only or self.emit),
+            layouts_only=layouts_only,
+            uniform_only=uniform_only,
+            layout_space=_framework_layouts(spec.framework_profile.name, spec.workload, self.emit),
+        )
+        return (
+            request
+            if may_checkpoint
+            else replace(request, layout_space=replace(request.layout_space, checkpoints=("none",)))
+        )
+
+    def _choose_batch(self, workload: Workload, workers: int) -> int | None:
+        """Return the global batch size, or None to let the planner search for one."""
+        reads_tokens = workload.recipe.seq_len > 0
+        if self.tokens and not reads_tokens:
+            raise ConfigurationError(f"{workload.name} does not read tokens; leave out --tokens")
+        if self.batch is not None:
+            if self.batch < workers and not reads_tokens:  # transformers can split a single sequence
+                raise ConfigurationError(
+                    f"--batch {self.batch} leaves some of {workers} workers without a sample; give more"
+                )
+            return self.batch
+        if self.task is not None:  # its data is limited
+            return workers * DEFAULT_BATCH_PER_WORKER
+        return default_lm_batch_size(workload, workers, self.tokens) if reads_tokens else None
+
+
+def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> LayoutSearchSpace:
+    """Return the parallel layouts to search: those that the export target `emit`, or else the framework, supports."""
+    if emit is None:
+        return LAYOUTS_BY_FRAMEWORK.get(framework, LayoutSearchSpace())
+    EMIT_TARGETS[emit].check_workload(emit, workload)
+    return EMIT_TARGETS[emit].layout_space(workload)
+
+
+def _resolve_hardware(
+    gpu: str | Iterable[str] | None, cluster: ClusterLike | None, workload: str | Workload | None
+) -> Sequence[str | Cluster]:
+    """Return the GPU presets, or the one cluster, to plan for."""
+    if gpu is None and cluster is None and workload is not None and arguments.resolve_workload(workload).recipe.seq_len:
+        gpu = "all"
+    if gpu is None:
+        return [arguments.resolve_cluster(_DEFAULT_CLUSTER if cluster is None else cluster)]
+    return arguments.resolve_gpu_presets(list(load_list_prices()) if gpu == "all" else gpu, cluster)
+
+
+def _build_cluster(hardware: str | Cluster, workers: int) -> Cluster:
+    return typical_cluster(hardware, workers) if isinstance(hardware, str) else hardware
+
+
+def _device_name(cluster: Cluster) -> str:
+    return cluster.nodes[0].device.name
+
+
+def _plan_on_all_hardware(
+    options: PlanOptions,
+    hardware: Sequence[str | Cluster],
+    counts: Sequence[int] | None,
+    progress: ProgressFn,
+    single_pcie_servers: bool,
+) -> tuple[list[Plan], dict[str, str]]:
+    """Return a plan for each type and number of devices, and the reasons why some have none. Raise if all fail.
+
+    With `single_pcie_servers`, the search for a GPU count stops at one server if that has no fast GPU interconnect.
+    Their list prices are those of separate machines, which do not come with a network to train across.
+    """
+    plans, errors = list[Plan](), dict[str, ConfigurationError]()
+    for item, count in product(hardware, counts or [0]):
+        compares_rentals = isinstance(item, str) and len(hardware) * len(counts or ()) != 1
+        request_for = partial(options.build_request, item, uniform_only=compares_rentals)
+        try:
+            if count:
+                plans.append(find_plan(request_for(count), progress))
+            elif isinstance(item, Cluster):
+                plans.append(find_plan(request_for(_default_worker_limit(item)), progress))
+            else:
+                limit = _gpus_per_pcie_server(item) if single_pcie_servers else None
+                plans.append(
+                    rental_cost.plan_cheapest_gpu_count(request_for, options.tokens, options.max_time, progress, limit)
+                )
+        except ConfigurationError as error:
+            name = item if isinstance(item, str) else item.name
+            errors[f"{count} x {name}" if count else name] = error
+    if not plans:
+        raise min(errors.values(), key=lambda error: getattr(error, "missing_bytes", 0))
+    return plans, {name: _summarize_error(error) for name, error in errors.items()}
+
+
+def _gpus_per_pcie_server(gpu: str) -> int | None:
+    """Return the number of GPUs in the usual server for `gpu`, or None if they are not joined by PCIe."""
+    cluster = typical_cluster(gpu, 1)
+    link = cluster.topology.intra_node
+    return cluster.nodes[0].devices_per_node if link and link.transport and link.transport.name == "PCIe" else None
+
+
+def _default_worker_limit(cluster: Cluster) -> int:
+    """Return how many of a cluster's devices to plan for. A multiple of 8 allows for many device meshes."""
+    if cluster.num_nodes is None:
+        return _DEFAULT_CLUSTER_WORKERS
+    devices = sum(group.devices_per_node * len(nodes) for group, nodes in cluster.node_group_ranges())
+    return devices if devices < _DEFAULT_CLUSTER_WORKERS else devices - devices % _DEFAULT_CLUSTER_WORKERS
+
+
+def _summarize_error(error: ConfigurationError) -> str:
+    if isinstance(error, InsufficientMemoryError):
+        return f"does not fit, by {format_memory(error.missing_bytes)} per device"
+    return " ".join(str(error).split())
+
+
+def _plan_with_megatron(job: JobEstimate, progress: ProgressFn) -> JobEstimate | None:
+    """Plan the same job with Megatron-LM's kernels. Return None if it cannot run there, or a framework was chosen."""
+    request, best = job.plan.request, job.plan.best
+    if request.framework is not None or not request.workload.sequence_blocks:
+        return None
+    try:
+        request = replace(
+            request,
+            ranks=best.ranks,
+            batch=best.batch,
+            framework=EMIT_TARGETS["megatron"].framework,
+            layout_space=_framework_layouts("megatron", request.workload, emit="megatron"),
+        )
+    except ConfigurationError:
+        return None
+    candidates = MeshSearch(Predictor(request, progress), best.ranks, best.batch).run()
+    return replace(job, plan=Plan(request=request, best=candidates[0])) if candidates else None
+
+
+def _input_names(
+    request: PlanRequest, workload: WorkloadLike | None, task: TaskLike | None, cluster: ClusterLike | None
+) -> ModelAndClusterNames:
+    """Return the model and the cluster as the user has named them."""
+    task_name = task if isinstance(task, str) else arguments.format_task(task)
+    return ModelAndClusterNames(
+        kind="workload" if task is None else "task",
+        model_name=task_name or (workload if isinstance(workload, str) else request.workload.name),
+        cluster=str(cluster) if isinstance(cluster, str | Path) else request.cluster.name,
+        batch_split="speed" if request.cluster.batch_split == "speed" else None,
+    )
+
+
+def _is_heterogeneous(cluster: Cluster, workers: int) -> bool:
+    """Return whether the devices differ. Batches are then split by speed, which does not change the gradient."""
+    try:
+        return len(Placement(cluster, workers).representative_ranks) > 1
+    except PlacementError:  # the planner reports this
+        return False
+
+
+@contextmanager
+def status_reporter(progress: ProgressOption) -> Iterator[ProgressFn]:
+    """Yield a function that sends status messages to the user's callback or to a terminal status line."""
+    if callable(progress):
+        yield lambda message: progress(ProgressUpdate(0, 0, message))
+        return
+    console = Console(stderr=True, highlight=False)
+    if progress is False or not console.is_terminal:
+        yield lambda message: None
+        return
+    with console.status("") as status:
+        yield status.update

@@ -1,0 +1,66 @@
+"""Cached predictions for the planner, with the reason for each rejected configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.planning.types import DEFAULT_CHECKPOINTING, PlanRequest
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.prediction import Prediction
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.training.core.strategy import Strategy
+
+ProgressFn = Callable[[str], None]
+
+
+class Predictor:
+    """Computes and caches the predicted step cost of each training configuration that the planner tries.
+
+    Args:
+        request: The plan request.
+        progress: Receives a message before each new prediction.
+
+    Attributes:
+        rejected: Rejection reason by candidate.
+    """
+
+    def __init__(self, request: PlanRequest, progress: ProgressFn = lambda message: None) -> None:
+        self.request, self.progress = request, progress
+        self._cache: dict[tuple[Strategy, int, int, str], Prediction | None] = {}
+        self.rejected: dict[str, str] = {}
+
+    def __call__(
+        self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
+    ) -> Prediction | None:
+        """Return the predicted step cost, or None if the configuration is invalid."""
+        key = (strategy, ranks, batch, checkpointing)
+        if key not in self._cache:
+            self._cache[key] = self._predict(*key)
+        return self._cache[key]
+
+    def record_rejection(self, candidate: object, reason: str) -> None:
+        """Record why the planner excludes a training configuration, unless it already has a reason."""
+        self.rejected.setdefault(str(candidate), reason)
+
+    def _predict(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str) -> Prediction | None:
+        self.progress(f"{self.request.cluster.name} with {ranks} worker(s) and {batch} samples: {strategy}")
+        try:
+            if not self.request.optimizer_allows_tensor_sharding and _shards_within_tensors(strategy, ranks):
+                self.record_rejection(
+                    strategy, f"it splits tensors, which {self.request.workload.recipe.optimizer} updates whole"
+                )
+                return None
+            return predict(self.request.run_spec(strategy, ranks, batch, checkpointing))
+        except ConfigurationError as error:
+            self.record_rejection(strategy, str(error).splitlines()[0])
+            return None
+
+
+def _shards_within_tensors(strategy: Strategy, ranks: int) -> bool:
+    if isinstance(strategy, ParallelPreset):
+        strategy = strategy.parallel(ranks)
+    if isinstance(strategy, Parallel):
+        return any(plan.optim_shard or plan.tensor or plan.expert for plan in strategy.layout(ranks).plans)
+    return strategy.optimizer_split_granularity == "element"

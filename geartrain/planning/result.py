@@ -1,0 +1,143 @@
+"""`PlanResult`, the value that `geartrain.plan` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from geartrain.common.terminal_text import wrap_command, wrap_text
+from geartrain.perf.trace.run_files import pretty_json
+from geartrain.planning import export, summary
+from geartrain.planning.page import render_plan_page
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.planning.types import Plan
+from geartrain.report.result import DisplayItem, Paragraph, Result
+from geartrain.run.predict.assumptions import assumptions_as_json, prediction_interval
+from geartrain.run.predict.number_format import format_number
+from geartrain.run.run import Run
+
+PLAN_FILES = ("plan.html", "plan.json", "plan.toml", "plan.py", "plan.sh")
+_NUM_ALTERNATIVES_IN_SUMMARY = 3
+
+
+@dataclass(frozen=True, repr=False, kw_only=True)
+class PlanResult(Result):
+    """The result of `geartrain.plan`: the best configuration, its time and cost, and the reasons for choosing it.
+
+    Attributes:
+        job: The chosen plan with its `seconds`, `cost` in USD and `throughput`.
+        compared: The same for every GPU type and count that was considered.
+        infeasible: Why there is no plan, for each of the other GPU types and counts.
+        skipped: The cheaper or unpriced rows of `compared` that were not chosen, grouped by the reason.
+        with_megatron: The best plan on the same devices with Megatron-LM's kernels, if no framework was requested.
+        config_files: The text of the files for the `emit` target, by file name.
+        names: The model and cluster names as the user gave them.
+    """
+
+    job: JobEstimate
+    compared: tuple[JobEstimate, ...]
+    names: export.ModelAndClusterNames
+    infeasible: Mapping[str, str] = field(default_factory=dict)
+    skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    with_megatron: JobEstimate | None = None
+    config_files: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def plan(self) -> Plan:
+        """The best candidate on the chosen devices, the runners-up, and notes on the search."""
+        return self.job.plan
+
+    @property
+    def run(self) -> Run:
+        """The best training configuration found, as a `Run` that can be predicted, modified or trained."""
+        request, best = self.plan.request, self.plan.best
+        is_task = self.names.kind == "task"
+        return Run(
+            task=self.names.model_name if is_task else None,
+            workload=None if is_task else request.workload_with_activation_checkpointing(best.checkpointing),
+            cluster=request.cluster,
+            strategy=best.strategy,
+            workers=best.ranks,
+            batch=best.batch,
+            compute=request.compute_model,
+            framework=request.framework,
+        )
+
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the summary, the alternatives and, with `details`, the reasons for the choice."""
+        is_comparison = len(self.compared) > 1
+        prefix = f"{self.names.model_name} on"
+        if is_comparison:
+            prefix = "Fastest is" if self.job.cost is None else "Cheapest is"
+        yield Paragraph(f"{prefix} {summary.format_plan_headline(self.job)}\n", "bold")
+        if is_comparison:
+            yield from (summary.time_and_cost_table(self.compared, self.job), Paragraph(""))
+        yield from self._summary_fields()
+        if self.plan.runners_up and (details or not is_comparison):
+            shown = self.plan.runners_up[: None if details else _NUM_ALTERNATIVES_IN_SUMMARY]
+            yield from (Paragraph(""), summary.alternatives_table(self.job, shown, abbreviate=not details))
+        if details:
+            yield from self._explanation_paragraphs()
+
+    def _summary_fields(self) -> Iterator[Paragraph]:
+        yield from summary.summary_paragraphs(self.job)
+        if other := self.with_megatron:
+            text = f"{format_number(other.throughput)} tokens/s as {other.plan.best.label} (--emit megatron)"
+            yield Paragraph(text, label="Megatron")
+        if faster := self.plan.faster_inexact_candidates:
+            saving = 1 - faster[0].effective_time_per_sample / self.plan.best.effective_time_per_sample
+            text = f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
+            yield Paragraph(text, label="Inexact")
+        for reason, hardware in self.skipped.items():
+            yield Paragraph(f"{', '.join(hardware)}: {reason}", label="Skipped")
+        for reason in dict.fromkeys(self.infeasible.values()):
+            hardware = [name for name in self.infeasible if self.infeasible[name] == reason]
+            yield Paragraph(f"{', '.join(hardware)}: {reason}", label="No plan")
+
+    def _explanation_paragraphs(self) -> Iterator[Paragraph]:
+        for heading, lines in summary.explanation_sections(self.plan).items():
+            yield Paragraph(f"\n{heading}", "bold")
+            yield from (Paragraph(wrap_text(line, "- ")) for line in lines)
+        yield Paragraph("\nCommand", "bold")
+        yield Paragraph(wrap_command(export.as_command(self.plan, self.names)), "code")
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return a dict for each GPU type and count. If there is only one, return the plan and its runners-up."""
+        if len(self.compared) > 1:
+            return [job.as_json() for job in self.compared]
+        candidates = (self.plan.best, *self.plan.runners_up)
+        return [candidate.most_accurate_prediction.records()[0] for candidate in candidates]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the object that `geartrain plan --json` prints."""
+        spec = self.plan.best.analytical.spec
+        return {
+            **export.as_json(self.plan, self.names),
+            **self.job.as_json(),
+            "total_time_range": prediction_interval(spec, self.job.seconds),
+            "cost_range": prediction_interval(spec, self.job.cost),
+            **assumptions_as_json(spec),
+            "compared": [job.as_json() for job in self.compared],
+            "infeasible": dict(self.infeasible),
+            "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
+            "with_megatron": self.with_megatron.as_json() if self.with_megatron else None,
+            "config_files": dict(self.config_files),
+        }
+
+    def files(self) -> Mapping[str, bytes]:
+        texts = {**self._launch_scripts_and_configs(), "plan.html": self.to_html()}
+        return {name: text.encode() for name, text in texts.items()} | {"plan.json": pretty_json(self.as_json())}
+
+    def _launch_scripts_and_configs(self) -> dict[str, str]:
+        return {
+            **self.config_files,
+            "plan.sh": export.as_command(self.plan, self.names) + "\n",
+            "plan.toml": export.as_toml(self.plan, self.names),
+            "plan.py": export.as_python(self.plan, self.names),
+        }
+
+    def to_html(self) -> str:
+        return render_plan_page(
+            self.job, self.compared, list(self._summary_fields()), self._launch_scripts_and_configs()
+        )

@@ -1,0 +1,238 @@
+"""Translation of a row of a table of training runs into a workload, cluster, parallel layout and framework."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.models.hf_builtin_configs import find_builtin_hf_config
+from geartrain.models.workloads import find_preset, get_workload
+from geartrain.perf.cluster import Cluster, resolve_gpu_name, typical_cluster
+from geartrain.perf.graph.framework_profiles import load_framework, resolve_framework_name, with_framework_options
+from geartrain.perf.graph.model_structure import analyze_structure
+from geartrain.planning.run_tables.columns import RunSettings
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.memory_remedy import accumulate_until_fit
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.run.predict.what_if import with_cluster_value
+from geartrain.strategies.model_parallel.parallel import Parallel
+
+_PRESET_BY_FAMILY = {"llama": "llama3-8b", "gpt": "gpt2", "bert": "bert-large"}
+_FUSED_KERNEL_BY_NOTE = {"fused norm": "norm", "fused softmax": "softmax", "fused loss": "loss", "chunked loss": "loss"}
+_DEFAULT_ETHERNET_GBIT = 100
+_OFFLOADING_NOTE = "activations offloaded"
+_ATTENTION_KERNELS: dict[str | None, str] = {"flash1": "flash1", "flash3": "fastest"}
+
+_cached_cluster = lru_cache(maxsize=64)(typical_cluster)
+_cached_workload = lru_cache(maxsize=16)(get_workload)
+
+
+def build_run_spec(run: RunSettings) -> tuple[RunSpec, list[str]]:
+    """Convert a CSV row that describes a training run to a `RunSpec`, and list the values assumed for empty fields.
+
+    Raises:
+        ConfigurationError: If the row is inconsistent, or names an unknown model or GPU.
+    """
+    assumptions = list[str]()
+    cluster = _build_cluster(run, assumptions)
+    framework = _framework_spec_string(run, assumptions)
+    spec = RunSpec(
+        workload=_cached_workload(_workload_spec_string(run, assumptions), cluster.nodes[0].device),
+        cluster=cluster,
+        strategy=_build_parallel_strategy(run, framework, assumptions),
+        ranks=run.gpus,
+        batch=run.global_batch,
+        framework=framework,
+    )
+    if run.recompute == "some_blocks":
+        assumptions.append("recompute is some_blocks: assumed half of the blocks")
+        spec = _with_recomputed_blocks(spec, quarters=2)
+    if run.micro_batch is None and run.pp == 1:
+        spec = _with_largest_fitting_microbatch(spec, run.global_batch * run.tp * run.cp // run.gpus)
+    if run.recompute is None:
+        quarters = next((count for count in range(5) if predict(_with_recomputed_blocks(spec, count)).fits), 4)
+        assumptions.append(f"recompute is empty: assumed {quarters / 4:.0%} of the blocks, as few as memory allows")
+        spec = _with_recomputed_blocks(spec, quarters)
+    return spec, assumptions
+
+
+def _build_cluster(run: RunSettings, assumptions: list[str]) -> Cluster:
+    gpu = resolve_gpu_name(run.device)
+    if run.device_gib:
+        with suppress(ConfigurationError):  # some GPUs come in several sizes
+            gpu = resolve_gpu_name(f"{run.device}-{run.device_gib:.0f}gb")
+    node_gbit = run.node_gbit or (_DEFAULT_ETHERNET_GBIT if run.network == "ethernet" else None)
+    bandwidth = node_gbit * 1e9 / 8 if node_gbit else None
+    cluster = _cached_cluster(gpu, run.gpus, gpus_per_node=run.gpus_per_node, node_bandwidth=bandwidth)
+    node = cluster.nodes[0]
+    if run.node_gbit is None and run.gpus > node.devices_per_node:
+        assumptions.append(f"node_gbit is empty: assumed {node_gbit or f'the usual network of {gpu}'}")
+    if run.device_gib and abs(run.device_gib * 2**30 / node.device.memory - 1) > 0.15:
+        assumptions.append(f"device_gib is {run.device_gib:g}: assumed a variant of {gpu} with that much memory")
+        return with_cluster_value(cluster, "device.memory", run.device_gib * 2**30)
+    return cluster
+
+
+def _workload_spec_string(run: RunSettings, assumptions: list[str]) -> str:
+    """Return the string that selects a run's model: an architecture with its dimensions, or else the model's name."""
+    options: dict[str, object] = {"seq_len": run.seq, "dtype": run.precision}
+    if run.attention:
+        options["attention"] = "explicit" if run.attention == "explicit" else "fused"
+    if run.tuning != "full":
+        options["tuning"] = run.tuning
+    if run.precision is None:
+        assumptions.append("precision is empty: assumed the model's default on that GPU")
+    if run.family in _PRESET_BY_FAMILY and run.layers and run.hidden:
+        name = _PRESET_BY_FAMILY[run.family]
+        options |= _transformer_dimensions(run, run.hidden, assumptions)
+    elif run.model and (find_preset(run.model) or find_builtin_hf_config(run.model)):
+        # Only built-in names are accepted: a table must not name code to run.
+        name = run.model
+        if run.layers or run.hidden:
+            assumptions.append(f"used the dimensions of the built-in {name}")
+    else:
+        raise ConfigurationError(
+            f"cannot build the model {run.model or ''!r} of the family {run.family or ''!r}; "
+            "give a built-in model (geartrain workloads), or family llama, gpt or bert with layers and hidden"
+        )
+    given = ",".join(f"{key}={value}".lower() for key, value in options.items() if value is not None)
+    return f"{name}:{given}" if given else name
+
+
+def _transformer_dimensions(run: RunSettings, hidden: int, assumptions: list[str]) -> dict[str, object]:
+    """Return the workload options that give a Llama, GPT or BERT preset the dimensions of a run's model."""
+    for column in ("heads", "ffn", "vocab", "seq"):
+        if getattr(run, column) is None:
+            assumptions.append(f"{column} is empty: assumed the usual value for the {run.family} family")
+    heads = run.heads or max(1, hidden // 128)
+    options: dict[str, object] = {
+        "num_layers": run.layers,
+        "hidden_size": hidden,
+        "num_heads": heads,
+        "vocab_size": run.vocab,
+    }
+    if run.family == "bert":
+        if run.ffn not in (None, 4 * hidden):
+            assumptions.append("ffn of a BERT model: used 4 x hidden")
+        return options
+    options["tie_embeddings"] = run.tied
+    if run.family == "llama":
+        return options | {"intermediate_size": run.ffn or hidden * 7 // 2, "num_kv_heads": run.kv_heads or heads}
+    if run.kv_heads not in (None, heads):
+        assumptions.append("kv_heads of a GPT model: used as many as heads")
+    return options | {"intermediate_size": run.ffn or 4 * hidden, "dropout": run.dropout or 0.0}
+
+
+def _framework_spec_string(run: RunSettings, assumptions: list[str]) -> str:
+    """Return the framework string of a run, such as "torchtitan:compile=true"."""
+    notes = [note.strip() for note in re.split("[;,]", run.note.lower()) if note.strip()]
+    assumptions += [
+        f"the note {note!r} has no effect" for note in notes if note not in (*_FUSED_KERNEL_BY_NOTE, _OFFLOADING_NOTE)
+    ]
+    options = {
+        "compile": run.compile,
+        "offloads_activations": _OFFLOADING_NOTE in notes or None,
+        "tp_overlap": run.tp_overlap,
+        "attention_kernel": _ATTENTION_KERNELS.get(run.attention),
+        "fused": "+".join(_FUSED_KERNEL_BY_NOTE[note] for note in notes if note in _FUSED_KERNEL_BY_NOTE) or None,
+    }
+    given = {key: value for key, value in options.items() if value is not None}
+    return with_framework_options(_choose_framework_profile(run, assumptions), **given)
+
+
+def _choose_framework_profile(run: RunSettings, assumptions: list[str]) -> str:
+    try:
+        name = resolve_framework_name(run.framework or "eager")
+    except UnknownNameError:
+        name = _guess_similar_framework(run)
+        assumptions.append(f"no profile of the framework {run.framework!r}: assumed {name}")
+    if run.framework is None:
+        assumptions.append("framework is empty: assumed eager PyTorch")
+    if name == "megatron" and run.attention == "explicit":
+        assumptions.append("Megatron-LM with unfused attention: assumed a release before Transformer Engine")
+        return "megatron-deepspeed"
+    return name
+
+
+def _guess_similar_framework(run: RunSettings) -> str:
+    """Choose a known training framework to stand in for an unknown one, by its name or else by its parallelism."""
+    words = re.findall(r"[a-z]+", str(run.framework).lower())
+    for candidate in ("".join(words[:2]), *words):
+        with suppress(UnknownNameError):
+            if (name := resolve_framework_name(candidate)) != "eager":
+                return name
+    if (run.zero or 0) >= 2:
+        return "torchtitan"
+    return "megatron" if run.tp * run.pp > 1 else "eager"
+
+
+def _build_parallel_strategy(run: RunSettings, framework: str, assumptions: list[str]) -> Parallel:
+    model_ranks = run.tp * run.pp * run.cp
+    dp = run.dp or max(1, run.gpus // model_ranks)
+    if dp * model_ranks != run.gpus:
+        raise ConfigurationError(f"dp x tp x pp x cp is {dp * model_ranks}, but gpus is {run.gpus}")
+    sequence_parallel = load_framework(framework).splits_whole_sequence if run.sp is None else run.sp
+    if run.sp is None and run.tp > 1:
+        assumptions.append(f"sp is empty: assumed {int(sequence_parallel)}")
+    ep_can_span_tp = run.ep % run.tp == 0 and (sequence_parallel or run.ep > dp)
+    if ep_can_span_tp and load_framework(framework).shards_experts_over_tp:
+        run = run.model_copy(update={"ep": run.ep // run.tp})  # the row's `ep` includes the tensor-parallel ranks
+    return Parallel(
+        tp=run.tp,
+        pp=run.pp,
+        cp=run.cp,
+        ep=run.ep,
+        sequence_parallel=run.tp > 1 and sequence_parallel,
+        vocab_parallel=run.tp > 1,
+        reduce_dtype=run.grad_reduce,
+        **_zero_sharding_options(run, framework, dp, assumptions),
+        **_microbatch_options(run, dp, assumptions),
+        activation_checkpoint="none" if run.recompute is None or run.recompute == "some_blocks" else run.recompute,
+    )
+
+
+def _zero_sharding_options(run: RunSettings, framework: str, dp: int, assumptions: list[str]) -> dict[str, Any]:
+    """Return the options of `Parallel` for a run's ZeRO stage. Its `shard` includes the context-parallel ranks."""
+    if run.zero is None and dp > 1:
+        assumptions.append("zero is empty: assumed that nothing is sharded")
+    if not run.zero:
+        return {"dp_shard": run.ep, "param_shard": "off", "grad_shard": "off", "optim_shard": "off"}
+    dp_shard = max(run.ep, min(dp, run.shard // run.cp)) if run.shard else dp
+    if run.zero == 1:
+        return {"dp_shard": dp_shard, "param_shard": "off", "grad_shard": "off"}
+    if run.zero == 2 and load_framework(framework).flat_buffers:  # unlike FSDP, these keep all parameters
+        return {"dp_shard": dp_shard, "param_shard": "off"}
+    return {"dp_shard": dp_shard, "reshard_after_forward": run.zero == 3}
+
+
+def _microbatch_options(run: RunSettings, dp: int, assumptions: list[str]) -> dict[str, Any]:
+    local_batch = max(1, run.global_batch // dp)
+    size = run.micro_batch or (1 if run.pp > 1 else local_batch)
+    if run.micro_batch is None:
+        assumptions.append(f"micro_batch is empty: assumed {1 if run.pp > 1 else 'the largest that fits'}")
+    count = -(-local_batch // size)
+    if run.pp > 1 and run.vp > 1:
+        if count % run.pp == 0:
+            return {"num_microbatches": count, "schedule": "interleaved", "virtual_stages": run.vp}
+        assumptions.append("the number of micro-batches is not a multiple of pp: predicted without virtual stages")
+    return {"num_microbatches": count}
+
+
+def _with_largest_fitting_microbatch(spec: RunSpec, local_batch: int) -> RunSpec:
+    """Split the `local_batch` samples of a replica into the fewest micro-batches that fit, or else single samples."""
+    if fitting := accumulate_until_fit(spec):
+        return fitting.spec
+    assert isinstance(spec.strategy, Parallel)
+    return replace(spec, strategy=replace(spec.strategy, num_microbatches=max(1, local_batch)))
+
+
+def _with_recomputed_blocks(spec: RunSpec, quarters: int) -> RunSpec:
+    """Return the run with full activation checkpointing in `quarters` of every four repeated blocks."""
+    assert isinstance(spec.strategy, Parallel)
+    names = [block.name for block in analyze_structure(spec.workload).blocks if block.name[-1:].isdigit()]
+    overrides = [f"{name}:activation_checkpoint=full" for index, name in enumerate(names) if index % 4 < quarters]
+    return replace(spec, strategy=replace(spec.strategy, overrides="/".join(overrides) or None))

@@ -1,0 +1,406 @@
+"""Search for a plan: batch size, then workers, then strategies and options; simulate the top few.
+
+    batch        the smallest that fits with near-best synchronous throughput, with and without activation
+                 checkpointing; later reduced to the smallest near-best one for the winning strategy
+    workers      all, or as many as reach the minimum efficiency, or fewer if as fast
+    layouts      device meshes, micro-batch sizes and activation checkpointing; see `MeshSearch`
+    strategies   the others that are equivalent to synchronous training, tuned one option at a time
+    ranking      seconds per sample, times the relative step count if measured; strategies that change
+                 convergence are also evaluated with all workers, and across sharded replicas if they do not fit
+
+Source: the planning procedure of Zou and others, 2017, arXiv 1709.06622. The search over strategies is ours.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.graph.framework_profiles import load_framework
+from geartrain.planning import explanation, out_of_memory, ranking_explanation, reranking, scaling_bounds, search_space
+from geartrain.planning.auto_parallel import AutoParallelSearchRunner
+from geartrain.planning.batch_size import (
+    NEAR_BEST_THROUGHPUT_FRACTION,
+    BatchPlan,
+    feasible_batch_plans,
+    shortlist_batch_plans,
+    strategy_for_batch_search,
+)
+from geartrain.planning.mesh_search import MeshSearch
+from geartrain.planning.predictor import Predictor, ProgressFn
+from geartrain.planning.types import DEFAULT_CHECKPOINTING, Plan, PlanCandidate, PlanRequest
+from geartrain.run.predict.memory_remedy import required_accumulation_factor
+from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
+from geartrain.training.core.strategy import Strategy
+
+_MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
+"""The planner uses more workers only if that multiplies the throughput by at least this factor."""
+_MAX_LISTED_MESHES = 8
+_REPLICA_TOO_LARGE_REASON = "it keeps all weights and gradients on each device, where they do not fit"
+_MAX_SIMULATED_WORKERS = 16
+"""Largest world size at which the planner tries strategies that must be simulated for lack of a cost formula."""
+
+
+def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan:
+    """Find the best training configuration for `request`.
+
+    Args:
+        request: Workload, cluster and constraints.
+        progress: Receives a message before each prediction or simulation.
+
+    Raises:
+        InsufficientMemoryError: If no configuration fits in memory.
+        ConfigurationError: If no configuration is valid.
+    """
+    predict = Predictor(request, progress)
+    tried = feasible_batch_plans(predict, request.ranks)
+    candidates = search(predict, request.ranks, shortlist_batch_plans(tried))
+    if not candidates:
+        return _plan_with_per_layer_sharding(predict)
+    best_with_all, ranks = candidates[0], _choose_num_workers(predict, candidates[0])
+    if ranks != request.ranks:
+        tried = feasible_batch_plans(predict, ranks)
+        candidates = search(predict, ranks, shortlist_batch_plans(tried))
+    candidates = _retry_search_with_smaller_batch(predict, candidates, tried)
+    searches = AutoParallelSearchRunner(predict, candidates, ranks, candidates[0].batch)
+    candidates += searches.run()
+    inexact = [
+        *_convergence_changing_candidates(predict, candidates[0]),
+        *(_convergence_changing_candidates(predict, best_with_all) if ranks != request.ranks else ()),
+    ]
+    measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_steps_to_converge(request)]
+    ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.ranking_score)
+    if not (ranked[0].layout or ranked[0].found_by):  # simulating a layout would only replay its step graph
+        ranked = reranking.rerank_by_simulation(ranked, predict, progress)
+    best = ranked[0]
+    faster, slower = _split_by_faster_than_best([candidate for candidate in inexact if candidate not in measured], best)
+    return Plan(
+        request=request,
+        best=best,
+        runners_up=tuple(ranked[1:]),
+        faster_inexact_candidates=tuple(faster),
+        slower_inexact_candidates=tuple(slower),
+        explanations=tuple(ranking_explanation.explain_slowdown(best, candidate) for candidate in ranked[1:]),
+        rejected=tuple(predict.rejected.items()),
+        notes=(*explanation.plan_notes(predict, best, best_with_all, tried), *searches.notes),
+    )
+
+
+def _plan_with_per_layer_sharding(predict: Predictor) -> Plan:
+    """Return the best layout found by tuning per-layer sharding and rank placement, or raise if none fits in memory."""
+    request = predict.request
+    searches = AutoParallelSearchRunner(predict, [], request.ranks, request.batch or request.ranks)
+    fitting = searches.run() if out_of_memory.sharded_state_fits(request) else []
+    if best := _best_candidate_as_list(
+        item for item in fitting if item.analytical.efficiency >= request.min_efficiency
+    ):
+        return Plan(request=request, best=best[0], notes=tuple(searches.notes))
+    raise out_of_memory.no_plan_error(predict)
+
+
+def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list[PlanCandidate]:
+    """Return each strategy's fastest configuration that fits in memory, fastest first.
+
+    Only strategies that produce the same weights as synchronous training are searched.
+    """
+    batch_configs = [
+        (batch_plan.global_batch_size, batch_plan.checkpointing) for batch_plan in batches
+    ] or _fallback_batch_sizes(predict.request, ranks)
+    return _search_at_batch_sizes(predict, ranks, batch_configs)
+
+
+def _search_at_batch_sizes(
+    predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
+) -> list[PlanCandidate]:
+    """Return each strategy's best configuration over the given (batch size, activation checkpointing) pairs."""
+    candidates = [] if predict.request.layouts_only else list(_tune_strategies(predict, ranks, batch_configs))
+    if load_framework(predict.request.framework or "eager").is_eager:
+        for start in search_space.embedding_sharding_strategies(ranks, predict.request.workload):
+            candidates += _best_candidate_as_list(
+                _tune_strategy_options(predict, start, ranks, *item) for item in batch_configs
+            )
+    for batch in dict.fromkeys(batch for batch, _ in batch_configs):
+        meshes = MeshSearch(predict, ranks, batch).run()[:_MAX_LISTED_MESHES]
+        candidates += map(_as_named_preset, meshes)
+    distinct = dict[str, PlanCandidate]()
+    for candidate in sorted(candidates, key=lambda candidate: candidate.ranking_score):
+        is_plain = candidate.strategy.name in ("single", "ddp")  # both searches find these
+        distinct.setdefault(candidate.strategy.name if is_plain else candidate.label, candidate)
+    return list(distinct.values())
+
+
+def _as_named_preset(candidate: PlanCandidate) -> PlanCandidate:
+    """Replace the general `parallel` strategy by an equivalent named one, such as `fsdp`, if there is one."""
+    assert candidate.layout is not None
+    spec = replace(candidate.analytical.spec, strategy=candidate.layout.to_preset_strategy())
+    return replace(candidate, analytical=replace(candidate.analytical, spec=spec))
+
+
+def _tune_strategies(
+    predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
+) -> Iterator[PlanCandidate]:
+    """Yield the best configuration of each strategy that matches synchronous SGD but is not based on a device mesh."""
+    for name, reason in search_space.unrankable_strategies().items():
+        predict.record_rejection(name, reason)
+    replica_fits = out_of_memory.weights_and_gradients_fit(predict.request)
+    for start in search_space.initial_search_strategies(ranks, predict.request.workload):
+        if replica_fits or start.requirements.sequential_model:
+            yield from _best_candidate_as_list(
+                _tune_strategy_options(predict, start, ranks, *config) for config in batch_configs
+            )
+        else:
+            predict.record_rejection(start, _REPLICA_TOO_LARGE_REASON)
+
+
+def _best_candidate_as_list(candidates: Iterable[PlanCandidate | None]) -> list[PlanCandidate]:
+    """Return a list with the best of the training configurations, which is empty if all are None."""
+    return sorted(filter(None, candidates), key=lambda candidate: candidate.ranking_score)[:1]
+
+
+def _retry_search_with_smaller_batch(
+    predict: Predictor, candidates: list[PlanCandidate], tried: Sequence[BatchPlan]
+) -> list[PlanCandidate]:
+    """Repeat the search at a smaller batch size if the best strategy is nearly as fast there."""
+    best = candidates[0]
+    for batch_plan in tried:
+        if batch_plan.global_batch_size >= best.batch:
+            break
+        smaller = _tune_strategy_options(
+            predict, best.strategy, best.ranks, batch_plan.global_batch_size, batch_plan.checkpointing
+        )
+        if smaller is None or smaller.analytical.efficiency < min(
+            predict.request.min_efficiency, best.analytical.efficiency
+        ):
+            continue
+        if smaller.analytical.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * best.analytical.throughput:
+            return _search_at_batch_sizes(
+                predict, best.ranks, [(batch_plan.global_batch_size, batch_plan.checkpointing)]
+            )
+    return candidates
+
+
+def _fallback_batch_sizes(request: PlanRequest, ranks: int) -> list[tuple[int, str]]:
+    """Return the (global batch size, checkpointing) pairs to try if plain data parallelism runs out of memory.
+
+    The batch size is the requested one, or else one sample per worker.
+    """
+    return [
+        (request.batch or ranks, checkpointing)
+        for checkpointing in (DEFAULT_CHECKPOINTING, *(["blocks"] if request.allow_recompute else []))
+    ]
+
+
+def _tune_strategy_options(
+    predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
+) -> PlanCandidate | None:
+    """Search for a strategy's fastest option values, one option at a time. Return None if none fit in memory."""
+    best = _evaluate_candidate(predict, start, ranks, batch, checkpointing)
+    for option, values in search_space.options_to_tune(start, predict.request.workload):
+        if option == "servers":
+            values = _server_counts_to_try(predict, ranks, batch, checkpointing)
+        tried = _valid_strategy_variants(predict, best.strategy if best else start, option, values)
+        trials = [
+            _evaluate_candidate(predict, candidate, ranks, batch, checkpointing)
+            for candidate in tried
+            if search_space.supports_world_size(candidate, ranks)
+        ]
+        fitting = [candidate for candidate in (best, *trials) if candidate is not None]
+        best = min(fitting, key=lambda candidate: candidate.ranking_score, default=None)
+    return best
+
+
+def _valid_strategy_variants(
+    predict: Predictor, strategy: Strategy, option: str, values: Sequence[str]
+) -> Iterator[Strategy]:
+    for value in values:
+        try:
+            yield from search_space.option_variants(strategy, option, [value])
+        except ConfigurationError as error:
+            predict.record_rejection(f"{strategy} with {option}={value}", str(error).splitlines()[0])
+
+
+def _server_counts_to_try(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
+    """Return the parameter server counts to try: the fewest that hide communication (+/- 1), 1, and one per worker."""
+    bound = explanation.required_servers(predict, ranks, batch, checkpointing)
+    counts = {1, ranks, *((bound - 1, bound, bound + 1) if bound else ())}
+    return [str(count) for count in sorted(counts) if 1 <= count <= 2 * ranks]
+
+
+def _evaluate_candidate(
+    predict: Predictor, strategy: Strategy, ranks: int, batch: int, checkpointing: str, factor: float = 1.0
+) -> PlanCandidate | None:
+    """Predict the cost of one training configuration, using more micro-batches if it would run out of memory.
+
+    Returns None if it is invalid or still does not fit.
+    """
+    prediction = predict(strategy, ranks, batch, checkpointing)
+    if prediction is None:
+        return None
+    if ranks > 1 and not prediction.max_bytes_sent:
+        predict.record_rejection(strategy, "its workers exchange nothing here: all would do the same work")
+        return None
+    if not prediction.fits:
+        if smaller := search_space.with_more_microbatches(
+            strategy, ranks, batch, required_accumulation_factor(prediction)
+        ):
+            return _evaluate_candidate(predict, smaller, ranks, batch, checkpointing, factor)
+        predict.record_rejection(strategy, out_of_memory.describe_memory_shortage(prediction.peak_memory))
+        return None
+    return PlanCandidate(analytical=prediction, checkpointing=checkpointing, relative_step_count=factor)
+
+
+def _choose_num_workers(predict: Predictor, best: PlanCandidate) -> int:
+    """Choose how many workers to train with, given the best configuration that uses all available ones."""
+    request = predict.request
+    if request.min_efficiency and best.analytical.efficiency < request.min_efficiency:
+        return _max_efficient_workers(predict, best)
+    if request.gpu:
+        return request.ranks
+    throughput = {best.ranks: best.analytical.throughput}
+    for count in reversed(_smaller_world_sizes(request)):
+        # The best strategy for many workers may be poor for few, such as a pipeline that leaves most of them idle.
+        trials = (
+            _evaluate_on_fewer_workers(predict, best, count, strategy)
+            for strategy in (best.strategy, strategy_for_batch_search(count))
+        )
+        throughput[count] = max(
+            (candidate.analytical.throughput for candidate in trials if candidate is not None), default=0.0
+        )
+        if not throughput[count]:  # fewer workers need even more memory each
+            break
+    fastest = max(throughput.values())
+    return min(count for count, value in throughput.items() if value * _MIN_SPEEDUP_FOR_MORE_WORKERS >= fastest)
+
+
+def _max_efficient_workers(predict: Predictor, best: PlanCandidate) -> int:
+    """Return the most workers that reach the minimum scaling efficiency.
+
+    Tries powers of two and counts near the estimate from Amdahl's law.
+    """
+    request = predict.request
+    guess = scaling_bounds.max_efficient_devices(
+        request.min_efficiency, explanation.overhead_to_compute_ratio(best.analytical), best.ranks
+    )
+    counts = {1, guess - 1, guess, guess + 1, *_smaller_world_sizes(request)}
+    for count in sorted((count for count in counts if 1 <= count < request.ranks), reverse=True):
+        candidate = _evaluate_on_fewer_workers(predict, best, count, best.strategy)
+        if candidate is not None and candidate.analytical.efficiency >= request.min_efficiency:
+            return count
+    raise ConfigurationError(
+        f"{best.ranks} workers are {best.analytical.efficiency:.0%} efficient at most, and what fewer would need for "
+        f"{request.min_efficiency:.0%} does not fit: ask for less efficiency"
+    )
+
+
+def _evaluate_on_fewer_workers(
+    predict: Predictor, best: PlanCandidate, ranks: int, strategy: Strategy
+) -> PlanCandidate | None:
+    """Evaluate `strategy` on fewer workers, keeping the local batch size unless the global one is fixed."""
+    request = predict.request
+    batch = request.batch or best.batch * ranks // best.ranks
+    strategy = strategy if ranks > 1 else strategy_for_batch_search(1)
+    return _evaluate_candidate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
+
+
+def _smaller_world_sizes(request: PlanRequest) -> list[int]:
+    """Return the smaller world sizes to try: the powers of two below the number of available workers."""
+    return [2**power for power in range(request.ranks.bit_length()) if 2**power < request.ranks]
+
+
+def _relative_steps_to_converge(request: PlanRequest) -> dict[str, float]:
+    return dict(request.statistics.relative_steps_to_target) if request.statistics else {}
+
+
+def _convergence_changing_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCandidate]:
+    """Predict the speed of strategies that may converge differently, at the world size and batch size of `best`.
+
+    Each is tried with its default options, and with any options whose convergence was measured.
+    """
+    if predict.request.layouts_only:
+        return []
+    factors = _relative_steps_to_converge(predict.request)
+    names = {text: text.partition(":")[0] for text in factors}
+    known = [text for text, name in names.items() if name in search_space.convergence_changing_strategies()]
+    for text in (text for text, name in names.items() if name not in STRATEGY_REGISTRY):
+        predict.record_rejection(text, "it is not one of geartrain's own, and a grid keeps no more of it than its name")
+    texts = dict.fromkeys([*known, *search_space.convergence_changing_strategies()]) if best.ranks > 1 else {}
+    if predict.request.statistics:
+        for text, steps in predict.request.statistics.steps_without_reaching_target.items():
+            predict.record_rejection(text, f"it did not reach the target within {steps} steps")
+            texts.pop(text, None)
+    for text in [text for text in texts if text not in known and best.ranks > _MAX_SIMULATED_WORKERS]:
+        if not parse(text).has_analytical_model:
+            predict.record_rejection(
+                text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that"
+            )
+            del texts[text]
+    candidates = (
+        _evaluate_convergence_changing_strategy(predict, parse(text), best, factors.get(text, 1.0)) for text in texts
+    )
+    min_efficiency = predict.request.min_efficiency
+    return [
+        candidate
+        for candidate in candidates
+        if candidate is not None and (not min_efficiency or candidate.analytical.efficiency >= min_efficiency)
+    ]
+
+
+def _evaluate_convergence_changing_strategy(
+    predict: Predictor, strategy: Strategy, best: PlanCandidate, factor: float
+) -> PlanCandidate | None:
+    """Predict the speed of a strategy that may converge differently, at the world size and batch size of `best`.
+
+    If it runs out of memory, each model replica is sharded over the smallest group of ranks in which it fits.
+    """
+    if best.ranks > _MAX_SIMULATED_WORKERS and not out_of_memory.weights_and_gradients_fit(predict.request):
+        predict.record_rejection(
+            strategy, f"{_REPLICA_TOO_LARGE_REASON}; try `predict` with parallel:replicate={strategy.name}"
+        )
+        return None
+    size = best.ranks, best.batch, best.checkpointing
+    if not strategy.has_analytical_model and not _evaluate_candidate(
+        predict, strategy_for_batch_search(best.ranks), *size
+    ):
+        predict.record_rejection(
+            strategy, "it keeps the whole model on each worker, where synchronous training does not fit"
+        )
+        return None
+    candidate = _evaluate_candidate(predict, strategy, *size, factor)
+    if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
+        return candidate
+    sharded = list_hybrid_sharding_variants(strategy, best.ranks, predict.request.cluster.nodes[0].devices_per_node)
+    return next(filter(None, (_evaluate_candidate(predict, variant, *size) for variant in sharded)), None)
+
+
+def _split_by_faster_than_best(
+    unknown: Sequence[PlanCandidate], best: PlanCandidate
+) -> tuple[list[PlanCandidate], list[PlanCandidate]]:
+    """Split configurations whose effect on convergence is unknown by whether their throughput exceeds `best`'s.
+
+    Each list has one entry per strategy. The second includes only configurations with the most workers.
+    """
+    faster = [
+        candidate
+        for candidate in _best_per_strategy(unknown)
+        if candidate.effective_time_per_sample * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.effective_time_per_sample
+    ]
+    faster_names, max_ranks = (
+        {str(candidate.strategy) for candidate in faster},
+        max((candidate.ranks for candidate in unknown), default=0),
+    )
+    slower = [
+        candidate
+        for candidate in unknown
+        if candidate.ranks == max_ranks and str(candidate.strategy) not in faster_names
+    ]
+    return faster, _best_per_strategy(slower)
+
+
+def _best_per_strategy(candidates: Sequence[PlanCandidate]) -> list[PlanCandidate]:
+    """Return the best candidate of each strategy, best first."""
+    by_strategy = dict[str, PlanCandidate]()
+    for candidate in sorted(candidates, key=lambda candidate: candidate.ranking_score):
+        by_strategy.setdefault(str(candidate.strategy), candidate)
+    return list(by_strategy.values())

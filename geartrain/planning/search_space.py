@@ -1,0 +1,173 @@
+"""The planner's search space: strategies and the option values tried for each.
+
+Strategies whose effect is "exact" produce the weights of synchronous training, up to rounding, and are ranked by time
+alone. All others change convergence; see `convergence_changing_strategies`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.graph.sharded_classifier import classifier_linear_names, has_parameter_heavy_head
+from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
+from geartrain.perf.workload.spec import Workload
+from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.sparse.table_wise.cost import embedding_table_specs
+from geartrain.strategies.sparse.table_wise.strategy import TableWise
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_options
+from geartrain.training.core.strategy_parser import with_options
+
+_EXCLUSION_REASON_BY_REQUIREMENT: Mapping[str, str] = {
+    "aggregating_switch": "it needs a switch that sums gradients, and cluster files do not say whether a switch can",
+    "real_batches": "it traces the model on real batches; compare it on a task",
+    "dynamic_batch_size": (
+        "the number of samples in its steps depends on timing, so they cannot be compared with the others"
+    ),
+}
+"""Explains why the planner does not rank strategies that have one of these requirements, by requirement."""
+
+_COVERED_BY_MESH_SEARCH = (
+    "parallel",
+    "fsdp",
+    "hsdp",
+    "zero1",
+    "zero2",
+    "zero3",
+    "tensor_parallel",
+    "pipeline",
+    "megatron",
+)
+
+_INITIAL_STRATEGY_CONFIGS: Mapping[str, Sequence[str]] = {
+    "spp": ("spp:pp=2,schedule=1f1b",),
+    "stanza": ("stanza:dense_workers=1",),
+}
+"""The configurations from which the planner starts tuning a strategy, where these are not its defaults."""
+
+_SMALL_MODEL_BYTES = 20 * 2**20
+
+_MAX_RANKS_BY_STRATEGY: Mapping[str, int] = {"spp": 16}
+"""Largest world size at which the planner tries each strategy whose own partitioning search is slow.
+
+Beyond it, that search would take minutes.
+"""
+
+
+def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strategy]:
+    """Yield the starting points of the planner's option search, for strategies equivalent to synchronous SGD.
+
+    Parallel layouts, such as `fsdp` and `pipeline`, are left to `MeshSearch` and `AutoParallelSearchRunner`.
+    """
+    if ranks == 1:
+        yield parse("single")
+        return
+    for name in sync_equivalent_strategies():
+        kind = STRATEGY_REGISTRY[name].kind
+        if name == "single" or issubclass(kind, LayoutSearch) or name in _COVERED_BY_MESH_SEARCH:
+            continue
+        if name == "one_weird_trick" and not has_parameter_heavy_head(workload):
+            continue
+        if kind is TableWise:  # see `embedding_sharding_strategies`
+            continue
+        if name == "stanza" and not classifier_linear_names(workload):
+            continue
+        if ranks > _MAX_RANKS_BY_STRATEGY.get(name, ranks):
+            continue
+        if len(with_sequential_blocks(workload).blocks) > 1 or not kind.requirements.sequential_model:
+            starts = map(parse, _INITIAL_STRATEGY_CONFIGS.get(name, (name,)))
+            yield from (start for start in starts if supports_world_size(start, ranks))
+
+
+def embedding_sharding_strategies(ranks: int, workload: Workload) -> list[Strategy]:
+    """Return the strategies that shard the workload's embedding tables by table and by row, if it has any."""
+    by_row = [] if workload.sparse_gradient_modules else [Parallel(dp_shard=ranks, ep=ranks)]
+    return [TableWise(), *by_row] if ranks > 1 and embedding_table_specs(workload) else []
+
+
+def supports_world_size(strategy: Strategy, ranks: int) -> bool:
+    """Return whether the process groups of `strategy` can be formed from `ranks` workers."""
+    try:
+        strategy.roles(ranks)
+    except ConfigurationError:
+        return False
+    return True
+
+
+def sync_equivalent_strategies() -> list[str]:
+    """Return the names of strategies equivalent to synchronous training that run on any cluster."""
+    return [
+        name
+        for name, entry in general_strategies().items()
+        if entry.kind.effect == "exact" and name not in unrankable_strategies()
+    ]
+
+
+def unrankable_strategies() -> dict[str, str]:
+    """Return the strategies that the planner cannot rank by step time, as a map from name to reason."""
+    return {
+        name: reason
+        for name, entry in general_strategies().items()
+        for requirement, reason in _EXCLUSION_REASON_BY_REQUIREMENT.items()
+        if getattr(entry.kind.requirements, requirement)
+    }
+
+
+def options_to_tune(strategy: Strategy, workload: Workload) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield each option that the planner tunes, with the values to try.
+
+    A small model fits into one bucket of any usual size, which prevents overlap. For such a model, sizes of about a
+    quarter and a sixteenth of the gradients are tried last.
+    """
+    yield from strategy.search_space.items()
+    if workload.gradient_bytes < _SMALL_MODEL_BYTES:
+        quarter_kib = 2 ** (workload.gradient_bytes // 8192).bit_length()
+        for option in ("bucket_size", "chunk_size"):
+            if hasattr(strategy, option):
+                yield option, (f"{quarter_kib}KiB", f"{max(1, quarter_kib // 4)}KiB")
+
+
+def option_variants(strategy: Strategy, option: str, values: Sequence[str]) -> Iterator[Strategy]:
+    """Yield `strategy` with each other value of `option`. Invalid combinations raise during iteration."""
+    current = format_options(strategy)
+    for value in values:
+        if current[option] != value:
+            yield with_options(strategy, {option: value})
+
+
+def accumulation_steps(strategy: Strategy) -> int:
+    """Return the number of gradient accumulation steps, or 0 if the strategy has no such option.
+
+    Pipeline presets return 0: their `num_microbatches` fills the schedule and is searched like any other option.
+    """
+    if isinstance(strategy, Parallel):
+        return strategy.num_microbatches or 1
+    return 0 if hasattr(strategy, "pp") else getattr(strategy, "num_microbatches", 0)
+
+
+def with_more_microbatches(strategy: Strategy, ranks: int, batch: int, factor: float) -> Strategy | None:
+    """Multiply the number of micro-batches by `factor`, rounded up to a power of two.
+
+    Returns None if the strategy has no gradient accumulation, if accumulation would change its results, or if the local
+    batch is too small.
+    """
+    current = accumulation_steps(strategy) if strategy.effect == "exact" or isinstance(strategy, Parallel) else 0
+    _, num_shards = strategy.data_shard(0, ranks)
+    local_batch = batch // num_shards
+    if not current or current == local_batch or not 1 < factor <= local_batch / current:
+        return None
+    num_microbatches = min(current * max(2, 2 ** math.ceil(math.log2(factor))), local_batch)
+    return with_options(strategy, {"num_microbatches": str(num_microbatches)})
+
+
+def convergence_changing_strategies() -> list[str]:
+    """Return the names of strategies whose weights differ from those of synchronous training."""
+    return [
+        name
+        for name, entry in general_strategies().items()
+        if entry.kind.effect != "exact" and name not in unrankable_strategies()
+    ]

@@ -1,0 +1,182 @@
+"""The printed form of a plan: a one-screen summary, and the details that `--details` adds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+
+from rich.table import Table
+
+from geartrain.common.units import format_memory
+from geartrain.planning.auto_parallel_summary import (
+    describe_auto_parallel_layout,
+    describe_gain_over_uniform_layout,
+    describe_link_use,
+)
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.planning.types import Plan, PlanCandidate
+from geartrain.report.result import Paragraph
+from geartrain.run.predict.assumptions import assumption_paragraphs, format_prediction_interval
+from geartrain.run.predict.number_format import (
+    format_count,
+    format_dollars,
+    format_duration,
+    format_number,
+    round_to_digits,
+)
+from geartrain.run.predict.prediction import describe_memory, describe_memory_breakdown, describe_time_breakdown
+
+_MAX_REJECTIONS_SHOWN = 16
+_MAX_LABEL_WIDTH = 42
+
+
+def format_plan_headline(job: JobEstimate) -> str:
+    """Return a plan's headline, such as "8 x h100-sxm5: 4.5 hours and $160 for 1B tokens"."""
+    cost = "" if job.cost is None else f" and {format_dollars(job.cost)}"
+    return f"{job.hardware}: {format_duration(job.seconds)}{cost} {job.job_size_text}"
+
+
+def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
+    """Yield the layout, batch, memory, speed, time, cost and assumptions of a plan as labeled paragraphs."""
+    best = job.plan.best
+    step = best.analytical
+    mfu = f", {step.mfu / best.simulated_time_ratio:.0%} MFU" if step.mfu else ""
+    yield Paragraph(_describe_layout(best), label="Layout")
+    if best.found_by:
+        yield Paragraph(describe_gain_over_uniform_layout(best), label="Gain")
+    if links := describe_link_use(best):
+        yield Paragraph(links, label="Links")
+    yield Paragraph(_describe_batch(job), label="Batch")
+    yield Paragraph(describe_memory(step), "yellow" if step.verdict == "tight" else "", label="Memory")
+    speed = f"{format_number(job.throughput)} {job.work_unit}/s, {format_duration(best.step_time)} per step{mfu}"
+    yield Paragraph(speed, label="Speed")
+    duration = format_prediction_interval(step.spec, job.seconds, format_duration)
+    yield Paragraph(f"{duration} for {job.num_steps:,} steps without pauses", label="Time")
+    if job.cost is not None and job.hourly_gpu_price:
+        cost = format_prediction_interval(step.spec, job.cost, format_dollars)
+        yield Paragraph(
+            f"{cost} at ${job.hourly_gpu_price.usd_per_hour:.2f} per GPU-hour ({job.hourly_gpu_price.source})",
+            label="Cost",
+        )
+    elif job.tokens or job.plan.request.gpu:
+        yield Paragraph("unknown; give --price in USD per GPU-hour", label="Cost")
+    yield from assumption_paragraphs([step.spec])
+    if job.plan.request.gpu and best.ranks > 1:
+        yield Paragraph(job.plan.request.cluster.summary, label="Cluster")
+
+
+def _describe_layout(best: PlanCandidate) -> str:
+    if best.found_by:
+        return "; ".join([best.label, *describe_auto_parallel_layout(best)])
+    parts = [best.label, *(best.layout.describe_options() if best.layout else ())]
+    if best.checkpointing:
+        parts.append(f"activation_checkpoint={best.checkpointing}")
+    if best.num_service_ranks:
+        parts.append(f"plus {best.num_service_ranks} server(s)")
+    return ", ".join(parts)
+
+
+def _describe_batch(job: JobEstimate) -> str:
+    best = job.plan.best
+    size = f"sequences ({format_count(best.batch * job.seq_len)} tokens)" if job.seq_len else "samples"
+    if best.layout is None:
+        return f"{best.batch:,} {size} per step"
+    microbatches = f"{best.layout.num_microbatches} micro-batch(es) of {best.layout.microbatch_size}"
+    return f"{best.batch:,} {size}: {microbatches} per rank"
+
+
+def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], abbreviate: bool = False) -> Table:
+    """Return the throughput and memory of other configurations, and their time relative to the plan's."""
+    rows = [
+        (
+            _abbreviate_label(candidate.label) if abbreviate else candidate.label,
+            format_number(candidate.batch * (job.seq_len or 1) / candidate.step_time),
+            f"{candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1:+.0%}",
+            _format_required_memory(candidate),
+        )
+        for candidate in candidates
+    ]
+    return _compact_table(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
+
+
+def _abbreviate_label(label: str) -> str:
+    """Leave out a strategy's options if they do not fit on one line of the table."""
+    name, _, options = label.partition(":")
+    return f"{name} (tuned)" if options and len(label) > _MAX_LABEL_WIDTH else label
+
+
+def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Table:
+    """Return a row for each GPU type and count, cheapest first. A star marks `chosen`."""
+    rows = [
+        (
+            job.hardware + (" *" if job is chosen else ""),
+            format_duration(job.seconds),
+            "-" if job.cost is None else format_dollars(job.cost),
+            f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-",
+            format_number(job.throughput),
+            _format_required_memory(job.plan.best),
+        )
+        for job in sorted(jobs, key=lambda job: (round_to_digits(job.cost or math.inf, 2), job.seconds))
+    ]
+    return _compact_table(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
+
+
+def _format_required_memory(candidate: PlanCandidate) -> str:
+    memory = candidate.analytical.peak_memory
+    return ("tight " if memory.verdict == "tight" else "") + format_memory(memory.required)
+
+
+def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
+    table = Table(headers[0])
+    for header in headers[1:]:
+        table.add_column(header, justify="right")
+    for row in rows:
+        table.add_row(*row)
+    return table
+
+
+def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:
+    """Return the reasons for a plan as lines of text, by heading."""
+    step = plan.best.analytical
+    sections = {
+        "Step time and memory": [describe_time_breakdown(step), describe_memory_breakdown(step)],
+        "How it was chosen": plan.notes,
+        "Why the others lost": plan.explanations,
+        "Shorter steps, but perhaps more of them (measure that, and give --statistics)": _describe_faster_strategies(
+            plan
+        ),
+        "Change convergence, without clearly shorter steps": _describe_slower_strategies(plan),
+        "Not considered": _describe_rejected_strategies(plan),
+    }
+    return {heading: lines for heading, lines in sections.items() if lines}
+
+
+def _describe_rejected_strategies(plan: Plan) -> list[str]:
+    """Return one line per rejected strategy and reason, merging option variants with the same reason."""
+    descriptions = dict[tuple[str, str], str]()
+    for candidate, reason in plan.rejected:
+        descriptions.setdefault((candidate.partition(":")[0], reason), f"{candidate}: {reason}")
+    return list(descriptions.values())[:_MAX_REJECTIONS_SHOWN]
+
+
+def _describe_faster_strategies(plan: Plan) -> list[str]:
+    return [
+        f"{candidate.strategy}: {format_duration(candidate.step_time)} a step "
+        f"of {candidate.batch} samples with {candidate.ranks} worker(s), "
+        "so it wins if it needs less than "
+        f"{plan.best.effective_time_per_sample / candidate.effective_time_per_sample:.3g} times the steps"
+        for candidate in plan.faster_inexact_candidates
+    ]
+
+
+def _describe_slower_strategies(plan: Plan) -> list[str]:
+    """Return a report line naming the strategies that would affect convergence without making steps faster."""
+    descriptions = ", ".join(
+        f"{candidate.strategy} {format_duration(candidate.effective_time_per_sample * plan.best.batch)}"
+        for candidate in plan.slower_inexact_candidates
+    )
+    return (
+        [f"with {plan.slower_inexact_candidates[0].ranks} worker(s), for {plan.best.batch} samples: {descriptions}"]
+        if descriptions
+        else []
+    )

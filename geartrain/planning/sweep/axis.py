@@ -1,0 +1,266 @@
+"""Parse `--vary KEY=VALUES` into the axes of a sweep.
+
+links.bandwidth=1Gbit/s..100Gbit/s     25 log-spaced values
+links.bandwidth=1Gbit/s..100Gbit/s:7   7 log-spaced values
+links.latency=0us..1ms:5               evenly spaced, because the range starts at zero
+ranks=2..1024                          integers and sizes double from the first to the last
+ranks=2,3,12                           an explicit list
+strategy.bucket_size=1MiB..64MiB       an option of every strategy that has it
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from geartrain.common.errors import ConfigurationError, UnitError, closest_name
+from geartrain.common.option_strings import parse_float, parse_int
+from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS, check_int_range
+from geartrain.common.units import (
+    QUANTITIES,
+    QuantityName,
+    format_bandwidth,
+    format_exact,
+    format_memory,
+    format_size,
+    format_time,
+)
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.run.predict.what_if import CLUSTER_SETTERS, with_cluster_value
+
+AxisValue = float | int | str
+
+DEFAULT_NUM_VALUES = 25
+"""Number of values to sweep in a range `LOW..HIGH` that does not specify a count."""
+
+MAX_NUM_VALUES = 10_000
+
+SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker")
+"""Keys of the integer run parameters that can be swept."""
+
+STRATEGY_OPTION_PREFIX = "strategy."
+"""Prefix of the keys that sweep a strategy option."""
+
+_UNIT_KIND_BY_PARAMETER: Mapping[str, QuantityName] = {
+    "links.bandwidth": "rate",
+    "links.latency": "time",
+    "intra_node.bandwidth": "rate",
+    "intra_node.latency": "time",
+    "device.memory_bandwidth": "rate",
+    "device.memory": "size",
+    "device.launch_overhead": "time",
+}
+
+
+@dataclass(frozen=True)
+class SweepAxis:
+    """One swept parameter and its values.
+
+    Attributes:
+        key: One of `SWEEPABLE_RUN_PARAMETERS`, "strategy.OPTION", or the path of a field in the cluster file.
+        values: Strings, or numbers in ascending order and in SI units.
+        quantity: Physical quantity of the values, or None for plain numbers and strings.
+    """
+
+    key: str
+    values: tuple[AxisValue, ...]
+    quantity: QuantityName | None = None
+
+    @property
+    def is_integer(self) -> bool:
+        """Whether the swept parameter takes only integer values, as a worker count does."""
+        return all(isinstance(value, int) for value in self.values)
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether all values are numbers."""
+        return not any(isinstance(value, str) for value in self.values)
+
+    @property
+    def is_memory(self) -> bool:
+        """Whether the values are amounts of memory, which are displayed in binary units."""
+        return self.quantity == "size" and self.key.endswith(("memory", "memory_limit"))
+
+    @property
+    def is_log_scale(self) -> bool:
+        """Whether the values are positive and span at least a factor of 8, which suits a log scale."""
+        numbers = [float(value) for value in self.values if not isinstance(value, str)]
+        return self.is_numeric and min(numbers) > 0 and max(numbers) >= 8 * min(numbers)
+
+    def format_value(self, value: AxisValue) -> str:
+        """Format a value with its unit for display."""
+        if isinstance(value, str):
+            return value
+        match self.quantity:
+            case "rate":
+                return format_bandwidth(value, "B" if self.key.startswith("device") else "bit")
+            case "time":
+                return format_time(value)
+            case "size":
+                return format_memory(value) if self.is_memory else format_size(value)
+            case None:
+                return f"{value:.6g}"
+            case other:
+                return QUANTITIES[other].format(value)
+
+    def format_option(self, value: AxisValue) -> str:
+        """Format a value without rounding, for use as an option in a strategy string."""
+        return format_exact(value, self.quantity).replace(" ", "") if self.quantity else str(value)  # type: ignore[arg-type]
+
+
+def parse_sweep_axis(text: str) -> SweepAxis:
+    """Parse `KEY=VALUES` into a sweep axis. Raises `ConfigurationError` if the text is invalid."""
+    key, equals, rest = (part.strip() for part in text.partition("="))
+    if not (key and equals and rest):
+        raise ConfigurationError(f"--vary {text!r} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s")
+    _check_parameter_name(key)
+    if ".." in rest:
+        return _parse_range(key, rest)
+    parsed = [_parse_value(part.strip(), key) for part in rest.split(",")]
+    quantity = _common_unit_kind(key, rest, [quantity for _, quantity in parsed])
+    values = tuple(dict.fromkeys(value for value, _ in parsed))
+    numbers = [value for value in values if not isinstance(value, str)]
+    if numbers and len(numbers) < len(values):
+        raise ConfigurationError(f"--vary {text!r} mixes numbers and words")
+    return _validate_values(SweepAxis(key, tuple(sorted(numbers)) if numbers else values, quantity))
+
+
+def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
+    """Raise `ConfigurationError` if the swept field does not exist in `cluster` or has a different unit."""
+    if axis.key in SWEEPABLE_RUN_PARAMETERS or axis.key.startswith(STRATEGY_OPTION_PREFIX):
+        return
+    quantity = _cluster_field_quantity(cluster, axis.key)
+    if axis.key not in CLUSTER_SETTERS and quantity and quantity != axis.quantity:
+        raise UnitError(f"--vary {axis.key} takes a {quantity} with its unit, like {QUANTITIES[quantity].example!r}")
+    for value in (axis.values[0], axis.values[-1]):
+        with_cluster_value(cluster, axis.key, value)
+
+
+def _cluster_field_quantity(cluster: Cluster, key: str) -> QuantityName | None:
+    """Return the physical quantity of the cluster field at path `key`, or None if it has no unit."""
+    node: object = cluster.model_dump(mode="json", exclude_none=True)
+    for segment in key.replace("[", ".").replace("]", "").split("."):
+        if isinstance(node, Mapping):
+            node = node.get(segment)
+        elif isinstance(node, list) and segment.isdigit() and int(segment) < len(node):
+            node = node[int(segment)]
+    return _parse_value(node, key)[1] if isinstance(node, str) else None
+
+
+def _check_parameter_name(key: str) -> None:
+    known = (*SWEEPABLE_RUN_PARAMETERS, *CLUSTER_SETTERS)
+    if key in known or key.startswith(STRATEGY_OPTION_PREFIX) or "." in key:
+        return
+    suggestion = closest_name(key, known)
+    hint = f"; did you mean {suggestion!r}?" if suggestion else ""
+    raise ConfigurationError(
+        f"--vary {key!r} cannot be varied{hint}\n"
+        f"  known: {', '.join(known)}, {STRATEGY_OPTION_PREFIX}OPTION, "
+        "or a key of the cluster's file like topology.link.bandwidth"
+    )
+
+
+def _parse_range(key: str, text: str) -> SweepAxis:
+    ends, _, count = text.partition(":")
+    low_text, _, high_text = ends.partition("..")
+    (low, low_quantity), (high, high_quantity) = (
+        _parse_value(low_text.strip(), key),
+        _parse_value(high_text.strip(), key),
+    )
+    quantity = _common_unit_kind(key, text, [low_quantity, high_quantity])
+    if isinstance(low, str) or isinstance(high, str):
+        raise ConfigurationError(f"--vary {key}={text}: a range goes from a number to a number")
+    if not low < high:
+        raise ConfigurationError(f"--vary {key}={text}: a range rises; give the smaller value first")
+    is_integer = isinstance(low, int) and isinstance(high, int) and key not in CLUSTER_SETTERS
+    if not count and is_integer:
+        return _validate_values(SweepAxis(key, _doubling_values(int(low), int(high)), quantity))
+    values: Sequence[AxisValue] = _spaced_values(float(low), float(high), _parse_count(key, text, count))
+    if is_integer:
+        values = sorted({round(float(value)) for value in values})
+    else:  # round for readability, but keep the endpoints exact
+        values = [low, *(float(f"{value:.6g}") for value in values[1:-1]), high]
+    return _validate_values(SweepAxis(key, tuple(values), quantity))
+
+
+def _parse_count(key: str, text: str, count: str) -> int:
+    if not count:
+        return DEFAULT_NUM_VALUES
+    if not re.fullmatch(r"\s*\d{1,9}\s*", count) or not 2 <= int(count) <= MAX_NUM_VALUES:
+        raise ConfigurationError(
+            f"--vary {key}={text}: {count!r} is not a valid number of values; give 2 to {MAX_NUM_VALUES}"
+        )
+    return int(count)
+
+
+def _spaced_values(low: float, high: float, count: int) -> list[float]:
+    """Return `count` values from `low` to `high`, log-spaced if `low` is positive and else evenly spaced."""
+    fractions = [index / (count - 1) for index in range(1, count - 1)]
+    if low > 0:
+        inner = [low * math.exp(fraction * math.log(high / low)) for fraction in fractions]
+    else:
+        inner = [low + fraction * (high - low) for fraction in fractions]
+    return [low, *inner, high]
+
+
+def _doubling_values(low: int, high: int) -> tuple[int, ...]:
+    values, value = [], max(low, 1)
+    while value < high:
+        values.append(value)
+        value *= 2
+    return (*([low] if low < 1 else []), *values, high)
+
+
+def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
+    """Parse a number, a number with a unit, or a string. Return the value and its physical quantity."""
+    for parse in (parse_int, parse_float):
+        try:
+            return parse(text), None
+        except ValueError:
+            continue
+    if text[:1].isdigit() or text[:1] == ".":
+        for name, quantity in QUANTITIES.items():
+            try:
+                return quantity.parse(text), name  # type: ignore[return-value]  # the keys are the names
+            except UnitError:
+                continue
+        raise UnitError(f"{key}: {text!r} has an unknown unit; write a value like 25Gbit/s, 50us, 4MiB or 8")
+    return text, None
+
+
+def _common_unit_kind(key: str, text: str, quantities: Sequence[QuantityName | None]) -> QuantityName | None:
+    """Return the kind of unit (time, size, rate) shared by all values of the swept parameter `key`.
+
+    Raises `UnitError` if their units differ in kind or do not suit the parameter.
+    """
+    expected = _UNIT_KIND_BY_PARAMETER.get(key)
+    if key in CLUSTER_SETTERS or key in SWEEPABLE_RUN_PARAMETERS:
+        wrong = next((quantity for quantity in quantities if quantity != expected), expected)
+        if wrong != expected or (None in quantities and expected):
+            requirement = (
+                f"a {expected} with its unit, like {QUANTITIES[expected].example!r}" if expected else "plain numbers"
+            )
+            raise UnitError(f"--vary {key}={text}: {key} takes {requirement}")
+    if len(set(quantities)) > 1:
+        raise UnitError(f"--vary {key}={text}: the values are of different kinds")
+    return quantities[0]
+
+
+def _validate_values(axis: SweepAxis) -> SweepAxis:
+    if axis.key in SWEEPABLE_RUN_PARAMETERS:
+        if not (axis.is_integer and min(map(int, axis.values)) >= 1):
+            raise ConfigurationError(f"--vary {axis.key}: takes integers from 1 on")
+        check_int_range(
+            f"--vary {axis.key}:",
+            max(map(int, axis.values)),
+            maximum=MAX_RANKS if axis.key == "ranks" else MAX_INT_OPTION,
+        )
+    if axis.key in CLUSTER_SETTERS and not axis.is_numeric:
+        raise ConfigurationError(f"--vary {axis.key}: takes numbers, not {axis.values[0]!r}")
+    if (
+        axis.key in CLUSTER_SETTERS and axis.quantity is None
+    ):  # a scale factor is continuous even if its values are integers
+        return replace(axis, values=tuple(float(value) for value in axis.values))
+    return axis

@@ -1,0 +1,75 @@
+"""The result object that `geartrain.sweep` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from geartrain.planning.sweep.export import export_files
+from geartrain.planning.sweep.grid import SweepGrid
+from geartrain.planning.sweep.page import sweep_html
+from geartrain.planning.sweep.summary import summarize_sweep
+from geartrain.planning.sweep.table import TABLE_FOOTNOTE, sweep_table
+from geartrain.report.result import DisplayItem, Paragraph, Result
+from geartrain.run.predict.prediction import GENERAL_MEMORY_ADVICE, Prediction
+
+MAX_PRINTED_ROWS = 60
+"""Maximum number of points for which the table is printed without `details`."""
+
+
+@dataclass(frozen=True, repr=False)
+class Sweep(Result):
+    """The result of a parameter sweep.
+
+    Attributes:
+        grid: The predictions at all points, the crossover points and the warnings.
+        title: Names of the workload and the cluster.
+        setup: Sentence that describes the cluster, the batch size and the estimator.
+        estimator: "analytical model" or "simulated".
+    """
+
+    grid: SweepGrid
+    title: str
+    setup: str
+    estimator: str
+
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the fastest strategies, the throughput table and the errors. `details` adds notable findings."""
+        answer, *others = (line[:1].upper() + line[1:] for line in summarize_sweep(self.grid))
+        yield Paragraph(answer, "bold")
+        yield from map(Paragraph, others)
+        if details or len(self.grid.points) <= MAX_PRINTED_ROWS:
+            yield from (Paragraph(""), sweep_table(self.grid, f"{self.title}, {self.estimator}"), Paragraph(""))
+            yield Paragraph(TABLE_FOOTNOTE, "dim")
+        if any(not record["fits"] for record in self.records()):
+            yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
+        if details:
+            yield from (Paragraph(line, "yellow", label="Note") for line in self.grid.warnings)
+        elif self.grid.warnings:
+            yield Paragraph(f"--details explains {len(self.grid.warnings)} flat or unexpected trend(s).", "dim")
+        yield from (Paragraph(line, "red") for line in dict.fromkeys(self._error_messages()))
+
+    def _error_messages(self) -> list[str]:
+        """Return the error message of each failed prediction, prefixed with its strategy."""
+        return [
+            f"{name}: {prediction}"
+            for point in self.grid.points
+            for name, prediction in zip(self.grid.strategies, point.predictions, strict=True)
+            if isinstance(prediction, str)
+        ]
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return one dictionary per point and strategy, with the swept values and the prediction."""
+        return [
+            {**point.coords, **prediction.records()[0], "wins": index == point.fastest_strategy_index}
+            for point in self.grid.points
+            for index, prediction in enumerate(point.predictions)
+            if isinstance(prediction, Prediction)
+        ]
+
+    def files(self) -> Mapping[str, bytes]:
+        return export_files(self.grid, self.title, self.setup)
+
+    def to_html(self) -> str:
+        return sweep_html(self.grid, self.title, self.setup)

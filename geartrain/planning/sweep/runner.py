@@ -1,0 +1,38 @@
+"""Run a sweep: evaluate the grid, then find its crossover points and anomalies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from geartrain.planning.sweep.anomalies import find_anomalies
+from geartrain.planning.sweep.axis import SweepAxis
+from geartrain.planning.sweep.crossovers import find_crossovers
+from geartrain.planning.sweep.grid import PredictFn, SweepGrid, evaluate_grid
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.run_spec import RunSpec
+
+
+def run_sweep(
+    base_specs: Sequence[RunSpec],
+    axes: Sequence[SweepAxis],
+    *,
+    predict_fn: PredictFn = predict,
+    weak_scaling: bool = True,
+    on_point_done: Callable[[], None] = lambda: None,
+) -> SweepGrid:
+    """Predict every strategy at every point, and return the grid with its crossovers and warnings.
+
+    Args:
+        base_specs: The run to vary, once for each strategy.
+        axes: One or two swept parameters.
+        predict_fn: Estimator for the grid points. Crossovers are always located with the analytical model.
+        weak_scaling: If True, the batch size per rank stays fixed as the rank count varies. Otherwise the global batch
+            size does.
+        on_point_done: Called after each point.
+    """
+    grid = evaluate_grid(
+        base_specs, axes, predict_fn=predict_fn, weak_scaling=weak_scaling, on_point_done=on_point_done
+    )
+    crossovers = tuple(find_crossovers(grid, base_specs, weak_scaling))
+    return replace(grid, crossovers=crossovers, warnings=tuple(find_anomalies(grid)))

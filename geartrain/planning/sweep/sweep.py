@@ -1,0 +1,226 @@
+"""Implements `geartrain.sweep`, which predicts strategies over a range of one or two parameters."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.trace.progress import ProgressReporter
+from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
+from geartrain.planning.sweep.result import Sweep
+from geartrain.planning.sweep.runner import run_sweep
+from geartrain.report.progress import ProgressOption, make_progress
+from geartrain.run import arguments
+from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.run.predict.simulated import simulate
+from geartrain.run.run import expand_run_grid, to_run_specs
+from geartrain.training.core.strategy_format import format_options
+
+DEFAULT_STRATEGIES = "ddp,parameter_server,dear"
+"""The strategies that `sweep` predicts by default."""
+
+MAX_POINTS = 20_000
+"""Maximum points in a sweep, chosen as about what a plot can show and half an hour can compute."""
+
+_SWEEP_KEY_BY_ARGUMENT = {"workers": "ranks"}
+
+
+def sweep(
+    vary: str | Mapping[str, str | Iterable[AxisValue]],
+    *,
+    workload: WorkloadLike | None = None,
+    task: TaskLike | None = None,
+    cluster: ClusterLike = "ethernet-10g",
+    strategies: StrategyLike | Iterable[StrategyLike] = DEFAULT_STRATEGIES,
+    workers: int = 8,
+    batch: int | None = None,
+    batch_per_worker: int | None = None,
+    compute: str | ComputeModel | None = None,
+    batch_split: str | None = None,
+    framework: str | None = None,
+    simulate: bool = False,
+    progress: ProgressOption = None,
+) -> Sweep:
+    """Predict the performance of each strategy while varying one or two parameters, such as the bandwidth.
+
+    Args:
+        vary: Maps one or two parameters to their values, e.g. `{"links.bandwidth": "1Gbit/s..100Gbit/s", "workers": [2,
+            8, 32]}`. A range has 25 values, or N with the suffix ":N"; integer ranges double at each step. Keys are
+            "workers", "batch", "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops", or any other
+            key of a cluster file.
+        workload, task, cluster, strategies, workers, batch, compute, batch_split: Values for the parameters that are
+            not varied; see `geartrain.Run`.
+        batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32.
+        framework: Training framework to predict for; see `geartrain.Run`.
+        simulate: Simulate each point on meta tensors instead of using the analytical models.
+        progress: See `geartrain.compare`.
+
+    Example:
+        >>> vary = {"links.bandwidth": ["1Gbit/s", "100Gbit/s"]}
+        >>> found = sweep(vary, workload="alexnet", strategies="ddp,dear")
+        >>> len(found.grid.points)
+        2
+    """
+    with use_argument_names_in_errors():
+        prepared_sweep = prepare_sweep(
+            _format_sweep_axes(vary),
+            workload=workload,
+            task=task,
+            cluster=arguments.resolve_cluster(cluster),
+            strategies=strategies,
+            workers=arguments.resolve_worker_count(workers),
+            batch=batch,
+            batch_per_worker=batch_per_worker,
+            compute=compute,
+            batch_split=batch_split,
+            framework=framework,
+            simulated=simulate,
+        )
+        with make_progress(progress, prepared_sweep.num_points) as bar:
+            return prepared_sweep.run(bar)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PreparedSweep:
+    """A validated sweep that is ready to run.
+
+    Attributes:
+        base_specs: The base run, once per strategy.
+        axes: The parameters to vary.
+        batch: The global batch size, if it is the same for all worker counts.
+        simulated: Whether to simulate each point.
+    """
+
+    base_specs: Sequence[RunSpec]
+    axes: Sequence[SweepAxis]
+    batch: int | None
+    simulated: bool
+
+    @property
+    def num_points(self) -> int:
+        return _num_points(self.axes)
+
+    def run(self, progress: ProgressReporter) -> Sweep:
+        """Predict every strategy at every point of the sweep."""
+        swept = run_sweep(
+            self.base_specs,
+            self.axes,
+            predict_fn=simulate if self.simulated else predict,
+            weak_scaling=self.batch is None,
+            on_point_done=lambda: progress.done(""),
+        )
+        first = self.base_specs[0]
+        return Sweep(
+            swept,
+            title=f"{first.workload.name} on {first.cluster.name}",
+            setup=self._describe_setup(),
+            estimator="simulated" if self.simulated else "analytical model",
+        )
+
+    def _describe_setup(self) -> str:
+        spec = self.base_specs[0]
+        estimator = "simulated on meta tensors" if self.simulated else "by the analytical model"
+        per_worker = f"{spec.batch // spec.ranks} samples each"
+        samples = per_worker if self.batch is None else f"a global batch of {self.batch}"
+        return (
+            f"{spec.workload.name} on {spec.cluster.name} ({spec.cluster.summary or spec.cluster.source}), "
+            f"{spec.ranks} workers with {samples} unless that is varied; "
+            f"{estimator}, compute model: {spec.compute_model}."
+        )
+
+
+def prepare_sweep(
+    vary: Sequence[str],
+    *,
+    workload: WorkloadLike | None,
+    task: TaskLike | None,
+    cluster: ClusterLike | Iterable[ClusterLike],
+    strategies: StrategyLike | Iterable[StrategyLike],
+    workers: int,
+    batch: int | None,
+    batch_per_worker: int | None,
+    compute: str | ComputeModel | None,
+    simulated: bool,
+    batch_split: str | None,
+    framework: str | None = None,
+) -> PreparedSweep:
+    """Validate a sweep's arguments, with `vary` in command-line syntax. Raises `ConfigurationError` if invalid."""
+    axes = [parse_sweep_axis(text) for text in vary]
+    _check_axes(axes, batch, batch_per_worker)
+    base_specs = to_run_specs(
+        expand_run_grid(
+            workload=workload,
+            task=task,
+            cluster=cluster,
+            strategies=strategies,
+            workers=workers,
+            batch=batch,
+            batch_per_worker=batch_per_worker,
+            compute=compute,
+            batch_split=batch_split,
+            framework=framework,
+        )
+    )
+    if len({spec.cluster.name for spec in base_specs}) > 1:
+        raise ConfigurationError("a sweep takes one --cluster; vary its values with --vary")
+    for axis in axes:
+        check_axis(axis, base_specs[0].cluster)
+        _check_swept_option_exists(axis, base_specs)
+    return PreparedSweep(base_specs=base_specs, axes=axes, batch=batch, simulated=simulated)
+
+
+def _format_sweep_axes(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
+    """Convert `vary` to the `KEY=VALUES` strings that `parse_sweep_axis` accepts."""
+    if isinstance(vary, str):
+        return [vary]
+    if not isinstance(vary, Mapping):
+        raise arguments.argument_type_error(
+            "vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}'
+        )
+    return [
+        f"{_SWEEP_KEY_BY_ARGUMENT.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
+        for key, values in vary.items()
+    ]
+
+
+def _num_points(axes: Sequence[SweepAxis]) -> int:
+    return math.prod(len(axis.values) for axis in axes)
+
+
+def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: int | None) -> None:
+    """Raise `ConfigurationError` if a sweep has too many parameters or points, or conflicting ones.
+
+    Swept parameters may conflict with each other or with a fixed batch size.
+    """
+    keys = [axis.key for axis in axes]
+    if not 1 <= len(axes) <= 2 or len(set(keys)) < len(keys):
+        raise ConfigurationError(f"give --vary once or twice, each with another key, not {', '.join(keys)}")
+    if _num_points(axes) > MAX_POINTS:
+        values = " and ".join(f"{len(axis.values):,} values of {axis.key}" for axis in axes)
+        raise ConfigurationError(
+            f"{values} are {_num_points(axes):,} points, and a sweep has at most {MAX_POINTS:,}\n"
+            f"  give fewer values, like {keys[0]}=...:20 for 20 of them"
+        )
+    if (batch is not None or batch_per_worker is not None) and any(key.startswith("batch") for key in keys):
+        raise ConfigurationError("the batch is varied: leave out --batch and --batch-per-worker")
+    if {"batch", "batch_per_worker"} <= set(keys):
+        raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
+
+
+def _check_swept_option_exists(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
+    """Raise `ConfigurationError` if the axis varies an option that none of the strategies has."""
+    name = axis.key.removeprefix(STRATEGY_OPTION_PREFIX)
+    if axis.key.startswith(STRATEGY_OPTION_PREFIX) and not any(
+        name in format_options(spec.strategy) for spec in base_specs
+    ):
+        known = sorted({key for spec in base_specs for key in format_options(spec.strategy)})
+        raise ConfigurationError(
+            f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base_specs)} has an option {name!r}\n"
+            f"  they have {', '.join(known) or 'none'}"
+        )

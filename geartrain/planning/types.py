@@ -1,0 +1,204 @@
+"""Input and output types of the planner."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.graph.framework_profiles import load_framework
+from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import with_activation_checkpointing
+from geartrain.planning.convergence_stats import ConvergenceStats
+from geartrain.run.predict.prediction import Prediction
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
+from geartrain.training.core.shardability import optimizer_needs_unsharded_tensors
+from geartrain.training.core.strategy import Strategy
+
+DEFAULT_CHECKPOINTING = ""
+"""Activation checkpointing choice that leaves the workload unchanged."""
+
+TIGHT_FIT_PENALTY = 1.15
+"""A configuration that barely fits in memory may fail in practice, so it must be this much faster to be chosen."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanRequest:
+    """The workload, cluster and constraints to plan for.
+
+    Args:
+        workload: Description of one training step.
+        cluster: Cluster to train on.
+        ranks: Maximum number of workers, excluding service ranks.
+        batch: Global batch size; None lets the planner choose.
+        compute_model: Estimates device compute times.
+        min_efficiency: Minimum scaling efficiency. Fewer workers are used if necessary.
+        num_simulated: Number of top candidates to check by simulation.
+        statistics: Measured steps to a target for strategies that change convergence. Without it they are not ranked.
+        allow_recompute: Whether the planner may add activation checkpointing to the workload, for strategies that have
+            no such option of their own.
+        framework: Training framework whose kernels are assumed; None means geartrain's eager PyTorch.
+        layout_space: The parallel layouts to choose from.
+        layouts_only: Leave out strategies other than layouts and `table_wise`, such as parameter servers and DiLoCo.
+        uniform_only: Skip the slower searches for per-layer plans and rank placements, such as OSDP and DT-FM.
+        gpu: The device preset, if `cluster` is a typical cluster of rented GPUs. All `ranks` are then used, unless
+            that misses `min_efficiency`.
+    """
+
+    workload: Workload
+    cluster: Cluster
+    ranks: int
+    batch: int | None = None
+    compute_model: ComputeModel = DEFAULT_COMPUTE
+    min_efficiency: float = 0.0
+    num_simulated: int = 3
+    statistics: ConvergenceStats | None = None
+    allow_recompute: bool = False
+    framework: str | None = None
+    layout_space: LayoutSearchSpace = field(default_factory=LayoutSearchSpace)
+    layouts_only: bool = False
+    uniform_only: bool = False
+    gpu: str | None = None
+
+    @property
+    def optimizer_allows_tensor_sharding(self) -> bool:
+        """False if geartrain's trainer would refuse to shard the workload's optimizer within a tensor."""
+        is_eager = load_framework(self.framework or "eager").is_eager
+        return not (is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer))
+
+    def workload_with_activation_checkpointing(self, checkpointing: str) -> Workload:
+        """Return the workload with the given activation checkpointing option.
+
+        Raises `ConfigurationError` if the workload has no blocks to checkpoint.
+        """
+        return _with_checkpointing(self.workload, checkpointing) if checkpointing else self.workload
+
+    def run_spec(
+        self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
+    ) -> RunSpec:
+        """Build the `RunSpec` of one candidate configuration."""
+        return RunSpec(
+            workload=self.workload_with_activation_checkpointing(checkpointing),
+            cluster=self.cluster,
+            strategy=strategy,
+            ranks=ranks,
+            batch=batch,
+            compute_model=self.compute_model,
+            framework=self.framework,
+        )
+
+
+@lru_cache(maxsize=64)
+def _with_checkpointing(workload: Workload, checkpointing: str) -> Workload:
+    """Return the model with activation checkpointing, cached so that predictions memoized for it are reused."""
+    name = append_workload_option(workload.name, f"activation_checkpoint={checkpointing}")
+    return replace(with_activation_checkpointing(workload, checkpointing), name=name)
+
+
+def append_workload_option(workload: str, option: str) -> str:
+    """Append a `key=value` option to a workload spec string."""
+    has_options = "=" in workload.rpartition(":")[2]
+    return f"{workload}{',' if has_options else ':'}{option}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanCandidate:
+    """A complete training configuration and its predicted cost.
+
+    Attributes:
+        analytical: Prediction of the analytical model.
+        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with_activation_checkpointing`.
+        layout: Parallel degrees and memory options, if the mesh search found this configuration.
+        found_by: Name of the layout search that found it, such as "galvatron", if any.
+        best_uniform: The best uniform layout, with which that search is compared.
+        simulated: Simulated prediction, possibly with fewer ranks; None if not simulated.
+        simulated_time_ratio: Ratio of simulated to analytical step time at the same number of ranks.
+        relative_step_count: Steps needed to reach a target, relative to synchronous training.
+    """
+
+    analytical: Prediction
+    checkpointing: str = DEFAULT_CHECKPOINTING
+    layout: CandidateLayout | None = None
+    found_by: str | None = None
+    best_uniform: PlanCandidate | None = None
+    simulated: Prediction | None = None
+    simulated_time_ratio: float = 1.0
+    relative_step_count: float = 1.0
+
+    @property
+    def strategy(self) -> Strategy:
+        return self.analytical.spec.strategy
+
+    @property
+    def ranks(self) -> int:
+        return self.analytical.spec.ranks
+
+    @property
+    def batch(self) -> int:
+        return self.analytical.spec.batch
+
+    @property
+    def fully_simulated(self) -> bool:
+        """Whether this configuration was simulated at full size, not with fewer workers or micro-batches."""
+        return self.simulated is not None and self.simulated.spec == self.analytical.spec
+
+    @property
+    def most_accurate_prediction(self) -> Prediction:
+        """The simulated prediction if all ranks were simulated, else the analytical one."""
+        return self.simulated if self.simulated and self.fully_simulated else self.analytical
+
+    @property
+    def num_service_ranks(self) -> int:
+        """Number of ranks that do not train, such as parameter servers, needed in addition to the workers."""
+        return len(self.analytical.spec.service_placements)
+
+    @property
+    def step_time(self) -> float:
+        """Best estimate of the seconds per step, corrected by simulation if available."""
+        return self.analytical.step_time * self.simulated_time_ratio
+
+    @property
+    def effective_time_per_sample(self) -> float:
+        """Seconds per sample, times the steps needed to converge relative to synchronous SGD. Lower is better."""
+        return self.step_time / self.batch * self.relative_step_count
+
+    @property
+    def ranking_score(self) -> float:
+        """The seconds per sample by which configurations are ranked: `score`, with a penalty if memory is tight."""
+        return self.effective_time_per_sample * (TIGHT_FIT_PENALTY if self.analytical.verdict == "tight" else 1)
+
+    @property
+    def label(self) -> str:
+        """A short name for tables: the parallel degrees of a layout, otherwise the strategy with its options."""
+        if self.found_by and isinstance(found := self.strategy, Parallel):
+            mesh = CandidateLayout(
+                ranks=self.ranks, batch=self.batch, tp=found.tp, cp=found.cp, pp=found.pp, ep=found.ep
+            )
+            return f"{mesh.describe_mesh()} by {self.found_by}"
+        return self.layout.describe_mesh() if self.layout else str(self.strategy)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The best training configuration found, with its alternatives and the reasoning.
+
+    Attributes:
+        runners_up: Best candidate of each other strategy and device mesh, best first.
+        faster_inexact_candidates: Strategies that are faster per sample but change convergence by an unknown amount.
+        slower_inexact_candidates: Convergence-changing strategies that are no faster per sample, even with all workers.
+        explanations: The reason each runner-up lost.
+        rejected: (candidate, reason) for each excluded candidate.
+        notes: Explanations of the batch size, worker count and server count, and caveats.
+    """
+
+    request: PlanRequest
+    best: PlanCandidate
+    runners_up: tuple[PlanCandidate, ...] = ()
+    faster_inexact_candidates: tuple[PlanCandidate, ...] = ()
+    slower_inexact_candidates: tuple[PlanCandidate, ...] = ()
+    explanations: tuple[str, ...] = ()
+    rejected: tuple[tuple[str, str], ...] = ()
+    notes: tuple[str, ...] = ()

@@ -1,0 +1,95 @@
+"""Pair simulated runs with measured runs of the same configuration, and align their timelines."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from geartrain.report.loader import JsonObject, SavedRun, read_trace
+from geartrain.report.summary import format_workers
+from geartrain.report.timeline import RunTimeline, TimelineRow, build_timeline
+
+PREDICTING_ENGINE = "simulated"
+"""The engine whose runs count as predictions. Runs of all other engines count as measurements."""
+
+STEP_TIME_LABEL = "step time"
+STEP_PHASE_LABELS = (STEP_TIME_LABEL, "compute", "exposed communication", "wait")
+
+
+@dataclass(frozen=True)
+class RunPair:
+    """A simulated run and a measured run of the same configuration."""
+
+    predicted: SavedRun
+    measured: SavedRun
+
+    @property
+    def name(self) -> str:
+        """A label with the strategy, cluster, worker count and task."""
+        run = self.measured
+        subject = f", {run.subject}" if run.subject else ""
+        return f"{run.strategy}, {run.cluster}, {format_workers(run.workers)}{subject}"
+
+    def phase_times(self) -> dict[str, tuple[float, float]]:
+        """Return (predicted, measured) seconds for the whole step and its compute, communication and wait parts."""
+        predicted, measured = (
+            (run.step_time or 0.0, run.compute, run.exposed, run.wait) for run in (self.predicted, self.measured)
+        )
+        return dict(zip(STEP_PHASE_LABELS, zip(predicted, measured, strict=True), strict=True))
+
+
+def pair_runs(runs: Sequence[SavedRun]) -> list[RunPair]:
+    """Return one pair for each simulated configuration and each engine that also measured it.
+
+    Repeated runs on one engine are represented by the run with the median step time.
+    """
+    groups: dict[tuple[object, ...], dict[str, list[SavedRun]]] = {}
+    for run in runs:
+        if run.step_time and not run.error:
+            key = (run.strategy, run.cluster, run.workers, run.subject, run.batch)
+            groups.setdefault(key, {}).setdefault(run.engine, []).append(run)
+    pairs = []
+    for engines in groups.values():
+        predicted = engines.pop(PREDICTING_ENGINE, None)
+        if predicted:
+            pairs += [
+                RunPair(_run_with_median_step_time(predicted), _run_with_median_step_time(measured))
+                for measured in engines.values()
+            ]
+    return pairs
+
+
+def _run_with_median_step_time(runs: Sequence[SavedRun]) -> SavedRun:
+    return sorted(runs, key=lambda run: run.step_time or 0.0)[(len(runs) - 1) // 2]
+
+
+def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
+    """Return a timeline of the same steps in a simulated and a measured run, or None if either has no trace."""
+    runs = (pair.predicted, pair.measured)
+    traces = [read_trace(run) for run in runs]
+    timelines = _build_timelines(runs, traces, max_intervals // 2, None)
+    if timelines and len({timeline.steps for timeline in timelines}) > 1:
+        # Fewer steps fit for the run with more intervals.
+        timelines = _build_timelines(runs, traces, max_intervals // 2, min(timeline.steps for timeline in timelines))
+    if not timelines:
+        return None
+    rows: list[TimelineRow] = []
+    for run, timeline in zip(runs, timelines, strict=True):
+        rows.append(TimelineRow(run.engine, label=run.engine))
+        rows += [replace(row, name=f"{run.engine}, {row.name}", label=row.name) for row in timeline.rows]
+    return RunTimeline(
+        0, max(timeline.length for timeline in timelines), rows, timelines[0].description, timelines[0].steps
+    )
+
+
+def _build_timelines(
+    runs: Sequence[SavedRun], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int | None
+) -> list[RunTimeline]:
+    """Return a timeline for each run, or an empty list if any trace is missing or empty."""
+    timelines = []
+    for run, trace in zip(runs, traces, strict=True):
+        timeline = None if trace is None else build_timeline(trace, run.ranks, max_intervals, max_steps)
+        if timeline is None:
+            return []
+        timelines.append(timeline)
+    return timelines

@@ -1,0 +1,126 @@
+"""The report's table of all runs: the main columns, and a second, collapsed table with the other columns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from geartrain.common.units import format_memory, format_size
+from geartrain.perf.trace.table_format import format_table_time
+from geartrain.report.charts import BEST_RUN_LABEL_PREFIX
+from geartrain.report.glossary import COLUMN_DEFINITIONS
+from geartrain.report.loader import SavedRun
+from geartrain.report.ranking import best_runs, sort_best_first
+from geartrain.report.summary import format_count, format_workers
+from geartrain.report.views import CellView, RowView, TableView
+
+_Column = tuple[str, Callable[[SavedRun], str | None]]
+"""A column heading, and a function that returns a run's formatted value or None if it has none."""
+
+_MAX_EXPANDED_ROWS = 12
+
+_ENGINE_AND_CLUSTER_COLUMNS: tuple[_Column, ...] = (
+    ("engine", lambda run: run.engine or None),
+    ("cluster", lambda run: run.cluster or None),
+)
+_COMPRESSION_COLUMNS: tuple[_Column, ...] = (
+    ("codec", lambda run: _format_optional(run.codec, format_table_time)),
+    ("in flight", lambda run: _format_optional(run.communication_time, format_table_time)),
+    ("hidden comm.", lambda run: _format_optional(run.hidden_communication, format_table_time)),
+    ("residual memory", lambda run: _format_optional(run.residual_bytes, format_memory)),
+)
+_DETAIL_TABLE_COLUMNS: tuple[_Column, ...] = (
+    ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_count)),
+    ("messages", lambda run: _format_optional(run.messages, "{:.4g}".format)),
+    ("analytical model", lambda run: _format_optional(run.analytical_step_time, format_table_time)),
+    ("difference", lambda run: _format_optional(run.analytical_model_error, "{:+z.1%}".format)),
+)
+_EMPTY_COLUMN_REASONS = {
+    "efficiency": "there was no run with one worker",
+    "analytical model": "none was recorded",
+    "final loss": "workloads do not train",
+}
+
+
+@dataclass(frozen=True)
+class RunsTableView:
+    """Content of the report's "All runs" section.
+
+    Attributes:
+        main: Table of the most important columns.
+        extra: Table of the other columns.
+        failures: Names of the failed runs, by error message.
+        definitions: Definition of each column, by heading.
+    """
+
+    main: TableView
+    extra: TableView
+    failures: Mapping[str, Sequence[str]]
+    definitions: Mapping[str, str]
+
+    @property
+    def starts_collapsed(self) -> bool:
+        """Whether the main table is too long to be expanded by default."""
+        return len(self.main.rows) > _MAX_EXPANDED_ROWS
+
+
+def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
+    """Return the report's tables with one row per run. Among comparable runs, the best is first and starred."""
+    ordered, best = sort_best_first(runs), best_runs(runs)
+    main, extra = _select_columns(runs)
+    failures: dict[str, list[str]] = {}
+    for run in runs:
+        if run.error:
+            failures.setdefault(run.error, []).append(f"{run.strategy} on {run.cluster}, {format_workers(run.workers)}")
+    definitions = {name: COLUMN_DEFINITIONS[name] for name, _ in main + extra if name in COLUMN_DEFINITIONS}
+    return RunsTableView(_build_table(main, ordered, best), _build_table(extra, ordered, best), failures, definitions)
+
+
+def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Column]]:
+    """Choose the columns of the report's two tables of runs: (key results, collapsed details).
+
+    The first column of both, the strategy name, is not included.
+    """
+    varying = [(name, getter) for name, getter in _ENGINE_AND_CLUSTER_COLUMNS if len(set(map(getter, runs))) > 1]
+    constant = [column for column in _ENGINE_AND_CLUSTER_COLUMNS if column not in varying]
+    identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
+    metric_name = next((run.metric_name for run in runs if run.metric is not None), "metric")
+    main: list[_Column] = [
+        ("step time", lambda run: _format_optional(run.step_time, format_table_time)),
+        ("compute", lambda run: _format_step_phase_time(run.compute, run)),
+        ("exposed comm.", lambda run: _format_step_phase_time(run.exposed, run)),
+        ("wait", lambda run: _format_step_phase_time(run.wait, run)),
+        ("efficiency", lambda run: _format_optional(run.efficiency, "{:.1%}".format)),
+        ("sent per worker", lambda run: _format_optional(run.bytes_sent, format_size)),
+        ("final loss", lambda run: _format_optional(run.final_loss, "{:#.3g}".format)),
+        (metric_name, lambda run: _format_optional(run.metric, "{:#.3g}".format)),
+        ("time to target", lambda run: _format_optional(run.time_to_target, format_table_time)),
+    ]
+    compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
+    return identifying + main, [*identifying, *compression, *_DETAIL_TABLE_COLUMNS, *constant]
+
+
+def _build_table(columns: Sequence[_Column], runs: Sequence[SavedRun], best: Sequence[SavedRun]) -> TableView:
+    """Return an HTML table of `runs`, omitting columns that have no values and saying why in a footnote."""
+    filled = [(name, getter) for name, getter in columns if any(map(getter, runs))]
+    classes = {name: None if name in dict(_ENGINE_AND_CLUSTER_COLUMNS) else "numeric" for name, _ in filled}
+    headers = [
+        CellView("strategy"),
+        *(CellView(name, classes[name], COLUMN_DEFINITIONS.get(name)) for name, _ in filled),
+    ]
+    rows = []
+    for run in runs:
+        is_best = any(run is other for other in best)
+        cells = [CellView((BEST_RUN_LABEL_PREFIX if is_best else "") + run.strategy)]
+        cells += [CellView(getter(run) or "–", classes[name]) for name, getter in filled]
+        rows.append(RowView(cells, "failed" if run.error else "best" if is_best else None))
+    empty = [name for name, _ in columns if name not in classes and name in _EMPTY_COLUMN_REASONS]
+    return TableView(headers, rows, " ".join(f"No {name} column: {_EMPTY_COLUMN_REASONS[name]}." for name in empty))
+
+
+def _format_optional(value: float | None, formatter: Callable[[float], str]) -> str | None:
+    return None if value is None else formatter(value)
+
+
+def _format_step_phase_time(seconds: float, run: SavedRun) -> str | None:
+    return None if run.step_time is None else format_table_time(seconds)

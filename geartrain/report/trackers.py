@@ -1,0 +1,228 @@
+"""Exports finished runs to TensorBoard, Weights & Biases, MLflow, CSV or Parquet.
+
+Runs are read from the folders that `compare --out` writes, so they can be exported for any engine, at any time and from
+any machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
+from geartrain.common.output_files import check_output_files, make_folder, write_files_atomically
+from geartrain.report.loader import SavedRun, corruption_warnings, read_runs, read_step_records
+from geartrain.report.result import as_csv
+
+Row = dict[str, Any]
+
+_SLOWEST_WORKER_TIME_METRICS = ("time", "compute", "exposed_communication", "wait")
+
+
+@dataclass(frozen=True)
+class ExportedRun:
+    """A run in the form that experiment trackers expect, in SI units.
+
+    Attributes:
+        name: Name of the run's folder, with parent folders if they are needed to tell the runs apart.
+        config: The run's configuration.
+        results: Summary metrics. Those that were not measured are omitted.
+        steps: One row per step: step number, global loss, seconds since the start, the slowest worker's time and its
+            breakdown, and mean bytes sent per worker.
+    """
+
+    name: str
+    config: Row
+    results: dict[str, float]
+    steps: Sequence[Row]
+
+
+def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bool = False) -> list[str]:
+    """Export finished runs to an experiment tracker or to table files, and return their names.
+
+    Args:
+        folders: Output folders of `compare`.
+        to: "tensorboard:FOLDER", "wandb:PROJECT", "mlflow:EXPERIMENT", "csv:FOLDER" or "parquet:FOLDER". Trackers are
+            configured by their usual environment variables, such as WANDB_MODE and MLFLOW_TRACKING_URI.
+        overwrite: Replace earlier tables, or the TensorBoard events of runs with the same names. The other trackers
+            always add new runs.
+
+    Example:
+        geartrain.compare(task="digits", workers=2, out="runs")
+        geartrain.export("runs", to="tensorboard:logs")
+
+    Raises ConfigurationError where the tracker's library is not installed, TaskError for folders without runs.
+    """
+    kind, _, target = to.partition(":")
+    if kind not in TRACKERS:
+        raise UnknownNameError("tracker", kind, TRACKERS)
+    if not target:
+        raise ConfigurationError(f"say where to: {kind}:{_DESTINATION_PLACEHOLDERS[kind]}")
+    paths = [folders] if isinstance(folders, str | Path) else folders
+    loaded = read_runs([Path(path) for path in paths])
+    if damaged := corruption_warnings(loaded):
+        raise TaskError("\n".join([*damaged, "  nothing was exported; give only the folders of intact runs"]))
+    saved = {run.folder: run for run in loaded if run.folder is not None}
+    if not saved:
+        raise ConfigurationError("none of these runs has left files that could be sent")
+    runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _unique_run_names(saved), strict=True)]
+    if overwrite and _DESTINATION_PLACEHOLDERS[kind] != "FOLDER":
+        raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
+    earlier = _files_to_be_overwritten(kind, Path(target), runs)
+    with use_argument_names_in_errors():
+        check_output_files(earlier, overwrite)
+    TRACKERS[kind](runs, target)
+    if kind == "tensorboard":  # it would draw old and new events as one curve
+        for path in earlier:
+            path.unlink()
+    return [run.name for run in runs]
+
+
+def _files_to_be_overwritten(kind: str, folder: Path, runs: Sequence[ExportedRun]) -> list[Path]:
+    """Return the existing files that an export of `runs` would replace."""
+    if kind == "tensorboard":
+        return [path for run in runs for path in (folder / run.name).glob("events.out.tfevents.*")]
+    return [path for name in _run_and_step_tables([]) for path in folder.glob(f"{name}.{kind}")]
+
+
+def _unique_run_names(folders: Iterable[Path]) -> list[str]:
+    """Name each folder by the end of its path, using as few components as make all names different."""
+    paths = [folder.resolve().parts[1:] for folder in folders]
+    depth = 1
+    while len({path[-depth:] for path in paths}) < len(set(paths)):
+        depth += 1
+    return ["/".join(path[-depth:]) for path in paths]
+
+
+def _to_exported_run(run: SavedRun, run_name: str) -> ExportedRun:
+    config, summary = run.raw_json.get("config", {}), run.raw_json.get("summary", {})
+    run_config = {
+        "strategy": run.strategy,
+        "cluster": run.cluster,
+        "engine": run.engine,
+        "workers": run.workers,
+        "subject": run.subject,
+        **{name: config[name] for name in ("batch", "seed") if name in config},
+    }
+    results = {name: float(value) for name, value in summary.items() if _is_number(value) and name != "ranks"}
+    return ExportedRun(run_name, run_config, results, list(_step_metrics(run)))
+
+
+def _step_metrics(run: SavedRun) -> Iterator[Row]:
+    assert run.folder is not None, "it has left files"
+    services = {rank.get("rank") for rank in run.ranks if rank.get("role", "worker") != "worker"}
+    curve = {point.step: point for point in run.curve}
+    steps: dict[int, list[Mapping[str, Any]]] = {}
+    for row in read_step_records(run.folder):
+        if row.get("rank") not in services and isinstance(row.get("step"), int):
+            steps.setdefault(row["step"], []).append(row)
+    for step, rows in sorted(steps.items()):
+        slowest = max(rows, key=lambda row: row.get("time") or 0.0)
+        metrics = {
+            f"step_{name}" if name == "time" else name: slowest.get(name) for name in _SLOWEST_WORKER_TIME_METRICS
+        }
+        metrics["bytes_sent"] = sum(row.get("bytes") or 0 for row in rows) / len(rows)
+        if step in curve:
+            metrics.update(loss=curve[step].loss, training_time=curve[step].time)
+        yield {"step": step, **{name: value for name, value in metrics.items() if _is_number(value)}}
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+# --- exporters ---
+
+
+def _export_tensorboard(runs: Sequence[ExportedRun], target: str) -> None:
+    _import_tracker_library("tensorboard", "tensorboard")
+    from torch.utils.tensorboard import SummaryWriter
+
+    for run in runs:
+        with SummaryWriter(str(Path(target, run.name))) as writer:
+            for row in run.steps:
+                for name, value in row.items():
+                    if name != "step":
+                        writer.add_scalar(name, value, row["step"])
+            writer.add_hparams(
+                run.config, {f"result/{name}": value for name, value in run.results.items()}, run_name="."
+            )
+
+
+def _export_wandb(runs: Sequence[ExportedRun], target: str) -> None:
+    wandb = _import_tracker_library("wandb", "wandb")
+    for run in runs:
+        with wandb.init(project=target, name=run.name, config=run.config) as wandb_run:
+            for row in run.steps:
+                wandb_run.log({name: value for name, value in row.items() if name != "step"}, step=row["step"])
+            wandb_run.summary.update(run.results)
+
+
+def _export_mlflow(runs: Sequence[ExportedRun], target: str) -> None:
+    mlflow = _import_tracker_library("mlflow", "mlflow")
+    mlflow.set_experiment(target)
+    for run in runs:
+        with mlflow.start_run(run_name=run.name):
+            mlflow.log_params(run.config)
+            for row in run.steps:
+                mlflow.log_metrics({name: value for name, value in row.items() if name != "step"}, step=row["step"])
+            mlflow.log_metrics({f"result/{name}": value for name, value in run.results.items()})
+
+
+def _export_csv(runs: Sequence[ExportedRun], target: str) -> None:
+    make_folder(Path(target))
+    write_files_atomically(
+        {Path(target, f"{name}.csv"): as_csv(rows) for name, rows in _run_and_step_tables(runs).items()}
+    )
+
+
+def _export_parquet(runs: Sequence[ExportedRun], target: str) -> None:
+    arrow, parquet = (
+        _import_tracker_library("pyarrow", "pyarrow"),
+        _import_tracker_library("pyarrow.parquet", "pyarrow"),
+    )
+    make_folder(Path(target))
+    contents = {}
+    for name, rows in _run_and_step_tables(runs).items():
+        columns = dict.fromkeys(key for row in rows for key in row)
+        table = arrow.table({column: [row.get(column) for row in rows] for column in columns})
+        buffer = arrow.BufferOutputStream()
+        parquet.write_table(table, buffer)
+        contents[Path(target, f"{name}.parquet")] = buffer.getvalue().to_pybytes()
+    write_files_atomically(contents)
+
+
+def _run_and_step_tables(runs: Sequence[ExportedRun]) -> dict[str, list[Row]]:
+    """Return a "runs" table with one row per run and a "steps" table with one row per step."""
+    return {
+        "runs": [{"run": run.name, **run.config, **run.results} for run in runs],
+        "steps": [{"run": run.name, **row} for run in runs for row in run.steps],
+    }
+
+
+def _import_tracker_library(module: str, package: str) -> Any:
+    try:
+        return import_module(module)
+    except ImportError as error:
+        raise ConfigurationError(f"this needs {package}, which is not installed: pip install {package}") from error
+
+
+TRACKERS: Mapping[str, Callable[[Sequence[ExportedRun], str], None]] = {
+    "csv": _export_csv,
+    "mlflow": _export_mlflow,
+    "parquet": _export_parquet,
+    "tensorboard": _export_tensorboard,
+    "wandb": _export_wandb,
+}
+
+_DESTINATION_PLACEHOLDERS = {
+    "csv": "FOLDER",
+    "mlflow": "EXPERIMENT",
+    "parquet": "FOLDER",
+    "tensorboard": "FOLDER",
+    "wandb": "PROJECT",
+}

@@ -1,0 +1,175 @@
+"""Converts user arguments (names, paths or objects) to geartrain objects, with errors that name the argument."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import Field, fields, is_dataclass
+from pathlib import Path
+from typing import Any, get_args
+
+from torch import nn
+
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.resource_limits import MAX_RANKS, check_int_range
+from geartrain.models.tasks.registry import get_task
+from geartrain.models.tracing.traceable_model import Model, trace_model
+from geartrain.models.user_model import as_model
+from geartrain.models.workload_options import WorkloadOptions
+from geartrain.models.workloads import WORKLOADS, get_workload
+from geartrain.perf.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
+from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.workload.spec import Workload
+from geartrain.strategies import parse, parse_list
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.task.definition import Task
+
+WorkloadLike = str | Workload | Model | nn.Module
+TaskLike = str | Task
+ClusterLike = str | Path | Cluster
+StrategyLike = str | Strategy
+
+BATCH_SPLITS = get_args(Cluster.model_fields["batch_split"].annotation)
+"""The valid ways to split a global batch among workers; see `Cluster`."""
+
+
+def argument_type_error(argument: str, value: object, expected: str) -> ConfigurationError:
+    """Return the error for an argument of the wrong type."""
+    text = repr(value)
+    truncated = text if len(text) <= 60 else f"{text[:57]}..."
+    return ConfigurationError(f"{argument} is {truncated}, of type {type(value).__name__}; give {expected}")
+
+
+def resolve_workload(value: WorkloadLike, cluster: Cluster | None = None) -> Workload:
+    """Return the `Workload` for a name or model. A model is traced without reading its weights.
+
+    The devices of `cluster` determine the default precision and attention kernel of a named transformer.
+    """
+    if isinstance(value, Workload):
+        return value
+    if isinstance(value, str):
+        return get_workload(value, *(group.device for group in cluster.nodes)) if cluster else get_workload(value)
+    if isinstance(value, Model | nn.Module):
+        name = type(value.module if isinstance(value, Model) else value).__name__
+        return trace_model(as_model(value, name), WorkloadOptions(), name=name, source="a module given in Python")
+    raise argument_type_error("workload", value, "a name like 'resnet50', a geartrain.Model or a geartrain.Workload")
+
+
+def resolve_task(value: TaskLike) -> Task:
+    """Return the `Task` for a name, a "FILE.py:NAME" string or a task object."""
+    if isinstance(value, Task):
+        return value
+    if not isinstance(value, str):
+        raise argument_type_error("task", value, "a name like 'digits', 'FILE.py:NAME', or a geartrain.Task")
+    if value in WORKLOADS:
+        raise ConfigurationError(f"{value!r} is a workload: give --workload {value} instead of --task {value}")
+    return get_task(value)
+
+
+def format_task(task: Task | None) -> str:
+    """Return a task's name followed by its non-default options."""
+    if task is None:
+        return ""
+    options: tuple[Field[Any], ...] = fields(task) if is_dataclass(task) else ()
+    changed = [
+        f"{option.name}={getattr(task, option.name)}"
+        for option in options
+        if getattr(task, option.name) != option.default
+    ]
+    return f"{task.name}:{','.join(changed)}" if changed else task.name
+
+
+def resolve_cluster(value: ClusterLike, batch_split: str | None = None) -> Cluster:
+    """Return the `Cluster` for a preset name, path or cluster object, overriding its `batch_split` if given."""
+    if batch_split is not None:
+        if batch_split not in BATCH_SPLITS:
+            raise UnknownNameError("--batch-split", batch_split, BATCH_SPLITS)
+        return resolve_cluster(value).model_copy(update={"batch_split": batch_split})
+    if isinstance(value, Cluster):
+        return value
+    if isinstance(value, str | Path):
+        return load_cluster(value)
+    raise argument_type_error(
+        "cluster", value, "a name like 'ethernet-10g', the path of a TOML file, or a geartrain.Cluster"
+    )
+
+
+def resolve_strategy(value: StrategyLike) -> Strategy:
+    """Return the `Strategy` for a strategy string or object."""
+    if isinstance(value, Strategy):
+        return value
+    if isinstance(value, str):
+        return parse(value)
+    raise argument_type_error(
+        "strategy", value, "a string like 'dasgd:period=4', or a strategy like geartrain.DaSGD(period=4)"
+    )
+
+
+def resolve_strategies(value: StrategyLike | Iterable[StrategyLike]) -> list[Strategy]:
+    """Return a list of strategies from a comma-separated string, a strategy or an iterable."""
+    if isinstance(value, str):
+        return parse_list(value)
+    if isinstance(value, Strategy):
+        return [value]
+    return [resolve_strategy(item) for item in _as_nonempty_list("strategies", value, "strategies")]
+
+
+def resolve_clusters(value: ClusterLike | Iterable[ClusterLike]) -> list[Cluster]:
+    """Return a list of clusters from a comma-separated string, a path, a cluster or an iterable."""
+    if isinstance(value, str):
+        return [resolve_cluster(item.strip()) for item in value.split(",")]
+    if isinstance(value, Path | Cluster):
+        return [resolve_cluster(value)]
+    return [resolve_cluster(item) for item in _as_nonempty_list("cluster", value, "clusters")]
+
+
+def resolve_gpu_presets(value: str | Iterable[str], cluster: object = None) -> list[str]:
+    """Return the device presets for GPU names such as "h100,a100". Rejects a `cluster` that was given as well."""
+    if cluster is not None:
+        raise ConfigurationError(
+            "--gpu assumes typical rented servers, and --cluster describes yours; give one of them"
+        )
+    names = value.split(",") if isinstance(value, str) else _as_nonempty_list("gpu", value, "GPU names")
+    return list(dict.fromkeys(resolve_gpu_name(str(name).strip()) for name in names))
+
+
+def resolve_cluster_or_gpu(cluster: ClusterLike | None, gpu: str | None, ranks: int) -> Cluster:
+    """Return the given cluster, typical servers for `ranks` GPUs of one type, or else this machine."""
+    if gpu is None:
+        return resolve_cluster(LOCAL_CLUSTER_NAME if cluster is None else cluster)
+    return typical_cluster(resolve_gpu_presets([gpu], cluster)[0], ranks)
+
+
+def resolve_worker_counts(value: int | Iterable[int]) -> list[int]:
+    """Return validated worker counts, without duplicates, from an integer or an iterable."""
+    if isinstance(value, str) or not isinstance(value, Iterable):
+        return [resolve_worker_count(value)]
+    return list(dict.fromkeys(resolve_worker_count(item) for item in _as_nonempty_list("workers", value, "integers")))
+
+
+def resolve_worker_count(value: int) -> int:
+    """Return `value` as a worker count. Raises `ConfigurationError` if it is not an integer in range."""
+    count = require_int("workers", value)
+    if count < 1:
+        raise ConfigurationError(f"--ranks {count}: a run needs at least 1 worker")
+    check_int_range("--ranks", count, maximum=MAX_RANKS)
+    return count
+
+
+def require_int(argument: str, value: int) -> int:
+    """Return a Python or NumPy integer as an `int`. Raises `ConfigurationError` for other types."""
+    try:
+        if isinstance(value, bool | str):
+            raise TypeError
+        return value.__index__()
+    except (AttributeError, TypeError):
+        raise argument_type_error(argument, value, "an integer") from None
+
+
+def _as_nonempty_list(argument: str, value: Iterable[Any], description: str) -> Sequence[Any]:
+    try:
+        items = list(value)
+    except TypeError:
+        raise argument_type_error(argument, value, f"one or a list of {description}") from None
+    if not items:
+        raise ConfigurationError(f"{argument} is empty; give at least one")
+    return items

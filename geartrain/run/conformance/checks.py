@@ -1,0 +1,386 @@
+"""Check a strategy's weights, traffic and checkpoint resume by training a task on a simulated cluster."""
+
+from __future__ import annotations
+
+import bisect
+import math
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, partial
+from pathlib import Path
+
+import torch
+
+from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.workload_cache import task_workload_if_traceable
+from geartrain.perf.cluster import Cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.step_cost import Traffic
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.workload.spec import Workload
+from geartrain.run.conformance.reference import ReferenceRun, l2_distance, train_in_one_process
+from geartrain.run.conformance.report import CheckOutcome
+from geartrain.run.conformance.weight_capture import (
+    WeightCaptureTask,
+    Weights,
+    is_batch_norm,
+    tensor_lists_differ,
+)
+from geartrain.run.predict.simulated_cost import traffic_per_step
+from geartrain.strategies import parse
+from geartrain.training.checkpoint.files import list_checkpoints
+from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.core.strategy import Equivalence, Strategy, check_task_kind
+from geartrain.training.task.definition import Task
+from geartrain.training.task.rng import fork_rng
+from geartrain.training.trainer import Trainer
+
+MAX_CHECKED_PERIOD_STEPS = 32
+"""Longest synchronization period, in steps, for which the checks lengthen their runs to two full periods.
+
+A longer period is covered only if it does not exceed the requested number of steps.
+"""
+
+_MIN_COMMUNICATION_STEPS = 6  # time for delayed and asynchronous updates to arrive
+_UNMODELED_TRAFFIC_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConformanceSuite:
+    """Checks that strategies train a task to the expected weights, send the predicted bytes and resume exactly.
+
+    Args:
+        task: The task to train.
+        cluster: The simulated cluster.
+        workers: Number of workers.
+        batch: Global batch size.
+        steps: Steps per run.
+        seed: Seed of the weights and the data.
+        tolerance: Relative and absolute tolerance for each element; 0 demands equal bits. If None, it is measured; see
+            `ReferenceRun`. Resumed runs must always have equal bits.
+    """
+
+    task: Task
+    cluster: Cluster
+    workers: int
+    batch: int
+    steps: int
+    seed: int = 0
+    tolerance: float | None = None
+    _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
+
+    def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
+        """Run all checks on `strategy` and yield their outcomes, reporting exceptions as failed checks.
+
+        Stops early if the strategy does not support the task.
+        """
+        checks = [
+            ("single_process", partial(self.check_matches_single_process, strategy)),
+            ("resume", partial(self.check_resume, strategy)),
+            ("bytes", partial(self.check_predicted_traffic, strategy)),
+            *(("equivalence", partial(self.check_declared_equivalence, claim)) for claim in strategy.equivalences()),
+        ]
+        if strategy.effect != "exact":  # otherwise single_process covers it
+            checks.append(("communication", partial(self.check_workers_share_updates, strategy)))
+        for name, check in checks:
+            outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
+            if outcome.status == "rejected" and name == "equivalence":  # of other options than the user's
+                outcome = replace(outcome, status="skipped")
+            yield outcome
+            if outcome.status == "rejected":
+                return
+
+    @property
+    def task_change_notes(self) -> tuple[str, ...]:
+        """Notes on what was changed in the task, such as disabling dropout, to make trained weights comparable."""
+        changes = self._deterministic_task.changes
+        return (f"single_process and equivalence ran with {' and '.join(changes)}.",) if changes else ()
+
+    def check_matches_single_process(self, strategy: Strategy) -> CheckOutcome:
+        """Compare a strategy's trained weights with those of single-process training on the global batch.
+
+        Strategies that do not claim to match single-process training run on one worker.
+        """
+        check_task_kind(strategy, self.task)
+        is_exact = strategy.effect == "exact"
+        if not (is_exact or (strategy.matches_single_process and _supports_one_worker(strategy))):
+            return CheckOutcome("skipped", "it does not claim to match a plain loop")
+        workers = self.workers if is_exact else 1
+        outcome = self._check_same_weights(
+            f"{workers} worker(s) against a plain loop",
+            partial(self._trained_weights, strategy, workers),
+            lambda steps: train_in_one_process(self._deterministic_task, steps, self.batch, self.seed),
+        )
+        return _add_advice_on_mismatch(outcome, lambda: self._likely_mismatch_cause(strategy, workers))
+
+    def check_workers_share_updates(self, strategy: Strategy) -> CheckOutcome:
+        """Check that workers exchange updates: changing the other workers' data must change the trained weights."""
+        shards = strategy.data_shard(0, self.workers)[1]
+        if shards == 1 or self.task.kind:
+            return CheckOutcome("skipped", "the workers do not draw separate samples")
+        if not self._runs_full_sync_period(strategy):
+            return CheckOutcome("skipped", _long_sync_period_hint(strategy))
+        tasks = [WeightCaptureTask(self.task), WeightCaptureTask(self.task).with_other_shards_reshuffled()]
+        with fork_rng(self.seed):
+            first_batches = [task.batches(1, shards, self.batch, self.seed).take().tensors() for task in tasks]
+        if not tensor_lists_differ(first_batches):
+            return CheckOutcome("skipped", "the task's data does not depend on the seed")
+        steps = max(self.steps, _MIN_COMMUNICATION_STEPS, 2 * strategy.steps_per_period)
+        for task in tasks:
+            self._train(task, strategy, self.workers, steps)
+        if _first_differing_parameter(tasks[0].weights, tasks[1].weights, {}):
+            return CheckOutcome("passed", "the weights depend on the other workers' data")
+        return CheckOutcome(
+            "differs",
+            f"worker 0 learns nothing from the other workers in {steps} steps\n"
+            "  Check the names of your hooks, and that they apply what they receive. If the strategy communicates "
+            "less often, define steps_per_period.",
+        )
+
+    def check_declared_equivalence(self, claim: Equivalence) -> CheckOutcome:
+        """Check that two strategy configurations declared to be equivalent train to the same weights."""
+        subject = f"{claim.special_case} against {claim.reference}"
+        if reason := self._unmet_equivalence_condition(claim):
+            return CheckOutcome("skipped", f"{subject}: {reason}")
+        workers = claim.num_workers or self.workers
+        outcome = self._check_same_weights(
+            subject,
+            partial(self._trained_weights, claim.special_case, workers),
+            partial(self._trained_weights, claim.reference, workers),
+        )
+        if outcome.status == "differs" and self._has_batch_norm:
+            return CheckOutcome("skipped", f"{subject}: they differ, but batch norm depends on how a batch is split")
+        return outcome
+
+    def check_predicted_traffic(self, strategy: Strategy) -> CheckOutcome:
+        """Compare the bytes and messages that each rank sends with the prediction of `Strategy.cost`.
+
+        Traffic is counted over the strategy's second communication period.
+        """
+        if reason := self._why_traffic_is_unknown(strategy):
+            return CheckOutcome("skipped", reason)
+        assert self._traced_workload is not None
+        placement, cycle = self._placement(strategy, self.workers), strategy.steps_per_period
+        cost_args = (self._traced_workload, placement, self.batch)
+        predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
+        record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * cycle)
+        for rank, (sent, expected) in enumerate(zip(traffic_per_step(record, cycle, cycle), predicted, strict=True)):
+            if not self._traffic_matches_prediction(sent, expected, placement.num_ranks):
+                return CheckOutcome(
+                    "differs",
+                    f"rank {rank} sent {sent.nbytes:.10g} B in {sent.messages:g} messages per step, but cost() gives "
+                    f"{expected.nbytes:.10g} B in {expected.messages:g}",
+                )
+        return CheckOutcome("passed", "traffic against cost()")
+
+    def check_resume(self, strategy: Strategy) -> CheckOutcome:
+        """Check that a run resumed from a checkpoint matches an uninterrupted one, with randomness left enabled."""
+        if strategy.on_lost_worker == "ends":
+            return CheckOutcome("skipped", "its state cannot be saved")
+        # Save inside the second cycle, when a periodic strategy has state of its own.
+        cycle = strategy.steps_per_period if self._runs_full_sync_period(strategy) else 0
+        saved_steps = max(self.steps // 2, cycle + 1)
+
+        def difference(steps: int) -> tuple[str, float] | None:
+            uninterrupted, resumed = WeightCaptureTask(self.task), WeightCaptureTask(self.task)
+            with tempfile.TemporaryDirectory() as directory:
+                first = CheckpointConfig(folder=Path(directory, "first"), every=saved_steps)
+                self._train(uninterrupted, strategy, self.workers, steps, first)
+                second = replace(first, folder=Path(directory, "second"), resume=list_checkpoints(first.folder)[0])
+                self._train(resumed, strategy, self.workers, steps, second)
+            return _first_differing_parameter(resumed.weights, uninterrupted.weights, {})
+
+        subject = f"resumed at step {saved_steps} against uninterrupted"
+        outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
+        if outcome.status == "passed" and not cycle:
+            return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
+        return _add_advice_on_mismatch(
+            outcome, lambda: "Some state is not checkpointed. Hooks list such attributes in `saved`."
+        )
+
+    def _check_same_weights(
+        self, subject: str, actual: Callable[[int], Weights], expected: Callable[[int], Weights]
+    ) -> CheckOutcome:
+        """Check that two ways of training give the same weights, and report the first step at which they differ.
+
+        `actual` and `expected` each train for a given number of steps and return the weights.
+        """
+        if self._has_unavoidable_randomness:
+            return CheckOutcome("skipped", f"{subject}: the loss draws random numbers even in eval mode")
+
+        def difference(steps: int) -> tuple[str, float] | None:
+            left, right = actual(steps), expected(steps)
+            if self.tolerance is None:
+                return _first_differing_parameter(left, right, self._reference_run(steps).tolerances)
+            close = (name for name in right if torch.allclose(left[name], right[name], self.tolerance, self.tolerance))
+            return _first_differing_parameter(left, right, dict.fromkeys(close, math.inf))
+
+        steps = self.steps
+        while self.tolerance is None and not self._reference_run(steps).is_conclusive:  # rounding errors grow with time
+            if (steps := steps // 2) == 0:
+                return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more --steps")
+        return _find_first_differing_step(f"{subject}, {steps} step(s)", difference, range(steps))
+
+    def _trained_weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
+        self._train(self._deterministic_task, strategy, workers, steps)
+        return self._deterministic_task.weights
+
+    def _train(
+        self,
+        task: WeightCaptureTask,
+        strategy: Strategy,
+        workers: int,
+        steps: int,
+        checkpoints: CheckpointConfig | None = None,
+    ) -> RunRecord:
+        placement = self._placement(strategy, workers)
+        if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise there is no need to trace
+            strategy = strategy.resolve_options(self._traced_workload, placement, self.batch)
+        strategy = strategy.resolve_task_options(task, placement, self.batch)
+        trainer = Trainer(
+            strategy=strategy, task=task, steps=steps, batch=self.batch, seed=self.seed, checkpoints=checkpoints
+        )
+        trainer.check(workers, self.seed)
+        task.weights = {}
+        record = SimulatedEngine().run(
+            trainer, self.cluster, workers=workers, services=placement.services, seed=self.seed
+        )
+        if record.interrupted:
+            raise KeyboardInterrupt
+        if not task.weights:
+            raise RunError(f"{strategy} stopped early, because its weights became NaN or infinite")
+        return record
+
+    def _placement(self, strategy: Strategy, workers: int) -> Placement:
+        return Placement(self.cluster, workers, strategy.roles(workers).services)
+
+    def _reference_run(self, steps: int) -> ReferenceRun:
+        if steps not in self._reference_runs:
+            self._reference_runs[steps] = ReferenceRun(self._deterministic_task, steps, self.batch, self.seed)
+        return self._reference_runs[steps]
+
+    @cached_property
+    def _deterministic_task(self) -> WeightCaptureTask:
+        return WeightCaptureTask(self.task).without_randomness(self.batch)
+
+    @cached_property
+    def _has_unavoidable_randomness(self) -> bool:
+        return bool(self._deterministic_task.changes) and self._deterministic_task.has_random_loss(self.batch)
+
+    @cached_property
+    def _traced_workload(self) -> Workload | None:
+        return task_workload_if_traceable(self.task, self.seed)
+
+    @cached_property
+    def _loss_reports_token_count(self) -> bool:
+        task = self.task
+        return task.compute_loss(task.build_model(self.seed), task.example_batch(self.batch)).items is not None
+
+    def _runs_full_sync_period(self, strategy: Strategy) -> bool:
+        return strategy.steps_per_period <= max(MAX_CHECKED_PERIOD_STEPS, self.steps)
+
+    @cached_property
+    def _has_batch_norm(self) -> bool:
+        return any(is_batch_norm(module) and module.training for module in self.task.build_model(self.seed).modules())
+
+    def _likely_mismatch_cause(self, strategy: Strategy, workers: int) -> str:
+        if strategy.effect != "exact":
+            return "If one worker is not meant to equal a plain loop, set `matches_single_process = False`."
+        if self._has_batch_norm and workers > 1:
+            return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
+        if strategy == parse("ddp") or self._ddp_baseline_outcome.status == "differs":
+            return "The cause is in the task: its loss is not a mean over independent samples, or needs an item count."
+        if self._ddp_baseline_outcome.status != "passed":
+            return "The cause may be in the task or in the strategy."
+        return 'The task passes with ddp. A strategy that changes learning must say so, like `effect = "local"`.'
+
+    @cached_property
+    def _ddp_baseline_outcome(self) -> CheckOutcome:
+        return _run_check_catching_errors(partial(self.check_matches_single_process, parse("ddp")))
+
+    def _unmet_equivalence_condition(self, claim: Equivalence) -> str | None:
+        optimizer = self.task.build_optimizer(self.task.build_model(self.seed))
+        if claim.needs_linear_optimizer and type(optimizer) is not torch.optim.SGD:
+            return "it holds only for SGD"
+        both_exact = claim.special_case.effect == claim.reference.effect == "exact"
+        if not both_exact and (self.task.max_grad_norm or self._loss_reports_token_count):
+            return "it is not claimed with clipping or an item count"
+        return None
+
+    def _why_traffic_is_unknown(self, strategy: Strategy) -> str | None:
+        if not strategy.has_analytical_model:
+            return "it has no cost() to compare with"
+        if strategy.requirements.timing_dependent:
+            return "its messages depend on timing"
+        if not self._runs_full_sync_period(strategy):
+            return _long_sync_period_hint(strategy)
+        if self.task.sync_batch_norm:
+            return "cost() omits the messages of sync_batch_norm"
+        if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
+            return "it sends activations, and the shapes of the batches vary"
+        return "the task cannot be traced" if self._traced_workload is None else None
+
+    def _has_varying_shapes(self) -> bool:
+        batches = self.task.batches(0, 1, 1, self.seed)
+        return len({batches.take().shapes for _ in range(2 * self.batch)}) > 1
+
+    def _traffic_matches_prediction(self, sent: Traffic, expected: Traffic, num_ranks: int) -> bool:
+        if self._loss_reports_token_count or self.task.max_grad_norm or self.task.autocast == torch.float16:
+            return 0 <= sent.nbytes - expected.nbytes <= _UNMODELED_TRAFFIC_BYTES_PER_RANK * num_ranks
+        return sent == expected
+
+
+def _add_advice_on_mismatch(outcome: CheckOutcome, advice: Callable[[], str]) -> CheckOutcome:
+    return replace(outcome, message=f"{outcome.message}\n  {advice()}") if outcome.status == "differs" else outcome
+
+
+def _long_sync_period_hint(strategy: Strategy) -> str:
+    return f"its cycle is long; shorten its period, or give --steps {strategy.steps_per_period}"
+
+
+def _supports_one_worker(strategy: Strategy) -> bool:
+    try:
+        strategy.roles(1)
+    except StrategyError:
+        return False
+    return True
+
+
+def _run_check_catching_errors(check: Callable[[], CheckOutcome]) -> CheckOutcome:
+    try:
+        with report_user_errors():
+            return check()
+    except GeartrainError as error:
+        is_unsupported = isinstance(error, StrategyError | PlacementError | TaskError) and error.__cause__ is None
+        return CheckOutcome("rejected" if is_unsupported or isinstance(error, StrategyError) else "failed", str(error))
+
+
+def _first_differing_parameter(
+    actual: Weights, expected: Weights, tolerances: dict[str, float]
+) -> tuple[str, float] | None:
+    """Return the name and L2 distance of the first parameter that differs beyond its tolerance (default 0)."""
+    for name, weight in expected.items():
+        error = l2_distance(actual[name], weight) if name in actual else math.inf
+        if error > tolerances.get(name, 0.0):
+            return name, error
+    return None
+
+
+def _find_first_differing_step(
+    subject: str, difference: Callable[[int], tuple[str, float] | None], steps: range
+) -> CheckOutcome:
+    """Check whether two training runs end with the same weights; if not, find the step where they diverge.
+
+    Shorter runs are used instead of snapshots, because a strategy's weights are complete only once it has finished.
+    """
+    after = cache(lambda step: difference(step + 1))
+    if after(steps[-1]) is None:
+        return CheckOutcome("passed", subject)
+    step = steps[bisect.bisect_left(steps, True, key=lambda step: after(step) is not None)]
+    mismatch = after(step)
+    assert mismatch is not None
+    name, error = mismatch
+    return CheckOutcome("differs", f"{name} first differs in step {step}, by {error:.2g} ({subject})", step, name)

@@ -1,0 +1,236 @@
+"""Factories for the real, simulated and emulated engines that execute the runs of a strategy comparison."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.os_features import require_posix
+from geartrain.common.output_files import write_files_atomically
+from geartrain.common.resource_limits import check_int_range
+from geartrain.common.units import format_time
+from geartrain.engines.base import Engine
+from geartrain.perf.cluster import Cluster, ServicePlacement
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.compute.op_table import TimingTable
+from geartrain.perf.graph.framework_overhead import with_eager_timing
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
+from geartrain.run.config import (
+    DEFAULT_COMPUTE_MODEL,
+    RunConfig,
+    distinct_local_batch_sizes,
+    resolve_compute_model,
+)
+from geartrain.training.core.context import Context
+
+META_EXECUTION_NOTE = (
+    "shapes alone: one walk through the layers is recorded for each number of samples and replayed on every rank"
+)
+
+MAX_HOST_STEAL_FRACTION = 0.02
+"""Fraction of a virtual machine's CPU time lost to the hypervisor above which emulated links are noticeably slow."""
+
+MAX_HOST_CPU_UTILIZATION = 0.8
+"""Host CPU utilization above which OS scheduling distorts emulated timings."""
+
+
+class RealEngineFactory:
+    """Creates the real engine, which runs processes on this machine.
+
+    Args:
+        timeout: Duration after which a run without progress is aborted. None means 8 s.
+        max_restarts: Number of times the ranks may restart after one fails.
+        max_workers: Worker count of the largest run. Unless it has a GPU per worker, all runs and their single-worker
+            baselines use the CPU, so that their times are comparable.
+    """
+
+    def __init__(self, timeout: str | None, max_restarts: int, max_workers: int) -> None:
+        from geartrain.engines.launch.local_launcher import parse_timeout
+
+        require_posix("a run on real processes")
+        self._max_workers = max_workers
+        check_int_range("--max-restarts", max_restarts, minimum=0)
+        self._timeout, self._max_restarts = parse_timeout(timeout), max_restarts
+
+    def __call__(self, cluster: Cluster) -> Engine:
+        from geartrain.engines.real.engine import RealEngine, has_gpu_per_worker
+
+        return RealEngine(None if has_gpu_per_worker(self._max_workers) else "cpu", self._timeout, self._max_restarts)
+
+    def user_notes(self) -> list[str]:
+        """Return a note for the user if the runs use the CPU because there are fewer GPUs than workers."""
+        from geartrain.engines.real.engine import has_gpu_per_worker
+
+        if has_gpu_per_worker(self._max_workers) or not has_gpu_per_worker(1):
+            return []
+        return [f"all runs used the CPU, because there are fewer GPUs than {self._max_workers} workers"]
+
+    def compute_model_name(self, cluster: Cluster) -> str:
+        return "real time"
+
+    def uses_default_compute(self, cluster: Cluster) -> bool:
+        """Return False, because real runs measure compute time instead of using the default estimate."""
+        return False
+
+
+class SimulatedEngineFactory:
+    """Creates simulated engines, caching compute models because measuring one is slow.
+
+    Args:
+        runs: The runs to simulate, all of the same task or workload.
+        timings_file: File for the measured op timings, so that a resumed grid uses the same ones.
+        resume: Load the timings from that file.
+    """
+
+    def __init__(self, runs: Sequence[RunConfig], timings_file: Path | None, resume: bool) -> None:
+        self._task, self._timings_file = runs[0].task, timings_file
+        # Local batches differ by one sample if the batch does not divide evenly. The baseline uses the full batch.
+        self._batch_sizes = sorted(
+            {size for run in runs for size in (run.batch, *distinct_local_batch_sizes(run.batch, run.workers))}
+        )
+        self._compute_by_cluster = {run.cluster.name: run.compute or DEFAULT_COMPUTE_MODEL for run in runs}
+        self._saved_timings = (
+            _load_saved_op_timings(timings_file) if timings_file and resume and timings_file.exists() else None
+        )
+        self._compute_models: dict[str, ComputeModel] = {}
+        self._device_notes: dict[str, None] = {}
+
+    def __call__(self, cluster: Cluster) -> Engine:
+        from geartrain.engines.simulated.engine import SimulatedEngine
+
+        model_name = self.compute_model_name(cluster)
+        if model_name not in self._compute_models:
+            self._compute_models[model_name] = resolve_compute_model(
+                self._compute_by_cluster[cluster.name], self._measure_op_timings if self._task else None
+            )
+        self._device_notes |= dict.fromkeys(self._compute_models[model_name].cluster_notes(cluster))
+        return SimulatedEngine(with_eager_timing(self._compute_models[model_name], cluster))
+
+    def compute_model_name(self, cluster: Cluster) -> str:
+        return str(self._compute_by_cluster[cluster.name])
+
+    def uses_default_compute(self, cluster: Cluster) -> bool:
+        """Return whether operator times on `cluster` are estimated in the default way, as in predictions."""
+        return self.compute_model_name(cluster) == DEFAULT_COMPUTE_MODEL
+
+    def user_notes(self) -> list[str]:
+        """Return notes for the user on how the runs were simulated and how compute time was estimated."""
+        mode_notes = [] if self._task else [META_EXECUTION_NOTE]
+        model_notes = [line for model in self._compute_models.values() for line in model.report()]
+        return [*mode_notes, *model_notes, *self._device_notes]
+
+    def _measure_op_timings(self) -> TimingTable:
+        from geartrain.calibration.op_timing import measure_op_timing_table
+
+        assert self._task is not None, "shapes alone cannot be measured"
+        if self._saved_timings:
+            return self._saved_timings
+        table = measure_op_timing_table(self._task, self._batch_sizes)
+        if self._timings_file:
+            write_files_atomically({self._timings_file: checksummed_json(table.to_dict())})
+        return table
+
+
+def _load_saved_op_timings(path: Path) -> TimingTable:
+    """Load the op timings used by the earlier runs of a resumed comparison."""
+    try:
+        return TimingTable.from_dict(read_checksummed_json(path, "table of measured times"), repr(str(path)))
+    except ConfigurationError as error:
+        raise ConfigurationError(
+            f"{error}\n  start a new comparison in another folder: new timings would not be comparable"
+        ) from error
+
+
+class EmulatedEngineFactory(Engine):
+    """Shares one network-emulating engine among all runs of a comparison, so that each network is built once.
+
+    Args:
+        compute: Compute model whose estimates the ranks sleep for. None uses the real compute time.
+        timeout: See `RealEngineFactory`.
+    """
+
+    name = "emulated"
+    capabilities = frozenset({"real_time"})
+
+    def __init__(self, compute: str | ComputeModel | None, timeout: str | None) -> None:
+        from geartrain.engines.emulated.engine import EmulatedEngine
+        from geartrain.engines.launch.local_launcher import parse_timeout
+
+        self._compute_model = None if compute is None else resolve_compute_model(compute)
+        self._engine = EmulatedEngine(self._compute_model, parse_timeout(timeout))
+        self._notes_by_run: dict[str, list[str]] = {}
+
+    def __call__(self, cluster: Cluster) -> Engine:
+        return self
+
+    def run(
+        self,
+        main: Callable[[Context], Any],
+        cluster: Cluster,
+        *,
+        workers: int,
+        services: Sequence[ServicePlacement] = (),
+        seed: int = 0,
+        meta: bool = False,
+    ) -> RunRecord:
+        record = self._engine.run(main, cluster, workers=workers, services=services, seed=seed, meta=meta)
+        self._notes_by_run[f"{cluster.name} with {workers} worker(s)"] = describe_emulation_accuracy(record.emulation)
+        return record
+
+    def compute_model_name(self, cluster: Cluster) -> str:
+        return "real time" if self._compute_model is None else str(self._compute_model)
+
+    def uses_default_compute(self, cluster: Cluster) -> bool:
+        """Return False, because emulated runs have this machine's CPU overhead, not the one predictions assume."""
+        return False
+
+    def user_notes(self) -> list[str]:
+        """Return notes on emulation accuracy, from the last run on each cluster and worker count."""
+        return [f"{run_label}: {line}" for run_label, lines in self._notes_by_run.items() for line in lines]
+
+    def close(self) -> None:
+        """Tear down the emulated networks."""
+        self._engine.close()
+
+
+def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
+    """Return lines that describe how accurately the network and devices were emulated."""
+    if not emulation:
+        return []
+    delay, busy = emulation["delay"], emulation["host_busy"]
+    pings = [
+        f"{ping['from']} to {ping['to']} {format_time(ping['asked'])} asked, {format_time(ping['median'])} measured"
+        for ping in delay["pings"]
+    ]
+    delay_text = (
+        "delay: none added; the host's own path has about as much"
+        if delay["by"] == "nothing"
+        else f"delay by {delay['by']}"
+    )
+    lines = [f"{delay_text}; {'; '.join(pings)}"] if pings else []
+    if delay["relay"] and delay["relay"]["frames"]:
+        relay = delay["relay"]
+        lateness = f"{format_time(relay['late_mean'])} late on average, {format_time(relay['late_most'])} at most"
+        lines.append(
+            f"relay: {relay['frames']} frames, {lateness}, {relay['lost']} lost, {relay['busy']:.0%} of a core"
+        )
+    lines.append(
+        f"host: {busy:.0%} of all cores in use"
+        + ("; the times may reflect the host, not the network" * (busy > MAX_HOST_CPU_UTILIZATION))
+    )
+    if emulation["host_steal"] > MAX_HOST_STEAL_FRACTION:
+        lines.append(
+            f"hypervisor: this virtual machine waited for its cores {emulation['host_steal']:.0%} of the time, "
+            "so links were probably slower than configured; the guide to emulation has a remedy"
+        )
+    if "compute" in emulation:
+        devices = emulation["compute"]
+        lines.append(
+            f"devices ({devices['model']}): {format_time(devices['charged'])} charged over all ranks, "
+            f"{format_time(devices['slept'])} slept; sleeping was {format_time(devices['sleeping_late'])} late, "
+            f"computing {format_time(devices['computing_late'])}"
+        )
+    return lines

@@ -1,0 +1,91 @@
+"""Predict a training step from the strategy's analytical cost model."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.cluster.batch_split import even_split_size
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.contention import with_contention
+from geartrain.perf.step_cost import Cost
+from geartrain.run.predict import metrics
+from geartrain.run.predict.memory import rank_memory
+from geartrain.run.predict.prediction import Prediction
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.run.predict.simulated_cost import simulate_step_cost
+from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.training.core.strategy import check_batch_size
+
+
+def predict(spec: RunSpec) -> Prediction:
+    """Predict a step with the analytical model. Raises `ConfigurationError` if the run is invalid."""
+    placement = spec.placement()
+    cost = estimate_step_cost(spec, placement)
+    memory = rank_memory(cost, placement)
+    overhead = metrics.loop_and_overlap_overhead(
+        spec, placement, cost.hidden_communication, simulated=not spec.strategy.has_analytical_model
+    )
+    memory_pressure = metrics.memory_pressure_overhead(spec, memory, cost.step_time)
+    compute, step_time = cost.compute + overhead + memory_pressure, cost.step_time + overhead + memory_pressure
+    if step_time <= 0:
+        raise ConfigurationError(f"a step of {spec} takes no time by {spec.compute_model}; give another --compute")
+    joules, notes = metrics.energy_per_step(placement, step_time, compute + cost.codec, cost.exposed_communication)
+    workers = cost.sent[: placement.num_workers]
+    return Prediction(
+        spec=spec,
+        estimator="analytical model" if spec.strategy.has_analytical_model else "simulated",
+        step_time=step_time,
+        compute=compute,
+        exposed_communication=cost.exposed_communication,
+        wait=cost.wait,
+        bubble=cost.bubble,
+        codec=cost.codec,
+        hidden_communication=cost.hidden_communication,
+        bytes_per_rank=sum(traffic.nbytes for traffic in workers) / len(workers),
+        messages_per_rank=sum(traffic.messages for traffic in workers) / len(workers),
+        max_bytes_sent=max(traffic.nbytes for traffic in cost.sent),
+        memory=memory,
+        fits=all(usage.fits for usage in memory),
+        throughput=spec.batch / step_time,
+        mfu=metrics.mfu(spec, placement, step_time),
+        efficiency=scaling_efficiency(spec, step_time - memory_pressure, compute - memory_pressure),
+        energy=joules,
+        price=metrics.price_per_step(placement, step_time),
+        notes=(
+            *cost.notes,
+            *metrics.batch_split_notes(spec, placement),
+            *metrics.compute_estimate_caveats(spec),
+            *notes,
+        ),
+    )
+
+
+def estimate_step_cost(spec: RunSpec, placement: Placement) -> Cost:
+    """Resolve the strategy's model- and cluster-dependent options and return its step cost.
+
+    Strategies without an analytical model are simulated for a few steps.
+    """
+    compute_model = with_contention(spec.framework_compute_model, placement)
+    cost_args = (spec.workload, placement, spec.batch, compute_model)
+    strategy = spec.resolve_strategy(placement, compute_model)
+    check_batch_size(strategy, spec.ranks, spec.batch)  # planning may add DP replicas
+    cost = strategy.cost(*cost_args) if strategy.has_analytical_model else simulate_step_cost(strategy, *cost_args)
+    if isinstance(spec.strategy, LayoutSearch):
+        cost = replace(cost, notes=(f"{spec.strategy.name} chose {strategy}", *cost.notes))
+    return cost.scale_times(spec.framework_profile.time_scale)
+
+
+def scaling_efficiency(spec: RunSpec, step_time: float, compute: float) -> float:
+    """Return per-worker throughput relative to a single worker with the same local batch size, at most 1.
+
+    A sharded optimizer or fused kernels can make a worker's `compute` seconds shorter than that single worker's step.
+    They are then the reference, so that the saving does not hide the time lost to communication.
+    """
+    samples = even_split_size(spec.batch, spec.ranks, 0)
+    single = parse("single").cost(
+        spec.workload_in_compute_dtype, Placement(spec.cluster, 1), samples, spec.framework_compute_model
+    )
+    single_time = (single.step_time + spec.compute_model.training_loop_overhead) * spec.framework_profile.time_scale
+    return min(single_time * spec.batch / (spec.ranks * samples), compute) / step_time

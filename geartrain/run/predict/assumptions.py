@@ -1,0 +1,140 @@
+"""The assumptions, error range and caveats of a prediction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from geartrain.perf.graph.framework_overhead import FrameworkComputeModel
+from geartrain.perf.graph.framework_profiles import StepTimeAccuracy
+from geartrain.perf.workload.spec import Workload
+from geartrain.report.result import Paragraph
+from geartrain.run.predict.metrics import compute_estimate_caveats
+from geartrain.run.predict.run_spec import RunSpec
+
+_DISPLAY_NAMES = {
+    "adamw": "AdamW",
+    "adamw8bit": "8-bit AdamW",
+    "adam": "Adam",
+    "sgd": "SGD",
+    "momentum": "SGD with momentum",
+    "lora": "LoRA",
+    "qlora": "QLoRA",
+}
+
+
+def describe_training_settings(workload: Workload) -> str:
+    """Return the precision, attention kernel, sequence length, optimizer and adapters of a workload as text."""
+    recipe = workload.recipe
+    parts = [_effective_precision(workload).replace("_mixed", " mixed precision")]
+    if recipe.attention:
+        parts.append("fused attention" if recipe.attention == "fused" else "unfused attention")
+    if recipe.seq_len:
+        parts.append(f"sequence length {recipe.seq_len}")
+    parts.append(_DISPLAY_NAMES.get(recipe.optimizer, recipe.optimizer))
+    if recipe.tuning != "full":
+        parts.append(f"{_DISPLAY_NAMES[recipe.tuning]} of rank {recipe.lora_rank}")
+    return ", ".join(parts)
+
+
+def _effective_precision(workload: Workload) -> str:
+    """Return the workload's precision, which a strategy's `param_dtype` may have changed since it was traced."""
+    traced = workload.recipe.precision
+    return f"{workload.dtype}_mixed" if workload.has_master_weights and traced in ("fp32", "tf32") else traced
+
+
+def step_time_accuracy(spec: RunSpec) -> StepTimeAccuracy | None:
+    """Return the step time error seen on measured GPU runs, or None if they do not apply to this compute model."""
+    return (
+        spec.framework_profile.validation if isinstance(spec.framework_compute_model, FrameworkComputeModel) else None
+    )
+
+
+def prediction_interval(spec: RunSpec, value: float | None) -> tuple[float, float] | None:
+    """Return the 10th and 90th percentile of a predicted time or cost, or None if the error is unknown."""
+    accuracy = step_time_accuracy(spec)
+    return (value * accuracy.low, value * accuracy.high) if accuracy and value is not None else None
+
+
+def format_prediction_interval(spec: RunSpec, value: float, format_value: Callable[[float], str]) -> str:
+    """Format a predicted time or cost with its error range, such as "5 hours (likely 4.5 to 6.2 hours)"."""
+    bounds = prediction_interval(spec, value)
+    if bounds is None:
+        return format_value(value)
+    low, high = map(format_value, bounds)
+    return f"{format_value(value)} (likely {low.removesuffix(' ' + high.partition(' ')[2])} to {high})"
+
+
+def list_caveats(spec: RunSpec) -> list[str]:
+    """Return warnings about kernel efficiencies taken from another GPU and about model parts of uncertain cost."""
+    caveats = list(compute_estimate_caveats(spec))
+    if operators := spec.workload.unmodeled_ops:
+        caveats.append(f"no cost formula for {', '.join(operators)}; counted as one pass over their tensors")
+    if part := spec.workload.recipe.omitted_part:
+        caveats.append(f"predicted without {part}")
+    if spec.workload.sparse_gradient_modules and spec.strategy.name != "table_wise":
+        caveats.append(
+            "only table_wise models sparse gradients; others count them as dense, and most cannot train them"
+        )
+    if spec.workload.recipe.optimizer == "adamw8bit" and spec.ranks > 1:
+        caveats.append("geartrain train cannot shard the state of an 8-bit optimizer within a tensor, as fsdp would")
+    return caveats + _list_moe_caveats(spec.workload)
+
+
+def _list_moe_caveats(workload: Workload) -> list[str]:
+    if not any("_grouped_mm" in kernel.op for layer in workload.layers for kernel in layer.forward_kernels):
+        return []
+    caveats = ["the error range is that of dense models; MoE step times were off by 22 % (median), at worst 2.7x"]
+    if workload.recipe.tuning != "full":
+        caveats.append("experts are frozen, but neither adapted nor quantized")
+    return caveats
+
+
+def assumption_paragraphs(specs: Sequence[RunSpec]) -> Iterator[Paragraph]:
+    """Yield the assumptions, accuracy and caveats of predicted runs. Those that differ name the runs they apply to."""
+    for label, describe in (("Assumes", _describe_assumptions), ("Accuracy", _describe_accuracy)):
+        runs_by_text = dict[str, dict[str, None]]()
+        for spec in specs:
+            runs_by_text.setdefault(describe(spec), {})[f"{spec.strategy.name} on {spec.cluster.name}"] = None
+        for text, runs in runs_by_text.items():
+            yield Paragraph(f"{', '.join(runs)}: {text}" if len(runs_by_text) > 1 else text, label=label)
+    for caveat in dict.fromkeys(caveat for spec in specs for caveat in list_caveats(spec)):
+        yield Paragraph(caveat, "yellow", label="Caveat")
+
+
+def _describe_assumptions(spec: RunSpec) -> str:
+    options = spec.framework_spec_string.partition(":")[2].replace(":", ", ")
+    framework = spec.framework_profile.source + (f" ({options})" if options else "")
+    return f"{describe_training_settings(spec.workload_in_compute_dtype)}, {framework}"
+
+
+def _describe_accuracy(spec: RunSpec) -> str:
+    accuracy = step_time_accuracy(spec)
+    if accuracy is None:
+        return f"unknown: not validated on these devices with compute model {spec.compute_model}"
+    spread = f"took {accuracy.low:.2f} to {accuracy.high:.2f} times the prediction"
+    if accuracy.runs:
+        models = spec.framework_profile.validated_on
+        return f"80% of {accuracy.runs:,} measured runs {spread}" + (f" ({models})" if models else "")
+    return f"no measured runs of this framework; 80% of those of others {spread}"
+
+
+def assumptions_as_json(spec: RunSpec) -> dict[str, Any]:
+    """Return the JSON entries "assumptions", "accuracy", "unmodeled_ops" and "caveats" of a predicted run."""
+    recipe, accuracy = spec.workload.recipe, step_time_accuracy(spec)
+    return {
+        "assumptions": {
+            "precision": _effective_precision(spec.workload_in_compute_dtype),
+            "attention": recipe.attention or None,
+            "seq_len": recipe.seq_len or None,
+            "batch": spec.batch,
+            "optimizer": recipe.optimizer,
+            "tuning": recipe.tuning,
+            "lora_rank": recipe.lora_rank or None,
+            "framework": spec.framework_spec_string,
+        },
+        "accuracy": asdict(accuracy) if accuracy else None,
+        "unmodeled_ops": list(spec.workload.unmodeled_ops),
+        "caveats": list_caveats(spec),
+    }

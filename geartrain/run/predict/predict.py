@@ -1,0 +1,144 @@
+"""Implements `geartrain.predict`, which estimates step time without training."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.errors import ConfigurationError
+from geartrain.perf.cluster import typical_cluster
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.run import arguments
+from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
+from geartrain.run.predict.prediction_list import Predictions, predict_all
+from geartrain.run.predict.rescaling import rescale_to_measurement
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.run.run import LOCAL_CLUSTER_NAME, expand_run_grid, to_run_specs
+from geartrain.strategies import FRAMEWORK_CONFIG_SUFFIXES
+from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
+from geartrain.training.core.strategy_parser import split_strategy_list
+
+_DEFAULT_WORKER_COUNTS = (1, 2, 4, 8)
+_MAX_SHORT_SEQ_LEN = 1024
+_DEFAULT_TOKENS_PER_WORKER = 8192
+
+
+def predict(
+    *,
+    workload: WorkloadLike | None = None,
+    task: TaskLike | None = None,
+    cluster: ClusterLike | Iterable[ClusterLike] | None = None,
+    gpu: str | Iterable[str] | None = None,
+    strategies: StrategyLike | Iterable[StrategyLike] | None = None,
+    workers: int | Iterable[int] | None = None,
+    batch: int | None = None,
+    batch_per_worker: int | None = None,
+    compute: str | ComputeModel | None = None,
+    batch_split: str | None = None,
+    framework: str | None = None,
+    measured_step_time: str | float | None = None,
+    simulate: bool = False,
+) -> Predictions:
+    """Predict and explain the cost of a step for each cluster, worker count and strategy, without training.
+
+    Args:
+        workload, task, cluster, strategies, workers, batch, compute, batch_split: See `geartrain.Run`. `cluster`,
+            `strategies` and `workers` also accept several values. `workers` defaults to 1, 2, 4 and 8. A strategy may
+            be the path of a DeepSpeed or Accelerate config, which then sets the default worker count and batch size.
+        gpu: GPU types such as "h100", in typical servers, as an alternative to `cluster`.
+        batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32, or about 8,192 tokens
+            if a workload's sequences are longer than 1,024.
+        framework: Training framework to predict for; see `geartrain.Run`.
+        measured_step_time: Your measurement of the first run, in seconds or like "850 ms". All times are scaled to
+            match it. Pass a result's `spec.framework` as `framework` to reuse the scale.
+        simulate: Simulate a few steps on meta tensors instead of using the analytical models.
+
+    Returns:
+        A sequence of predictions. Its `failed` attribute lists the infeasible runs with the reasons.
+
+    Example:
+        >>> two, four = predict(workload="resnet50", cluster="ethernet-10g", workers=[2, 4])
+        >>> two.verdict, four.efficiency < two.efficiency
+        ('fits', True)
+    """
+    with use_argument_names_in_errors():
+        specs = build_prediction_specs(
+            workload=workload,
+            task=task,
+            cluster=cluster,
+            gpu=gpu,
+            strategies=strategies,
+            workers=workers,
+            batch=batch,
+            batch_per_worker=batch_per_worker,
+            compute=compute,
+            batch_split=batch_split,
+            framework=framework,
+        )
+        return predict_all(rescale_to_measurement(specs, measured_step_time), simulated=simulate)
+
+
+def build_prediction_specs(
+    *,
+    cluster: ClusterLike | Iterable[ClusterLike] | None,
+    gpu: str | Iterable[str] | None,
+    strategies: StrategyLike | Iterable[StrategyLike] | None,
+    workers: int | Iterable[int] | None,
+    **options: Any,
+) -> list[RunSpec]:
+    """Return the runs that the arguments of `predict` describe. `options` are passed to `expand_run_grid`."""
+    if isinstance(strategies, Iterable) and not isinstance(strategies, str):
+        strategies = list(strategies)
+    configs = _read_framework_configs(strategies)
+    if workers is None:
+        workers = [config.ranks for config in configs if config.ranks] or _DEFAULT_WORKER_COUNTS
+    if options["batch"] is None and options["batch_per_worker"] is None:
+        batches = {(config.batch, config.batch_per_worker) for config in configs} - {(None, None)}
+        if len(batches) > 1:
+            raise ConfigurationError("the config files have different batch sizes; give --batch, or one file at a time")
+        options["batch"], options["batch_per_worker"] = next(iter(batches), (None, None))
+    if gpu is None:
+        cluster = LOCAL_CLUSTER_NAME if cluster is None else cluster
+        runs = expand_run_grid(cluster=cluster, strategies=strategies, workers=workers, **options)
+    else:
+        runs, node_size = [], next((config.gpus_per_node for config in configs if config.gpus_per_node), None)
+        for name, count in product(
+            arguments.resolve_gpu_presets(gpu, cluster), arguments.resolve_worker_counts(workers)
+        ):
+            servers = typical_cluster(name, count, gpus_per_node=node_size)
+            runs += expand_run_grid(cluster=servers, strategies=strategies, workers=count, **options)
+    specs = to_run_specs(runs)
+    _warn_if_node_sizes_differ(configs, specs)
+    has_default_batch = all(options[key] is None for key in ("task", "batch", "batch_per_worker"))
+    return _shrink_batch_for_long_sequences(specs) if has_default_batch else specs
+
+
+def _warn_if_node_sizes_differ(configs: list[ParsedFrameworkConfig], specs: list[RunSpec]) -> None:
+    configured = {config.gpus_per_node for config in configs if config.gpus_per_node}
+    for expected, actual in product(configured, {spec.cluster.nodes[0].devices_per_node for spec in specs}):
+        if expected != actual:
+            warnings.warn(f"the config has {expected} GPUs per machine; using the cluster's {actual}", stacklevel=2)
+
+
+def _shrink_batch_for_long_sequences(specs: list[RunSpec]) -> list[RunSpec]:
+    """Replace the default batch of 32 sequences per worker, which no GPU holds if they are long."""
+    seq_len = max((spec.workload.recipe.seq_len for spec in specs), default=0)
+    if seq_len <= _MAX_SHORT_SEQ_LEN:
+        return specs
+    num_microbatches = max(getattr(spec.strategy, "num_microbatches", None) or 1 for spec in specs)
+    local_batch = max(num_microbatches, _DEFAULT_TOKENS_PER_WORKER // seq_len)
+    return [replace(spec, batch=local_batch * spec.ranks) for spec in specs]
+
+
+def _read_framework_configs(strategies: object) -> list[ParsedFrameworkConfig]:
+    """Read the DeepSpeed and Accelerate config files in a list, or comma-separated string, of strategies."""
+    items = split_strategy_list(strategies) if isinstance(strategies, str) else strategies
+    if not isinstance(items, list):
+        return []
+    names = [item.strip().partition(":")[0] for item in items if isinstance(item, str)]
+    return [read_framework_config(Path(name)) for name in names if name.endswith(FRAMEWORK_CONFIG_SUFFIXES)]

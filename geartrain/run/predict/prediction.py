@@ -1,0 +1,393 @@
+"""`Prediction`, a step-time breakdown with throughput, MFU, memory, energy and price, and its table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import Any, Literal
+
+from rich.table import Table
+
+from geartrain.common.terminal_text import wrap_command
+from geartrain.common.units import format_memory, format_size
+from geartrain.perf.trace.run_files import pretty_json
+from geartrain.perf.trace.table_format import build_table, choose_time_unit
+from geartrain.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.run.predict import assumptions
+from geartrain.run.predict.bottleneck_types import BottleneckExplanation, MemoryRemedy
+from geartrain.run.predict.memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
+from geartrain.run.predict.metrics import ENERGY_NOTES
+from geartrain.run.predict.number_format import format_dollars, format_duration, format_number
+from geartrain.run.predict.run_spec import RunSpec
+
+Estimator = Literal["analytical model", "simulated"]
+
+_EXPORTED_PREDICTION_FIELDS = (
+    "step_time",
+    "compute",
+    "exposed_communication",
+    "wait",
+    "bubble",
+    "codec",
+    "hidden_communication",
+    "bytes_per_rank",
+    "messages_per_rank",
+    "throughput",
+    "efficiency",
+    "mfu",
+    "fits",
+    "verdict",
+    "energy",
+    "price",
+)
+"""Attributes of `Prediction` that become columns of its CSV file and data frame without conversion."""
+
+
+TABLE_LEGEND = (
+    "Step: time of the slowest worker; the other times add up to it. Sent: mean payload per worker and step. "
+    "Efficiency: throughput per worker / throughput of one worker alone. MFU: the model's FLOP/s / the devices' peak. "
+    "Memory: the highest peak of any rank, including the CUDA context and allocator."
+)
+
+GENERAL_MEMORY_ADVICE = "try a smaller batch or more devices; `geartrain plan` searches all layouts"
+
+_MAX_NOTES_IN_SUMMARY = 2
+_NUM_STEPS_IN_DISPLAYED_PRICE = 1000
+"""Number of steps that the price is shown for, since one step costs a fraction of a cent."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Prediction(Result):
+    """The predicted cost of one training step on the slowest worker, in SI units.
+
+    Attributes:
+        spec: The run that was predicted.
+        estimator: Whether the analytical model or a simulation was used.
+        step_time: Seconds per step; the sum of the next five attributes.
+        compute: Time the device computes.
+        exposed_communication: Time blocked while data is in flight.
+        wait: Time blocked waiting for other ranks.
+        bubble: Idle time caused by the pipeline schedule.
+        codec: Time spent encoding and decoding messages.
+        hidden_communication: Communication time overlapped with compute.
+        bytes_per_rank, messages_per_rank: Mean traffic sent per worker.
+        max_bytes_sent: Bytes sent by the busiest rank, including service ranks.
+        memory: Peak memory of each rank.
+        fits: Whether all ranks fit in memory.
+        throughput: Total samples per second.
+        mfu: Model FLOPs utilization; None if the cluster gives no peak for the workload's dtype.
+        efficiency: Per-worker throughput relative to a single worker with the same local batch size.
+        energy: Joules per step; None if the cluster gives no power draw.
+        price: USD per step; None if the cluster gives no price.
+        notes: Caveats.
+        explanation: Bottleneck and possible improvements; None unless requested.
+        remedy: The cheapest change that fits with room to spare, if memory is short and one was found.
+    """
+
+    spec: RunSpec
+    estimator: Estimator
+    step_time: float
+    compute: float
+    exposed_communication: float
+    wait: float
+    bubble: float
+    codec: float
+    hidden_communication: float
+    bytes_per_rank: float
+    messages_per_rank: float
+    max_bytes_sent: float
+    memory: tuple[RankMemory, ...]
+    fits: bool
+    throughput: float
+    mfu: float | None
+    efficiency: float
+    energy: float | None
+    price: float | None
+    notes: tuple[str, ...] = ()
+    explanation: BottleneckExplanation | None = None
+    remedy: MemoryRemedy | None = None
+
+    @cached_property
+    def peak_memory(self) -> RankMemory:
+        """The memory use of the rank that is closest to its capacity."""
+        return most_memory_constrained_rank(self.memory)
+
+    @property
+    def verdict(self) -> MemoryVerdict:
+        """Whether the run "fits" in memory, is "tight" or "does not fit"."""
+        return self.peak_memory.verdict if self.fits else "does not fit"
+
+    @property
+    def step_time_range(self) -> tuple[float, float] | None:
+        """The 80 % prediction interval of the step time in seconds, or None if the prediction error is unknown."""
+        return assumptions.prediction_interval(self.spec, self.step_time)
+
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the predicted step time, whether the run fits in memory, its bottleneck and the assumptions."""
+        return prediction_display_items([self], details=details)
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return the prediction as one table row. `memory` and `memory_limit` are of the rank closest to its limit."""
+        spec, worst = self.spec, self.peak_memory
+        return [
+            {
+                "workload": spec.workload.name,
+                "strategy": str(spec.strategy),
+                "cluster": spec.cluster.name,
+                "workers": spec.ranks,
+                "batch": spec.batch,
+                "estimator": self.estimator,
+                **{name: getattr(self, name) for name in _EXPORTED_PREDICTION_FIELDS},
+                "memory": worst.total,
+                "memory_required": worst.required,
+                "memory_limit": worst.limit,
+                "bound": self.explanation.bound if self.explanation else None,
+            }
+        ]
+
+    def files(self) -> Mapping[str, bytes]:
+        return {"prediction.json": pretty_json(self.as_json()), "prediction.csv": as_csv(self.records())}
+
+    def to_html(self) -> str:
+        return render_result_page(f"Prediction: {self.spec}", self.display_items(details=True))
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the entry that `geartrain predict --json` prints, without the explanation."""
+        spec = self.spec
+        return {
+            "workload": spec.workload.name,
+            "strategy": str(spec.strategy),
+            "cluster": spec.cluster.name,
+            "ranks": spec.ranks,
+            "batch": spec.batch,
+            "compute_model": str(spec.compute_model),
+            "estimator": self.estimator,
+            "step_time": self.step_time,
+            "step_time_range": self.step_time_range,
+            "compute": self.compute,
+            "exposed_communication": self.exposed_communication,
+            "wait": self.wait,
+            "bubble": self.bubble,
+            "codec": self.codec,
+            "hidden_communication": self.hidden_communication,
+            "bytes_sent_per_rank": self.bytes_per_rank,
+            "messages_per_rank": self.messages_per_rank,
+            "busiest_rank_sends": self.max_bytes_sent,
+            "throughput": self.throughput,
+            "efficiency": self.efficiency,
+            "mfu": self.mfu,
+            "memory": list(_group_identical_ranks(self.memory)),
+            "memory_required": self.peak_memory.required,
+            "fits": self.fits,
+            "verdict": self.verdict,
+            "remedy": asdict(self.remedy) if self.remedy else None,
+            **assumptions.assumptions_as_json(spec),
+            "energy": self.energy,
+            "price": self.price,
+            "notes": list(self.notes),
+        }
+
+
+def _group_identical_ranks(memory: Iterable[RankMemory]) -> Iterable[dict[str, Any]]:
+    """Merge consecutive ranks with identical memory use and limits into one entry with a count."""
+    last: dict[str, Any] | None = None
+    for usage in memory:
+        entry = asdict(usage) | {key: getattr(usage, key) for key in ("required", "reserved", "fits", "verdict")}
+        if last is not None and all(
+            last[key] == entry[key] for key in ("role", "kinds", "limit", "host", "host_limit")
+        ):
+            last["count"] += 1
+            continue
+        if last is not None:
+            yield last
+        last = {**entry, "count": 1}
+    if last is not None:
+        yield last
+
+
+def prediction_display_items(
+    predictions: Sequence[Prediction], failed: Sequence[str] = (), *, details: bool = False
+) -> Iterator[DisplayItem]:
+    """Yield a summary of one prediction or a table of several, then the assumptions, failures and notes."""
+    if len(predictions) == 1:
+        yield from _summarize_prediction(predictions[0], details)
+    elif predictions:
+        yield from _compare_predictions(predictions, details)
+    else:
+        yield Paragraph("No run could be predicted.", "bold")
+    yield from assumptions.assumption_paragraphs([prediction.spec for prediction in predictions])
+    yield from (Paragraph(problem, "red", label="Failed") for problem in failed)
+    yield from _note_paragraphs(predictions, details)
+    if details and len(predictions) > 1:
+        yield Paragraph(TABLE_LEGEND, "dim", label="Columns")
+
+
+def _note_paragraphs(predictions: Sequence[Prediction], details: bool) -> Iterator[Paragraph]:
+    omitted = {caveat for prediction in predictions for caveat in assumptions.list_caveats(prediction.spec)}
+    omitted.update(() if details else ENERGY_NOTES)
+    notes = dict.fromkeys(note for prediction in predictions for note in prediction.notes if note not in omitted)
+    shown = list(notes)[: None if details else _MAX_NOTES_IN_SUMMARY]
+    for note in shown:
+        sources = [prediction.spec for prediction in predictions if note in prediction.notes]
+        prefix = f"{sources[0]}: " if len(sources) == 1 < len(predictions) else ""
+        yield Paragraph(prefix + note, "dim", label="Note")
+    if len(shown) < len(notes):
+        yield Paragraph(f"--details shows {len(notes) - len(shown)} more note(s)", "dim", label="Note")
+
+
+def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> Iterator[DisplayItem]:
+    """Yield a report on several predicted runs: the fastest, its bottleneck, a table, and advice on memory."""
+    fastest = max((run for run in predictions if run.fits), key=lambda run: run.throughput, default=None)
+    short_of_memory = [run for run in predictions if run.verdict != "fits"]
+    closest = min(short_of_memory, key=lambda run: (run.fits, run.peak_memory.required, -run.spec.ranks), default=None)
+    if fastest:
+        yield Paragraph(f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s\n", "bold")
+    elif closest:
+        yield Paragraph(f"No run fits in memory: the smallest {_describe_memory_shortage(closest)}\n", "bold")
+    yield from (predictions_table(predictions, details), Paragraph(""))
+    if fastest and len({str(run.spec.strategy) for run in predictions}) > 1:
+        yield from (Paragraph(text, label="Inexact") for text in convergence_warnings([fastest]))
+    for run in predictions:
+        if run.explanation and (details or run is fastest or run is closest):
+            yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
+            yield from _describe_memory_remedy(run)
+
+
+def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
+    """Warn about each of the fastest strategies that may need more steps to converge than synchronous training."""
+    names = dict.fromkeys(run.spec.strategy.name for run in winners if run.spec.strategy.effect != "exact")
+    return [
+        f"Learning changes with {name}, so it may need more steps; `geartrain compare` measures that." for name in names
+    ]
+
+
+def _describe_memory_shortage(prediction: Prediction) -> str:
+    memory = prediction.peak_memory
+    needed, capacity, location = memory.shortage or (memory.required, memory.limit or 0, "its device")
+    return f"needs {format_memory(needed)}, but {location} has {format_memory(capacity)}"
+
+
+def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
+    spec, seq_len = prediction.spec, prediction.spec.workload.recipe.seq_len
+    step_time = assumptions.format_prediction_interval(spec, prediction.step_time, format_duration)
+    if prediction.fits:
+        yield Paragraph(f"A step takes {step_time}; memory: {prediction.verdict}\n", "bold")
+    else:
+        yield Paragraph(f"Does not fit in memory: a rank {_describe_memory_shortage(prediction)}\n", "bold")
+    yield from _describe_memory_remedy(prediction)
+    yield Paragraph(_table_title([prediction]), label="Model")
+    yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
+    yield Paragraph(describe_time_breakdown(prediction), label="Step")
+    speed = f"{format_number(prediction.throughput * (seq_len or 1))} {'tokens' if seq_len else 'samples'}/s"
+    mfu = "" if prediction.mfu is None else f", {prediction.mfu:.0%} MFU"
+    yield Paragraph(f"{speed}{mfu}, {prediction.efficiency:.0%} scaling efficiency", label="Speed")
+    breakdown = f" ({describe_memory_breakdown(prediction)})" if details else ""
+    yield Paragraph(describe_memory(prediction) + breakdown, label="Memory")
+    if details:
+        yield Paragraph(", ".join(_describe_resource_use(prediction)), label="Uses")
+    if prediction.explanation:
+        yield Paragraph(prediction.explanation.sentence, label="Limit")
+
+
+def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
+    yield f"{format_size(prediction.bytes_per_rank)} of traffic per worker and step"
+    if prediction.energy is not None:
+        yield f"{format_number(prediction.energy)} J per step"
+    if prediction.price is not None:
+        steps = _NUM_STEPS_IN_DISPLAYED_PRICE
+        yield f"{format_dollars(prediction.price * steps)} per {steps} steps"
+
+
+def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
+    """Yield the cheapest change that would make a run fit in memory, if it needs one."""
+    remedy, spec = prediction.remedy, prediction.spec
+    if remedy is not None:
+        flags = [f"--strategies {remedy.strategy}"]
+        if remedy.ranks != spec.ranks:
+            flags.append(f"--ranks {remedy.ranks} --batch {remedy.batch}")
+        if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
+            flags.append(f"--framework {remedy.framework}")
+        result = f"needs {format_memory(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
+        yield Paragraph(f"with these options, it {result}:", "yellow", label="To fit")
+        yield Paragraph(wrap_command(" " * 10 + " ".join(flags)), "code")
+    elif prediction.verdict != "fits":
+        yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
+
+
+def describe_time_breakdown(prediction: Prediction) -> str:
+    """Return the nonzero parts of the step time, such as "compute 1.2 s, exposed communication 80 ms"."""
+    parts = {
+        name: getattr(prediction, name) for name in ("compute", "exposed_communication", "wait", "bubble", "codec")
+    }
+    return ", ".join(f"{name.replace('_', ' ')} {format_duration(time)}" for name, time in parts.items() if time > 1e-9)
+
+
+def describe_memory(prediction: Prediction) -> str:
+    """Return whether a run fits in memory and its most loaded device's usage, such as "fits: 61.2 GiB of 80 GiB"."""
+    on_host = sum(prediction.peak_memory.host.values())
+    host = f", and {format_memory(on_host)} of host memory per device" if on_host else ""
+    return f"{prediction.verdict}: {_format_memory(prediction.peak_memory)}{host}"
+
+
+def memory_by_category(memory: RankMemory) -> dict[str, int]:
+    """Return the nonzero bytes of each kind of tensor and overhead, largest first."""
+    sizes = {**memory.kinds, **memory.overhead}
+    return {name: size for name, size in sorted(sizes.items(), key=lambda item: -item[1]) if size}
+
+
+def describe_memory_breakdown(prediction: Prediction) -> str:
+    """Return the memory breakdown of the most loaded device, such as "activations 40.1 GiB, optimizer 8 GiB"."""
+    sizes = memory_by_category(prediction.peak_memory)
+    return ", ".join(f"{name} {format_memory(size)}" for name, size in sizes.items())
+
+
+def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table:
+    """Build a table with one row per prediction, omitting columns that are all zero or unknown."""
+    specs = [run.spec for run in predictions]
+    clusters = [spec.cluster.name for spec in specs]
+    labels = {
+        "strategy": [str(spec.strategy) for spec in specs],
+        "cluster": clusters if len(set(clusters)) > 1 else [],
+        "workers": [str(spec.ranks) for spec in specs],
+    }
+    verdicts = [{"fits": "yes", "does not fit": "no"}.get(run.verdict, run.verdict) for run in predictions]
+    factor, unit = choose_time_unit(run.step_time for run in predictions)
+    values = {
+        "batch": [str(spec.batch) for spec in specs],
+        f"step\n{unit}": [format_number(run.step_time / factor) for run in predictions],
+        "samples\nper s": [format_number(run.throughput) for run in predictions],
+        "memory": [format_memory(run.peak_memory.required) for run in predictions],
+        "fits": verdicts,
+    }
+    if details:
+        for name in ("compute", "exposed_communication", "wait", "bubble", "codec"):
+            if any(times := [getattr(run, name) / factor for run in predictions]):
+                values[f"{name.replace('exposed_communication', 'comm.')}\n{unit}"] = list(map(format_number, times))
+        values |= _resource_columns(predictions)
+    return build_table(labels, values, _table_title(predictions), [(spec.cluster.name, spec.ranks) for spec in specs])
+
+
+def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]:
+    steps = _NUM_STEPS_IN_DISPLAYED_PRICE
+    return {
+        "efficiency": [f"{run.efficiency:.0%}" for run in predictions],
+        "MFU": ["-" if run.mfu is None else f"{run.mfu:.0%}" for run in predictions],
+        "sent": [format_size(run.bytes_per_rank) for run in predictions],
+        "energy\nJ": ["-" if run.energy is None else format_number(run.energy) for run in predictions],
+        f"USD per\n{steps} steps": [
+            "-" if run.price is None else format_number(run.price * steps) for run in predictions
+        ],
+    }
+
+
+def _table_title(predictions: Sequence[Prediction]) -> str:
+    spec = predictions[0].spec
+    clusters = ", ".join(dict.fromkeys(prediction.spec.cluster.name for prediction in predictions))
+    estimators = " and ".join(dict.fromkeys(prediction.estimator for prediction in predictions))
+    return f"{spec.workload.name} on {clusters}, {estimators}, compute model: {spec.compute_model}"
+
+
+def _format_memory(memory: RankMemory) -> str:
+    """Format the memory that a rank needs and its capacity, such as "2.1 GiB of 16 GiB"."""
+    return format_memory(memory.required) + (f" of {format_memory(memory.limit)}" if memory.limit else "")

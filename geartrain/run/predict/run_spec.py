@@ -1,0 +1,128 @@
+"""`RunSpec`: the description of a training run whose step cost is to be predicted."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import cast
+
+from geartrain.common.cache import IdentityKey, LRUCache
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.cost_terms import local_batch_sizes, set_node_speeds
+from geartrain.perf.cluster.placement import Placement, ServicePlacement
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.graph.framework_overhead import with_framework_timing
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework, with_framework_options
+from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.transforms import with_param_dtype
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.training.core.strategy import Strategy, check_batch_size
+
+_placements: LRUCache[Placement] = LRUCache(8)
+"""Recent placements, whose routes and collective times other predictions on the same cluster reuse."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSpec:
+    """A training run to predict.
+
+    Args:
+        workload: Description of one training step.
+        cluster: Cluster to run on.
+        strategy: Distributed training strategy.
+        ranks: Number of workers, excluding service ranks.
+        batch: Global batch size.
+        compute_model: Estimates device compute times.
+        framework: Training framework to predict for, such as "torchtitan:compile=true". None means the strategy's
+            `framework` option if it has one, and otherwise eager PyTorch.
+    """
+
+    workload: Workload
+    cluster: Cluster
+    strategy: Strategy
+    ranks: int
+    batch: int
+    compute_model: ComputeModel = DEFAULT_COMPUTE
+    framework: str | None = None
+
+    @property
+    def framework_spec_string(self) -> str:
+        """The name and options of the training framework that the prediction assumes."""
+        return with_framework_options(self.framework or str(getattr(self.strategy, "framework", "eager")))
+
+    @property
+    def framework_profile(self) -> FrameworkProfile:
+        """The performance parameters of the training framework that the prediction assumes."""
+        return load_framework(self.framework_spec_string)
+
+    @property
+    def framework_compute_model(self) -> ComputeModel:
+        """The estimator of operator times, including the training framework's CPU overhead and kernel efficiency."""
+        return with_framework_timing(self.compute_model, self.framework_profile, self.cluster.nodes[0].device)
+
+    def resolve_strategy(self, placement: Placement, compute_model: ComputeModel) -> Strategy:
+        """Return the strategy as the framework runs it, with its model- and cluster-dependent options resolved.
+
+        Raises:
+            StrategyError: If only geartrain implements the strategy, but another framework was requested.
+        """
+        strategy, args = self.strategy, (self.workload, placement, self.batch, compute_model)
+        if not hasattr(strategy, "framework") and not self.framework_profile.is_eager:
+            strategy = self._as_parallel_layout(strategy.resolve_options(*args))
+        if self.framework and hasattr(strategy, "framework"):
+            strategy = replace(cast(Parallel, strategy), framework=self.framework_spec_string)
+        return strategy.resolve_options(*args)
+
+    def _as_parallel_layout(self, resolved: Strategy) -> Parallel:
+        if isinstance(resolved, ParallelPreset):
+            parallel = resolved.parallel(self.ranks)
+            # Each framework chooses its own pipeline stages, unless the user has.
+            automatic = getattr(self.strategy, "split_points", "") is None
+            return replace(parallel, split_points=None) if automatic else parallel
+        count = getattr(resolved, "num_microbatches", None) or 1
+        if resolved in (Single(num_microbatches=count), DDP(num_microbatches=count)):
+            return Parallel(num_microbatches=count)
+        raise StrategyError(
+            f"{self.strategy} is predicted only for geartrain's own worker, not for {self.framework_spec_string}.\n"
+            "  leave out --framework, or give a parallel layout such as ddp, fsdp or parallel"
+        )
+
+    @property
+    def workload_in_compute_dtype(self) -> Workload:
+        """The workload converted to the dtype that the strategy computes in. MFU and efficiency are based on it."""
+        return with_param_dtype(self.workload, getattr(self.strategy, "param_dtype", None))
+
+    @property
+    def service_placements(self) -> tuple[ServicePlacement, ...]:
+        """The non-training ranks, such as parameter servers, that the strategy needs in addition to the workers."""
+        return tuple(self.strategy.roles(self.ranks).services)
+
+    def placement(self) -> Placement:
+        """Place the ranks on the cluster and split the batch among the workers.
+
+        Raises:
+            PlacementError: If the ranks do not fit on the cluster.
+            TaskError: If a worker would get no samples.
+        """
+        if self.ranks >= 1:
+            check_batch_size(self.strategy, self.ranks, self.batch)
+        place = partial(Placement, self.cluster, self.ranks, self.service_placements)
+        if self.cluster.batch_split != "speed":
+            return _placements.get_or_compute((IdentityKey(self.cluster), self.ranks, self.service_placements), place)
+        return set_node_speeds(place(), self.workload, self.batch, self.framework_compute_model)
+
+    @property
+    def local_batch_text(self) -> str:
+        """The per-worker batch size, or its range, as text."""
+        sizes = local_batch_sizes(self.placement(), self.batch, self.strategy.data_shard)
+        smallest, largest = min(sizes), max(sizes)
+        if largest - smallest < 2:  # equal except for the remainder
+            return f"{self.batch // self.ranks} sample(s)"
+        return f"{smallest} to {largest} sample(s)"
+
+    def __str__(self) -> str:
+        return f"{self.strategy} on {self.cluster.name} with {self.ranks} worker(s)"

@@ -1,0 +1,112 @@
+"""Predict a step by running the strategy on meta tensors under a virtual clock."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from geartrain.common.errors import StrategyError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.step_times import WARMUP_STEPS, busiest_rank_bytes, mean_step_statistics
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.perf.workload.spec import Workload
+from geartrain.run.predict import metrics
+from geartrain.run.predict.analytical import estimate_step_cost, scaling_efficiency
+from geartrain.run.predict.memory import rank_memory
+from geartrain.run.predict.prediction import Prediction
+from geartrain.run.predict.run_spec import RunSpec
+from geartrain.training.core.strategy import check_supports_meta
+from geartrain.training.trainer import Trainer
+
+
+def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
+    """Predict a step by simulation on meta tensors.
+
+    Memory comes from the analytical model, since there are no real tensors to measure.
+
+    Args:
+        spec: Run to predict.
+        steps: Steps to simulate, including one for warm-up. Extended to cover full cycles of the strategy.
+
+    Raises:
+        StrategyError: If the strategy's communication cannot be determined from shapes.
+    """
+    check_supports_meta(spec.strategy)
+    if spec.framework_profile.time_scale != 1:
+        raise StrategyError("time_scale rescales analytical predictions only; leave out --simulate")
+    if spec.strategy.requirements.modules:
+        raise StrategyError(
+            f"{spec.strategy.name} splits a model into modules, and here are only the shapes of its tensors.\n"
+            "  leave --simulate out: its analytical model goes through the plan event by event; or compare a --task"
+        )
+    placement = spec.placement()
+    warmup = WARMUP_STEPS + spec.strategy.profiling_steps
+    record = run_on_meta_tensors(
+        spec, warmup + _round_steps_up_to_period(steps - WARMUP_STEPS, spec.strategy.steps_per_period)
+    )
+    breakdown = compute_run_time_breakdown(record)
+    mean = mean_step_statistics(breakdown, warmup, spec.strategy.steps_per_period)
+    assert mean is not None, "a run that came to its end has steps"
+    cost = estimate_step_cost(spec, placement)
+    memory = rank_memory(cost, placement)
+    overhead = metrics.loop_and_overlap_overhead(spec, placement, mean.hidden_communication, simulated=True)
+    overhead += metrics.memory_pressure_overhead(spec, memory, mean.step_time)
+    compute, step_time = mean.compute + overhead, mean.step_time + overhead
+    joules, notes = metrics.energy_per_step(placement, step_time, compute, mean.exposed_communication)
+    bubble_notes = ("the simulation has the bubble in its wait",) if cost.bubble else ()
+    return Prediction(
+        spec=spec,
+        estimator="simulated",
+        step_time=step_time,
+        compute=compute - mean.codec,
+        exposed_communication=mean.exposed_communication,
+        wait=mean.wait,
+        bubble=0.0,
+        codec=mean.codec,
+        hidden_communication=mean.hidden_communication,
+        bytes_per_rank=mean.bytes_sent,
+        messages_per_rank=mean.messages,
+        max_bytes_sent=busiest_rank_bytes(record, breakdown, warmup),
+        memory=memory,
+        fits=all(usage.fits for usage in memory),
+        throughput=spec.batch / step_time,
+        mfu=metrics.mfu(spec, placement, step_time),
+        efficiency=scaling_efficiency(spec, step_time, compute - mean.codec),
+        energy=joules,
+        price=metrics.price_per_step(placement, step_time),
+        notes=(
+            *cost.notes,
+            *metrics.batch_split_notes(spec, placement),
+            *metrics.compute_estimate_caveats(spec),
+            *notes,
+            *bubble_notes,
+        ),
+    )
+
+
+def run_on_meta_tensors(spec: RunSpec, steps: int) -> RunRecord:
+    """Simulate `steps` steps on meta tensors and return the run record."""
+    placement = spec.placement()
+    training = Trainer(
+        strategy=spec.resolve_strategy(placement, spec.framework_compute_model),
+        task=_meta_tensor_task(spec.workload),
+        steps=steps,
+        batch=spec.batch,
+        evaluate=False,
+        worker_speeds=placement.speeds,
+    )
+    training.check(spec.ranks)
+    engine = SimulatedEngine(spec.framework_compute_model)
+    return engine.run(training, spec.cluster, workers=spec.ranks, services=spec.service_placements, meta=True)
+
+
+@lru_cache(maxsize=8)
+def _meta_tensor_task(workload: Workload) -> TimingOnlyTask:
+    """Return a task that runs `workload` on meta tensors, cached so that its operators are traced only once."""
+    return TimingOnlyTask(workload)
+
+
+def _round_steps_up_to_period(steps: int, cycle: int) -> int:
+    """Round `steps` up to a positive multiple of `cycle`."""
+    return cycle * max(1, -(-steps // cycle))

@@ -1,0 +1,151 @@
+"""Estimate the cost of a strategy without an analytical model by simulating it on meta tensors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from geartrain.common.cache import IdentityKey, LRUCache
+from geartrain.common.errors import StrategyError
+from geartrain.distributed.cost_terms import local_batch_sizes
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.perf.capture.compute_accounting import op_cost_cache_disabled
+from geartrain.perf.capture.memory_tracker import AllocationTracker
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.memory import worker_memory
+from geartrain.perf.step_cost import Cost, Traffic
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.step_times import mean_step_statistics
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.perf.workload.spec import Workload
+from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Strategy, check_supports_meta
+from geartrain.training.core.worker import Service
+from geartrain.training.trainer import make_worker_batches
+
+SIMULATED_COST_NOTE = "no analytical model: predicted by simulating a few steps"
+_WARMUP_STEPS = 2  # a strategy with a one-step delay needs the second step to reach steady state
+_NUM_MEASURED_PERIODS = 2  # to notice if they differ
+NON_PERIODIC_TRAFFIC_WARNING = (
+    "the simulated cycles sent different amounts, so the average may be wrong: set the strategy's steps_per_period "
+    "to its "
+    "full period, and profiling_steps to the steps before it repeats"
+)
+
+_cache: LRUCache[Cost] = LRUCache(512)
+
+
+def simulate_step_cost(
+    strategy: Strategy, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+) -> Cost:
+    """Estimate the time, traffic and memory of a step by simulation, for a strategy without a cost formula.
+
+    The arguments and result are those of `Strategy.cost`. Times and traffic are averaged over two of the strategy's
+    communication periods, after two warm-up steps plus its `profiling_steps`. Memory is that of a plain training step
+    plus the peak of the strategy's own tensors on rank 0.
+
+    Raises:
+        StrategyError: If the strategy's communication cannot be determined from shapes.
+    """
+    check_supports_meta(strategy)
+    if strategy.requirements.modules:
+        raise StrategyError(
+            f"{strategy.name} has no analytical model, and needs real modules, which a timing-only run lacks.\n"
+            "  use compare --task NAME; for your own strategy, you can give it a `cost()`"
+        )
+    key = (strategy, workload, IdentityKey(placement.cluster), placement.num_workers, batch, IdentityKey(compute_model))
+    return _cache.get_or_compute(key, lambda: _simulate(strategy, workload, placement, batch, compute_model))
+
+
+def _simulate(
+    strategy: Strategy, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+) -> Cost:
+    warmup = _WARMUP_STEPS + strategy.profiling_steps
+    steps = warmup + strategy.steps_per_period * _NUM_MEASURED_PERIODS
+    run = _MetaTrainingProgram(strategy, TimingOnlyTask(workload), steps, batch, placement.speeds)
+    record = SimulatedEngine(compute_model).run(
+        run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
+    )
+    mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_period)
+    assert mean is not None, "a run that came to its end has steps"
+    peak_bytes, owned_grad_bytes = record.results[0]
+    samples = max(local_batch_sizes(placement, batch))
+    sent = traffic_per_step(record, warmup, steps - warmup)
+    last_cycle = traffic_per_step(record, steps - strategy.steps_per_period, strategy.steps_per_period)
+    is_steady = math.isclose(sum(rank.nbytes for rank in sent), sum(rank.nbytes for rank in last_cycle), rel_tol=0.01)
+    return Cost(
+        compute=mean.compute - mean.codec,
+        codec=mean.codec,
+        exposed_communication=mean.exposed_communication,
+        wait=mean.wait,
+        hidden_communication=mean.hidden_communication,
+        sent=sent,
+        memory=worker_memory(
+            workload, samples, gradients="kept" if owned_grad_bytes else "fresh", method=peak_bytes - owned_grad_bytes
+        ),
+        notes=(SIMULATED_COST_NOTE,) if is_steady else (SIMULATED_COST_NOTE, NON_PERIODIC_TRAFFIC_WARNING),
+    )
+
+
+class _MetaTrainingProgram:
+    """Callable for each rank that trains on meta tensors to estimate a strategy's cost.
+
+    Rank 0 returns the peak bytes that the strategy allocates, and how many of them are gradients.
+    """
+
+    seed = 0
+
+    def __init__(
+        self, strategy: Strategy, task: TimingOnlyTask, steps: int, batch: int, speeds: Sequence[float] | None
+    ) -> None:
+        self.strategy, self.task, self.batch, self.worker_speeds, self._steps = strategy, task, batch, speeds, steps
+
+    def __call__(self, ctx: Context) -> tuple[int, int] | None:
+        if ctx.rank:
+            self._train(ctx)
+            return None
+        # The proxy model hides its own tensors, so only the strategy's are tracked.
+        with op_cost_cache_disabled(), AllocationTracker() as footprint:
+            owned_grad_bytes = self._train(ctx, footprint)
+        return footprint.peak_bytes, owned_grad_bytes
+
+    def _train(self, ctx: Context, footprint: AllocationTracker | None = None) -> int:
+        worker: Any = self.strategy.bind(ctx, self.task)
+        if isinstance(worker, Service):
+            worker.run()
+            return 0
+        batches = make_worker_batches(self, ctx)
+        try:
+            for step in range(self._steps):
+                ctx.mark_step(step, "begin")
+                worker.step(batches)
+                ctx.mark_step(step, "end")
+            gradients = [
+                parameter.grad for parameter in trainable_parameters(worker.model) if parameter.grad is not None
+            ]
+            owned_grad_bytes = sum(
+                gradient.nbytes for gradient in gradients if footprint is not None and footprint.is_tracked(gradient)
+            )
+            worker.finish()
+        finally:
+            worker.close()
+        return owned_grad_bytes
+
+
+def traffic_per_step(record: RunRecord, warmup: int, steps: int) -> tuple[Traffic, ...]:
+    """Return each rank's traffic per step, averaged over the steps after warm-up."""
+    marked = [log.steps for log in record.logs if len(log.steps) > warmup]  # a server may see fewer steps
+    window = min(marks[warmup].begin for marks in marked), max(marks[-1].end for marks in marked)
+    traffic = []
+    for log in record.logs:
+        begin, end = (log.steps[warmup].begin, log.steps[-1].end) if len(log.steps) > warmup else window
+        if end < 0:  # a real server can be shut down between its last reply and marking the end of that step
+            end = float("inf")
+        ops = [op for op in log.ops if begin <= op.posted < end]
+        total = Traffic(nbytes=sum(op.nbytes for op in ops), messages=sum(op.messages for op in ops))
+        traffic.append(total.amortized(steps))
+    return tuple(traffic)

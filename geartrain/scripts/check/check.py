@@ -1,0 +1,115 @@
+"""Implements `geartrain.check_script`, which finds silent errors in a distributed training script."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import Path
+
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.common.usercode.main_module import MainModule
+from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.trace.script_findings import Finding
+from geartrain.report.progress import ProgressOption, make_progress
+from geartrain.run import arguments
+from geartrain.run.arguments import ClusterLike
+from geartrain.run.compare.fault_impact import cluster_without_faults
+from geartrain.scripts.check.checker import ScriptChecker
+from geartrain.scripts.check.ignored_findings import parse_ignored_rules, partition_suppressed_findings
+from geartrain.scripts.check.recorded_run import ScriptRecording, UncheckedRules, record_script
+from geartrain.scripts.check.recording.recorder import RecordingOptions
+from geartrain.scripts.check.report import ScriptCheckReport
+from geartrain.scripts.result import validate_script_launch_args
+
+_MAX_OUTPUT_LINES = 10
+_DEFAULT_CLUSTER = "dgx-h100"
+"""Without GPUs, scripts skip their CUDA code, and Transformers and Accelerate do not even join a process group."""
+
+
+@use_argument_names_in_errors()
+def check_script(
+    script: str | Path,
+    args: Sequence[object] = (),
+    *,
+    workers: int = 2,
+    module: bool = False,
+    steps: int | None = None,
+    ignore: str | Iterable[str] = (),
+    seed: int = 0,
+    cluster: ClusterLike | None = None,
+    progress: ProgressOption = None,
+) -> ScriptCheckReport:
+    """Find errors that make a torchrun script train wrongly without failing.
+
+    The script runs on simulated ranks and again on one rank. Its output is hidden, and its changes to files are undone.
+
+    Args:
+        script: A Python file, for the CPU or for CUDA.
+        args: The script's command-line arguments.
+        workers: Number of ranks, at least 2.
+        module: Treat `script` as a module name, like `python -m`.
+        steps: Number of optimizer steps to check. Default: up to 100 steps or a minute of CPU time per rank, with
+            long epochs cut short.
+        ignore: Findings to suppress, each as "RULE" or "RULE:PATTERN" with a glob pattern for tensor or file names.
+        seed: Seed of the ranks' initial RNG states.
+        cluster: The simulated cluster, which determines the GPUs and the ranks per node. Default: "dgx-h100", or
+            "local", which has no GPUs, if the script only runs there.
+        progress: See `geartrain.compare`.
+
+    Returns:
+        A report that is true if the script ran without findings, so that `assert check_script("train.py")` is a test.
+
+    Raises:
+        ConfigurationError: If an argument is invalid, or the script is missing.
+
+    Example:
+        >>> check_script("train.py", ["--epochs", 2], workers=4).findings  # doctest: +SKIP
+    """
+    check_int_range("--ranks", arguments.require_int("workers", workers), minimum=2)
+    check_int_range("--seed", arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
+    if steps is not None:
+        check_int_range("--steps", arguments.require_int("steps", steps), minimum=2)
+    validate_script_launch_args(script, workers, module=module, simulated=True)
+    ignored, main = parse_ignored_rules(ignore), MainModule(str(script), tuple(map(str, args)), module)
+
+    def record_run(cluster: ClusterLike, num_ranks: int, options: RecordingOptions) -> ScriptRecording:
+        resolved_cluster = cluster_without_faults(arguments.resolve_cluster(cluster))
+        description = f"{script} on {num_ranks} rank{'s' * (num_ranks > 1)}"
+        with make_progress(progress, 1) as reporter:
+            reporter.start(description)
+            run = record_script(main, resolved_cluster, seed, num_ranks, options)
+            reporter.done(description)
+        return run
+
+    checker = ScriptChecker(partial(record_run, _DEFAULT_CLUSTER if cluster is None else cluster), workers, steps)
+    is_gpu_script = any(rank.exit and rank.exit.requested_nccl for rank in checker.run.ranks)
+    if cluster is None and checker.run.error and not (checker.run.num_steps or is_gpu_script):
+        # A CPU script may fail beside a GPU: `fully_shard`, for example, moves the model there.
+        on_cpu = ScriptChecker(partial(record_run, LOCAL_CLUSTER_NAME), workers, steps)
+        if any(step.first_payload is not None for step in on_cpu.run.step_on_each_rank(0)):  # the ranks train together
+            on_cpu.notes.append(f"Checked without GPUs. With them: {checker.run.error.splitlines()[0]}")
+            checker = on_cpu
+    outcomes = list(checker.apply_rules())
+    findings, suppressed = partition_suppressed_findings(
+        (item for item in outcomes if isinstance(item, Finding)), ignored
+    )
+    return ScriptCheckReport(
+        script=str(script),
+        workers=workers,
+        steps=checker.run.num_steps,
+        findings=findings,
+        suppressed=suppressed,
+        unchecked=tuple(dict.fromkeys(item for item in outcomes if isinstance(item, UncheckedRules))),
+        error=_describe_failure(checker.run),
+        notes=tuple(checker.notes),
+    )
+
+
+def _describe_failure(run: ScriptRecording) -> str | None:
+    """Return the run's error with the failed rank's last output, which may be the script's usage message."""
+    for rank in run.ranks:
+        if run.error and rank.exit and rank.exit.reason == "error" and rank.exit.output:
+            lines = rank.exit.output.splitlines()[-_MAX_OUTPUT_LINES:]
+            return "\n  ".join([f"{run.error}\nLast output of rank {rank.rank}:", *lines])
+    return run.error

@@ -1,0 +1,166 @@
+"""Runs a script under the training recorder and loads the records of all ranks."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TypeVar
+
+from geartrain.common.errors import RunError, ScriptError
+from geartrain.common.usercode.main_module import MainModule
+from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.script_findings import Finding, FindingRule
+from geartrain.scripts.check.recording.file_undo_log import restore_files_on_exit
+from geartrain.scripts.check.recording.recorder import RecordingOptions, record_training
+from geartrain.scripts.check.recording.records import (
+    ActivationExchange,
+    LoaderEpochRecord,
+    ParameterRecord,
+    ParameterSnapshot,
+    RankExit,
+    ScriptStep,
+    read_records,
+)
+from geartrain.scripts.ranks.run import simulate_script
+
+RecordT = TypeVar("RecordT")
+
+
+@dataclass(frozen=True)
+class UncheckedRules:
+    """Rules that could not be checked, or only in part, and the reason."""
+
+    rules: tuple[FindingRule, ...]
+    reason: str
+
+
+RuleOutcome = Finding | UncheckedRules
+
+
+class RankRecording:
+    """What was recorded on one rank of a training script. `exit` is None if another rank's end stopped it early."""
+
+    def __init__(self, rank: int, records: list[object]) -> None:
+        self.rank, self._records = rank, records
+        self.steps = self.records_of_type(ScriptStep)
+        self.parameters = {record.name: record for record in self.records_of_type(ParameterRecord)}
+        self.exit = next(iter(self.records_of_type(RankExit)), None)
+        self.steps_and_tail = [*self.steps, *([self.exit.tail] if self.exit else [])]
+
+    def records_of_type(self, record_type: type[RecordT]) -> list[RecordT]:
+        """Return the records of one type, in order."""
+        return [record for record in self._records if isinstance(record, record_type)]
+
+    def parameter_snapshots(self, name: str) -> dict[int, ParameterSnapshot]:
+        """Return a parameter's snapshots by step, including the one at the end of the run."""
+        return {step.index: step.parameters[name] for step in self.steps_and_tail if name in step.parameters}
+
+    def is_parameter_updated(self, name: str) -> bool:
+        """Return whether a parameter's values changed during the run."""
+        weights = [snapshot.weights for snapshot in self.parameter_snapshots(name).values()]
+        return any(later.distance(weights[0]) for later in weights[1:])
+
+
+@dataclass(frozen=True)
+class ScriptRecording:
+    """The records of all ranks, the simulator's own findings, and the error message if the script failed.
+
+    `hid_gpus` says whether the script was restarted with one visible GPU per rank.
+    """
+
+    ranks: list[RankRecording]
+    options: RecordingOptions
+    findings: list[Finding]
+    error: str | None
+    hid_gpus: bool = False
+
+    @property
+    def num_steps(self) -> int:
+        """The largest number of steps that a rank took."""
+        return max(len(rank.steps) for rank in self.ranks)
+
+    @cached_property
+    def num_steps_on_all_ranks(self) -> int:
+        """The number of steps before a rank ran out of data, after which step numbers differ between ranks."""
+        joined = [step.index for rank in self.ranks for step in rank.steps if step.joined]
+        return min([*joined, *(len(rank.steps) for rank in self.ranks if rank.steps)], default=0)
+
+    @property
+    def stop_reason(self) -> str | None:
+        """The limit, such as on steps or time, at which the checker stopped the script; None if it reached none."""
+        return next((rank.exit.reason for rank in self.ranks if rank.exit and rank.exit.stopped), None)
+
+    @cached_property
+    def has_truncated_epoch(self) -> bool:
+        """Whether an epoch was ended early."""
+        return any(
+            loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of_type(LoaderEpochRecord)
+        )
+
+    @property
+    def ran_to_completion(self) -> bool:
+        """Whether the script ran all of its steps."""
+        return not (self.error or self.stop_reason or self.has_truncated_epoch)
+
+    @cached_property
+    def activation_exchanges(self) -> set[ActivationExchange]:
+        """The distinct communication operations that carry activations. Pure data parallelism has none."""
+        return {exchange for rank in self.ranks for step in rank.steps for exchange in step.exchanges}
+
+    def step_on_each_rank(self, index: int) -> list[ScriptStep]:
+        """Return step `index` of each rank that took it."""
+        return [rank.steps[index] for rank in self.ranks if index < len(rank.steps)]
+
+    def global_batch_hashes(self, index: int) -> set[int]:
+        """Return the hashes of all samples that the ranks trained on in step `index`."""
+        return {sample for step in self.step_on_each_rank(index) for sample in step.train_samples}
+
+
+def record_script(
+    main: MainModule, cluster: Cluster, seed: int, num_ranks: int, options: RecordingOptions
+) -> ScriptRecording:
+    """Simulate a script with recording, and undo its changes to files. Termination raises `KeyboardInterrupt`."""
+    main.check()
+    error: str | None = None
+    hid_gpus = False
+    with (
+        tempfile.TemporaryDirectory(prefix="geartrain-check-") as folder,
+        raise_on_signals(),
+        restore_files_on_exit() as journal,
+    ):
+        observer = partial(record_training, options, Path(folder), journal)
+
+        def discard_first_attempt() -> None:
+            nonlocal hid_gpus
+            hid_gpus = True
+            for records_file in Path(folder).iterdir():
+                records_file.unlink()
+
+        try:
+            record: object = simulate_script(
+                main.name,
+                main.arguments,
+                cluster,
+                num_ranks,
+                seed=seed,
+                module=main.is_module,
+                observer=observer,
+                on_restart=discard_first_attempt,
+            )
+        except RunError as failure:
+            record, error = failure.record, f"{type(failure).__name__}: {failure}"
+        except ScriptError as failure:  # such as a wait for input
+            record, error = None, f"{type(failure).__name__}: {failure}"
+        except SignalReceived:
+            raise KeyboardInterrupt from None
+        ranks = [RankRecording(rank, read_records(Path(folder), rank)) for rank in range(num_ranks)]
+    if error is None and isinstance(record, RunRecord) and record.interrupted:
+        raise KeyboardInterrupt
+    exits = [rank.exit for rank in ranks if rank.exit]
+    if any(end.stopped for end in exits) and all(end.reason != "error" for end in exits):
+        error = None  # the other ranks were left waiting for the one that stopped
+    return ScriptRecording(ranks, options, record.findings if isinstance(record, RunRecord) else [], error, hid_gpus)

@@ -1,0 +1,159 @@
+"""Observes collectives and messages: the data that they carry, and uses of their buffers before they complete."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from geartrain.common.torch_compat.introspection import has_plain_storage
+from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file
+from geartrain.perf.trace.script_findings import Finding, format_file_and_line
+from geartrain.scripts.check.recording.forward_observer import ForwardObserver
+from geartrain.scripts.check.recording.parameter_observer import ParameterObserver
+from geartrain.scripts.check.recording.records import (
+    ActivationExchange,
+    RecordWriter,
+    current_script_location,
+)
+from geartrain.scripts.check.recording.tensor_dependencies import (
+    ACTIVATION,
+    BATCH_STATISTICS,
+    GRADIENT,
+    LOSSY,
+    MODEL,
+    StorageDependencyState,
+    TensorDependencyTracker,
+)
+from geartrain.scripts.check.recording.tensor_summary import hash_tensors
+from geartrain.scripts.ranks.process_group import SchedulerBackedWork
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class _InFlightBuffer:
+    completion: threading.Event
+    footprint: NDArray[Any]
+    is_output: bool
+    kind: str
+    location: SourceLocation | None
+
+
+class CommunicationObserver:
+    """Propagates dependencies through communication, and reports buffers that are used while in flight."""
+
+    def __init__(
+        self,
+        rank: int,
+        tracker: TensorDependencyTracker,
+        forward: ForwardObserver,
+        parameters: ParameterObserver,
+        writer: RecordWriter,
+    ) -> None:
+        self._rank, self._tracker, self._writer = rank, tracker, writer
+        self._forward, self._parameters = forward, parameters
+        self._reported: set[SourceLocation | None] = set()
+
+    def install(self) -> None:
+        """Check the reads of CPU tensors that run no operator."""
+        for name in ("tolist", "numpy", "__repr__"):
+            setattr(Tensor, name, self._wrap_read_with_race_check(getattr(Tensor, name)))
+
+    def _wrap_read_with_race_check(self, read: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(read)
+        def check_and_read(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+            if type(tensor) is Tensor and not is_geartrain_file(sys._getframe(1).f_code.co_filename):
+                self.check_buffer_race(tensor, self._tracker.storage_state_of(tensor), is_write=False)
+            return read(tensor, *args, **kwargs)
+
+        return check_and_read
+
+    def record_launch(
+        self,
+        work: SchedulerBackedWork,
+        kind: str,
+        ranks: tuple[int, ...],
+        inputs: Sequence[Tensor],
+        outputs: Sequence[Tensor],
+    ) -> None:
+        """Record an operation among `ranks` that reads `inputs` and will write `outputs`."""
+        tracker, location = self._tracker, current_script_location()
+        tracker.comm_count += 1
+        tracker.step.joined |= is_called_from_file(sys._getframe(), "algorithms", "join.py") and not self._forward.depth
+        bits = tracker.combined_dependency_mask(inputs) | tracker.functional_input_bits
+        if kind not in ("barrier", "broadcast") and bits != MODEL:
+            tracker.step.eval_reduced |= bool(tracker.step.inputs) and not tracker.step.backward_location
+        if inputs and len(ranks) > 1:
+            bits |= self._record_sent_tensors(kind, ranks, inputs, bits, location)
+        for state in map(tracker.storage_state_of, outputs):
+            state.bits = (state.bits | bits) & ~BATCH_STATISTICS
+            state.last_comm, state.writes = tracker.comm_count, state.writes + 1
+        buffers = [(tensor, True) for tensor in outputs] + [(tensor, False) for tensor in inputs]
+        buffers = [(tensor, is_output) for tensor, is_output in buffers if has_plain_storage(tensor)]
+        if not work.runs_on_stream:  # NCCL runs its operations in order
+            for tensor, is_output in buffers:
+                self.check_buffer_race(tensor, tracker.storage_state_of(tensor), is_write=is_output)
+        for tensor, is_output in buffers:
+            state = tracker.storage_state_of(tensor)
+            buffer = _InFlightBuffer(work.completion, _memory_layout_array(tensor), is_output, kind, location)
+            state.in_flight = [*(other for other in state.in_flight if not other.completion.is_set()), buffer]
+
+    def check_buffer_race(self, tensor: Tensor, state: StorageDependencyState, *, is_write: bool) -> None:
+        """Report an access to `tensor` that races with communication."""
+        state.in_flight = [buffer for buffer in state.in_flight if not buffer.completion.is_set()]
+        for buffer in state.in_flight:
+            conflicts = (is_write or buffer.is_output) and buffer.location not in self._reported
+            if conflicts and np.shares_memory(buffer.footprint, _memory_layout_array(tensor)):
+                self._reported.add(buffer.location)
+                finding = Finding(
+                    rule="buffer-in-flight",
+                    message=f"A tensor is {'written' if is_write else 'read'} while the {buffer.kind} started at "
+                    f"{format_file_and_line(buffer.location)} may still be using it.",
+                    fix="Call wait() on the handle first, or communicate a copy.",
+                    ranks=(self._rank,),
+                    step=self._tracker.step.index,
+                    tensors=(self._parameters.describe_tensor(tensor),),
+                    location=current_script_location(),
+                )
+                self._writer.write(finding)
+
+    def _record_sent_tensors(
+        self, kind: str, ranks: tuple[int, ...], inputs: Sequence[Tensor], bits: int, location: SourceLocation | None
+    ) -> int:
+        """Record the sending of gradients or activations. Return the bits to add to the outputs."""
+        tracker, step, first = self._tracker, self._tracker.step, inputs[0]
+        tracker.mark_used_by_gradients(bits & LOSSY)
+        is_small = sum(tensor.numel() for tensor in inputs) <= 1 or (kind == "broadcast" and first.dim() < 2)
+        if bits & ACTIVATION != ACTIVATION or is_small or not first.is_floating_point():
+            return 0
+        if step.first_payload is None:
+            step.first_payload = hash_tensors(list(inputs))
+        if bits & GRADIENT:
+            return 0
+        if kind == "all_to_all":
+            self._forward.record_all_to_all(tracker.storage_state_of(first).last_comm or tracker.comm_count)
+        exchange = ActivationExchange(kind=kind, ranks=ranks, shape=tuple(first.shape), location=location)
+        if kind == "send":
+            step.exchanges.append(exchange)
+            return 0
+        return tracker.new_dependency_bit(lambda: step.exchanges.append(exchange))
+
+
+def _memory_layout_array(tensor: Tensor) -> NDArray[Any]:
+    """Return an array that is laid out like `tensor` in its storage, for overlap tests. It must never be read."""
+    size, base_address = tensor.element_size(), 4096
+    interface = {
+        "version": 3,
+        "data": (base_address + int(tensor.storage_offset()) * size, True),
+        "shape": tuple(tensor.shape),
+        "strides": tuple(stride * size for stride in tensor.stride()),
+        "typestr": f"|V{size}",
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface))

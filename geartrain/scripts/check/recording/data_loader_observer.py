@@ -1,0 +1,144 @@
+"""Observes the order and the batches of data loaders, and shortens epochs that a bounded run could not finish."""
+
+from __future__ import annotations
+
+import dis
+import pickle
+import random
+import weakref
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DistributedSampler, IterableDataset, get_worker_info
+
+from geartrain.common.torch_compat.dataloader_hooks import (
+    observe_loader_epochs,
+    wrap_batch_fetch,
+    wrap_loader_next,
+    wrapped_method_caller_frame,
+)
+from geartrain.scripts.check.recording.forward_observer import find_tensors
+from geartrain.scripts.check.recording.records import (
+    LoaderEpochRecord,
+    RecordWriter,
+    WorkerRandomState,
+    current_script_location,
+)
+from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
+from geartrain.scripts.check.recording.tensor_summary import hash_bytes, hash_tensors
+
+SHORT_EPOCH_BATCHES = 32
+"""Length of a shortened epoch. It is a multiple of the usual numbers of gradient accumulation steps."""
+_NUM_RECORDED = 32
+"""Number of indices and of batches to record at the start of each pass."""
+
+
+class LoaderObserver:
+    """Records each pass over a `DataLoader`.
+
+    Args:
+        shorten_epochs: Whether to end a `for` loop over a long loader after `SHORT_EPOCH_BATCHES`.
+    """
+
+    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, shorten_epochs: bool) -> None:
+        self._tracker, self._writer, self._shorten_epochs = tracker, writer, shorten_epochs
+        self._current: weakref.WeakKeyDictionary[Any, LoaderEpochRecord] = weakref.WeakKeyDictionary()
+        self._unwritten: list[LoaderEpochRecord] = []
+        self._worker_has_fetched = False
+
+    def install(self) -> None:
+        """Patch PyTorch's data loaders in this process and in the workers that it forks."""
+        observe_loader_epochs(self._start_epoch, self._record_indices)
+        wrap_loader_next(self._next_batch)
+        wrap_batch_fetch(self._fetch_batch)
+
+    def write_epoch_records(self) -> None:
+        """Write the passes that have yielded a batch."""
+        for epoch_record in self._unwritten:
+            if epoch_record.num_batches:
+                self._writer.write(epoch_record)
+        self._unwritten.clear()
+
+    def _start_epoch(self, iterator: Any, loader: Any) -> None:
+        sampler, step = getattr(loader.batch_sampler, "sampler", loader.sampler), self._tracker.step.index
+        is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle and sampler.num_replicas > 1
+        self._current[iterator] = LoaderEpochRecord(
+            location=current_script_location(),
+            dataset_id=id(loader.dataset),
+            length=_count_batches(loader),
+            num_workers=loader.num_workers,
+            first_step=step,
+            last_step=step,
+            sampler_seed=sampler.seed + sampler.epoch if is_shuffled else None,
+        )
+        self._unwritten.append(self._current[iterator])
+
+    def _record_indices(self, iterator: Any, indices: Any) -> None:
+        epoch_record, batch = self._current[iterator], indices if isinstance(indices, list) else [indices]
+        recorded, epoch_record.batch_size = epoch_record.indices, epoch_record.batch_size or len(batch)
+        for index in batch:
+            if len(recorded) < _NUM_RECORDED and isinstance(index, int | np.integer):
+                recorded.append(int(index))
+
+    def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
+        epoch_record = self._current[iterator]
+        epoch_record.last_step = self._tracker.step.index
+        is_long = self._shorten_epochs and (epoch_record.length or 0) > 2 * SHORT_EPOCH_BATCHES
+        # Only a `for` loop is sure to expect StopIteration.
+        if (
+            is_long
+            and epoch_record.num_batches == SHORT_EPOCH_BATCHES
+            and _is_called_from_for_loop(wrapped_method_caller_frame())
+        ):
+            epoch_record.shortened = True
+            self._writer.write(epoch_record)  # now, in case the early end makes the run fail
+            self._unwritten = [other for other in self._unwritten if other is not epoch_record]
+            raise StopIteration
+        batch = load()
+        epoch_record.num_batches += 1
+        if epoch_record.num_workers > 1 and len(epoch_record.batch_hashes) < _NUM_RECORDED:
+            epoch_record.batch_hashes.append(hash_tensors(find_tensors(batch)))
+        return batch
+
+    def _fetch_batch(self, fetcher: Any, fetch: Callable[[], Any]) -> Any:
+        worker = get_worker_info()
+        # The workers of an iterable dataset may share a seed on purpose, to shuffle alike before they shard.
+        if worker is None or self._worker_has_fetched or isinstance(fetcher.dataset, IterableDataset):
+            return fetch()
+        self._worker_has_fetched = True
+        before = _collect_rng_states(fetcher.dataset)
+        batch = fetch()
+        for name, state in _collect_rng_states(fetcher.dataset).items():
+            if before.get(name, state) != state:
+                digest, location = hash_bytes(before[name] + state), current_script_location()
+                self._writer.write(WorkerRandomState(worker.id, name, digest, self._tracker.step.index, location))
+        return batch
+
+
+def _count_batches(loader: Any) -> int | None:
+    try:
+        return len(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+    except (TypeError, NotImplementedError, ValueError):
+        return None
+
+
+def _is_called_from_for_loop(frame: FrameType) -> bool:
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
+
+
+def _collect_rng_states(dataset: Any) -> dict[str, bytes]:
+    """Return the states of the global random generators and of those that `dataset` holds, by name."""
+    states: dict[str, Any] = {
+        "random": random.getstate(),
+        "numpy.random": np.random.get_state(),
+        "torch.default_generator": hash_tensors([torch.get_rng_state()]),
+    }
+    for name, value in getattr(dataset, "__dict__", {}).items():
+        if isinstance(value, torch.Generator):
+            states[f"dataset.{name}"] = hash_tensors([value.get_state()])
+        elif type(value) is random.Random or isinstance(value, np.random.RandomState | np.random.Generator):
+            states[f"dataset.{name}"] = value
+    return {name: pickle.dumps(state) for name, state in states.items()}

@@ -1,0 +1,230 @@
+"""A dispatch mode that propagates dependencies through every operator of a script."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload, current_graph_task_id
+from geartrain.common.torch_compat.introspection import (
+    OperatorSignature,
+    has_plain_storage,
+    in_gradient_computation,
+    operator_signature,
+    raw_storage,
+)
+from geartrain.scripts.check.recording.communication_observer import CommunicationObserver
+from geartrain.scripts.check.recording.forward_observer import ForwardObserver
+from geartrain.scripts.check.recording.records import (
+    RecordWriter,
+    current_script_location,
+)
+from geartrain.scripts.check.recording.shuffle_observer import record_shuffle
+from geartrain.scripts.check.recording.tensor_dependencies import (
+    ACTIVATION,
+    BATCH_STATISTICS,
+    DATA,
+    EVALUATION,
+    GRADIENT,
+    LOSSY,
+    MODEL,
+    StorageDependencyState,
+    TensorDependencyTracker,
+)
+from geartrain.scripts.check.recording.tensor_summary import hash_tensors, local_shard_to_numpy
+
+_INPUT_LAYER_OPS = frozenset(("mm", "addmm", "bmm", "mv", "convolution", "embedding"))
+_OVERWRITING_OPS = frozenset(("copy_", "zero_", "fill_", "_foreach_zero_", "_foreach_copy_"))
+_SELECTION_OPS = ("topk", "sort", "kthvalue", "gt", "ge", "lt", "le", "index", "gather")
+_LOSSY_OPS = frozenset((*_SELECTION_OPS, "sign", "sgn", "round", "floor", "bucketize", "mm", "bmm", "_linalg_svd"))
+"""Operators that sparsify, quantize or project when they are applied to a finished gradient."""
+_SPREAD_OPS = frozenset(("var", "std", "var_mean", "std_mean", "median", "bincount", "histc"))
+_DATA_STATISTIC_OPS = _SPREAD_OPS | {"mean", "min", "max", "amin", "amax"}
+_NONLINEAR_OPS = frozenset(("sqrt", "rsqrt", "log", "exp", "pow", "abs", "reciprocal", "div"))
+_UNSCALE_OP = "_amp_foreach_non_finite_check_and_unscale_"
+_HALF_EPSILONS = {dtype: torch.finfo(dtype).eps for dtype in (torch.float16, torch.bfloat16)}
+
+
+class TensorDependencyMode(DispatchMode):
+    """Gives each operator's outputs the dependencies of its inputs, and checks its accesses to memory.
+
+    Attributes:
+        on_gradient_applied: Called before an operator writes a gradient into model state, outside backward.
+        enabled: False in the rank's child processes.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(
+        self,
+        tracker: TensorDependencyTracker,
+        forward: ForwardObserver,
+        comm: CommunicationObserver,
+        writer: RecordWriter,
+    ) -> None:
+        super().__init__()
+        self._tracker, self._forward, self._comm, self._writer = tracker, forward, comm, writer
+        self.on_gradient_applied: Callable[[Tensor], None] = lambda _: None
+        self.enabled = True
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        return True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, tracker = kwargs or {}, self._tracker
+        if not self.enabled or any(issubclass(tensor_type, FakeTensor) for tensor_type in types):
+            return func(*args, **kwargs)
+        tensors = _flatten_tensors((*args, *kwargs.values()))
+        # This also marks parameters, before they are unwrapped.
+        states = [tracker.storage_state_of(tensor) for tensor in tensors]
+        if any(tensor_type.__torch_dispatch__ is not Tensor.__torch_dispatch__ for tensor_type in types):
+            return NotImplemented  # the subclass runs its local operators, which come back here
+        if not isinstance(func, OpOverload):
+            result = func(*args, **kwargs)
+            for output in _flatten_tensors((result,)):
+                tracker.storage_state_of(output).bits |= tracker.combined_dependency_mask(tensors)
+            return result
+        op = operator_signature(func)
+        if op.is_view:
+            return func(*args, **kwargs)
+        if "c10d" in op.namespace or op.namespace == "_dtensor":
+            tracker.functional_input_bits = tracker.combined_dependency_mask(tensors)
+            try:
+                return func(*args, **kwargs)
+            finally:
+                tracker.functional_input_bits = 0
+        arguments = dict(zip(op.arguments, args, strict=False), **kwargs)
+        written = _flatten_tensors(arguments.get(name) for name in op.written)
+        bits, last_comm = self._collect_input_dependencies(op, tensors, states, written)
+        result = func(*args, **kwargs)
+        outputs = written or _flatten_tensors((result,))
+        if outputs:
+            bits |= self._record_operator_properties(op, arguments, outputs, bits)
+            self._set_output_dependencies(op, outputs, bits, last_comm)
+        return result
+
+    def _collect_input_dependencies(
+        self, op: OperatorSignature, tensors: list[Tensor], states: list[StorageDependencyState], written: list[Tensor]
+    ) -> tuple[int, int]:
+        """Check the operator's accesses, and return the dependencies and latest communication of its inputs."""
+        tracker, backward = self._tracker, _is_backward_running()
+        if op.name.endswith("_like") or op.name.startswith("new_"):
+            # These read only a shape. But `ones_like(loss)` starts a backward pass, which depends on the loss.
+            return (states[0].bits if op.name == "ones_like" else 0), 0
+        if op.name in _INPUT_LAYER_OPS and not backward and not self._forward.depth:
+            self._record_batch_outside_module(tensors, states)
+        bits = last_comm = 0
+        written_ids = set(map(id, written))
+        for tensor, state in zip(tensors, states, strict=True):
+            if state.in_flight:
+                self._comm.check_buffer_race(tensor, state, is_write=id(tensor) in written_ids)
+            if op.name not in _OVERWRITING_OPS or id(tensor) not in written_ids:
+                bits, last_comm = bits | state.bits, max(last_comm, state.last_comm)
+        if backward:
+            tracker.mark_used_by_gradients(bits)
+            tracker.step.backward_location = tracker.step.backward_location or current_script_location()
+            return bits | (GRADIENT if bits != MODEL else 0), last_comm
+        tracker.step.gradients_read |= bool(bits & GRADIENT)
+        if written and bits & GRADIENT and tracker.storage_state_of(written[0]).bits == MODEL:
+            self.on_gradient_applied(written[0])
+        return bits, last_comm
+
+    def _record_batch_outside_module(self, tensors: list[Tensor], states: list[StorageDependencyState]) -> None:
+        """Record the batch of a first layer that is written without a module, as in `x @ weight`."""
+        data = []
+        for tensor, state in zip(tensors, states, strict=True):
+            if state.bits & GRADIENT or state.bits & ACTIVATION == ACTIVATION:
+                return
+            if tensor.requires_grad:
+                state.bits |= MODEL
+            elif not state.bits & MODEL:
+                data.append(tensor)
+        if len(data) == 1 and data[0].dim():
+            self._forward.record_input(data, torch.is_grad_enabled())
+
+    def _record_operator_properties(
+        self, op: OperatorSignature, arguments: Mapping[str, Any], outputs: list[Tensor], bits: int
+    ) -> int:
+        """Record the operator's precision, randomness and scalar result. Return the dependencies that it adds."""
+        step, output, added = self._tracker.step, outputs[0], 0
+        step.epsilon = max(step.epsilon, _HALF_EPSILONS.get(output.dtype, 0.0))
+        step.loss_scaled |= op.name == _UNSCALE_OP
+        if op.is_random and _draws_random_numbers(op, arguments):
+            added |= self._record_random_op(op, output)
+        if bits & GRADIENT:
+            narrows = op.name == "_to_copy" and (output.element_size() == 1 or not output.is_floating_point())
+            is_lossy = (op.name.removesuffix("_") in _LOSSY_OPS or narrows) and output.dim() > 0
+            if is_lossy and not self._forward.depth and not in_gradient_computation():
+                added |= LOSSY
+        elif bits & DATA and _computes_batch_statistic(op, arguments, output, self._tracker):
+            added |= BATCH_STATISTICS
+        elif not bits & MODEL and op.name in _DATA_STATISTIC_OPS and output.is_floating_point():
+            digest = hash_tensors(outputs)
+            added |= self._tracker.new_dependency_bit(lambda: step.data_statistics.add(digest))
+        step.eval_is_random |= bool(added and self._forward.depth and not torch.is_grad_enabled())
+        if (
+            bits & EVALUATION
+            and bits & MODEL
+            and output.numel() == 1
+            and (value := local_shard_to_numpy(output)) is not None
+        ):
+            step.eval_scalars.setdefault((op.name, current_script_location()), []).append(float(value.flat[0]))
+        return added
+
+    def _record_random_op(self, op: OperatorSignature, output: Tensor) -> int:
+        step, digest = self._tracker.step, hash_tensors([output])
+        if op.name == "randperm":
+            record_shuffle(self._writer, step.index, output.numel(), digest)
+        return self._tracker.new_dependency_bit(lambda: step.random_draws.add(digest))
+
+    def _set_output_dependencies(self, op: OperatorSignature, outputs: list[Tensor], bits: int, last_comm: int) -> None:
+        overwrites = op.name in _OVERWRITING_OPS or "out" in op.written
+        for tensor in outputs:
+            state = self._tracker.storage_state_of(tensor)
+            if overwrites and has_plain_storage(tensor) and tensor.nbytes == raw_storage(tensor).nbytes():
+                state.bits = MODEL if state.is_parameter else 0
+            state.bits |= bits
+            state.last_comm, state.writes = max(state.last_comm, last_comm), state.writes + 1
+            if state.gradient_use == "consumed":
+                state.gradient_use = "stale" if op.name == "add_" and _is_backward_running() else ""
+            elif state.gradient_use and overwrites and not bits & GRADIENT:
+                state.gradient_use = ""
+
+
+def _is_backward_running() -> bool:
+    """Return whether backward is running, including its final callbacks, in which FSDP accumulates gradients."""
+    return current_graph_task_id() != -1
+
+
+def _flatten_tensors(values: Iterable[Any]) -> list[Tensor]:
+    tensors = []
+    for value in values:
+        if isinstance(value, Tensor):
+            tensors.append(value)
+        elif isinstance(value, list | tuple):
+            tensors += [item for item in value if isinstance(item, Tensor)]
+    return tensors
+
+
+def _draws_random_numbers(op: OperatorSignature, arguments: Mapping[str, Any]) -> bool:
+    """Return False for attention and RNN operators whose dropout is off."""
+    return all(arguments.get(name) for name in ("dropout_p", "dropout") if name in op.arguments)
+
+
+def _computes_batch_statistic(
+    op: OperatorSignature, arguments: Mapping[str, Any], output: Tensor, tracker: TensorDependencyTracker
+) -> bool:
+    """Return whether an operator computes a statistic over the batch, other than a scalar sum or mean."""
+    if op.name in _NONLINEAR_OPS:  # the root of a mean, as in RMSE, or a ratio of sums, as in the Dice loss
+        operand = arguments.get("other" if op.name == "div" else "self")
+        is_scalar = isinstance(operand, Tensor) and operand.requires_grad and not operand.dim()
+        return is_scalar and bool(tracker.combined_dependency_mask(_flatten_tensors((operand,))) & DATA)
+    if "batch_norm" in op.name:
+        return bool(arguments.get("training")) or op.name.endswith("with_update")
+    dims = arguments.get("dim")
+    over_batch = 0 in dims if isinstance(dims, list | tuple) else not dims
+    return over_batch and (op.name in _SPREAD_OPS or (op.name in ("sum", "mean", "cumsum") and output.numel() > 1))

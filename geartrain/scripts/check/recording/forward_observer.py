@@ -1,0 +1,185 @@
+"""Observes forward passes to find a script's models and the samples that they consume."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_module_registration_hook
+
+from geartrain.common.torch_compat import in_backward
+from geartrain.common.torch_compat.introspection import tree_leaves
+from geartrain.common.usercode.stack_frames import is_called_from_file
+from geartrain.scripts.check.recording.records import ModelInput, current_script_location
+from geartrain.scripts.check.recording.tensor_dependencies import (
+    DATA,
+    EVALUATION,
+    MODEL,
+    TensorDependencyTracker,
+)
+from geartrain.scripts.check.recording.tensor_summary import hash_samples, local_shard_to_numpy
+
+_MODE_DEPENDENT_LAYERS = (
+    nn.Dropout,
+    nn.Dropout1d,
+    nn.Dropout2d,
+    nn.Dropout3d,
+    nn.BatchNorm1d,
+    nn.BatchNorm2d,
+    nn.BatchNorm3d,
+    nn.SyncBatchNorm,
+)
+
+
+def find_tensors(value: Any) -> list[Tensor]:
+    """Return the tensors in nested containers, including mappings that are not registered as pytrees."""
+    tensors = []
+    for leaf in [value] if isinstance(value, Tensor) else tree_leaves(value):
+        if isinstance(leaf, Tensor):
+            tensors.append(leaf)
+        elif isinstance(leaf, Mapping):
+            tensors += find_tensors(list(leaf.values()))
+    return tensors
+
+
+class ForwardObserver:
+    """Records the input of each outermost module call, and the layers that the loss depends on.
+
+    Attributes:
+        depth: Number of running calls of modules that have parameters.
+        trained_models: Outermost modules that took part in training, by id.
+        trained_layers: The modules whose outputs reached a loss, by id.
+        expert_layers: Ids of the modules that ran after an odd number of all-to-alls.
+        on_forward: Called when a forward pass starts.
+    """
+
+    def __init__(self, tracker: TensorDependencyTracker) -> None:
+        self._tracker = tracker
+        self.depth = 0
+        self.trained_models: dict[int, nn.Module] = {}
+        self.trained_layers: dict[int, nn.Module] = {}
+        self.expert_layers: set[int] = set()
+        self.on_forward: Callable[[], None] = lambda: None
+        self._parents: dict[int, weakref.ref[nn.Module]] = {}
+        self._needs_input = self._tokens_dispatched = self._outer_grad_enabled = False
+        self._input_bits_step, self._input_bits, self._last_all_to_all = 0, 0, 0
+
+    def install(self) -> None:
+        """Observe all module calls. Global forward hooks would not do, since they get no keyword arguments."""
+        original_call = nn.Module.__call__
+
+        @functools.wraps(original_call)
+        def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling() or in_backward() or not (self.depth or _has_parameters(module)):
+                return original_call(module, *args, **kwargs)
+            self._enter_module(module, args, kwargs)
+            self.depth += 1
+            try:
+                output = original_call(module, *args, **kwargs)
+            finally:
+                self.depth -= 1
+            self._leave_module(module, output)
+            return output
+
+        setattr(nn.Module, "__call__", call)  # noqa: B010  (mypy rejects assigning to a method)
+        register_module_module_registration_hook(self._record_parent)
+
+    def root_module_of(self, module: nn.Module) -> nn.Module:
+        """Return the top-level module that contains `module`."""
+        visited = {id(module)}
+        while (parent := self._parent_of(module)) is not None and id(parent) not in visited:
+            visited.add(id(module := parent))
+        return module
+
+    def record_all_to_all(self, input_comm: int) -> None:
+        """Note an all-to-all of activations that depend on communication number `input_comm`."""
+        if not self._tokens_dispatched or input_comm >= self._last_all_to_all:
+            self._tokens_dispatched, self._last_all_to_all = not self._tokens_dispatched, self._tracker.comm_count
+
+    def record_input(self, tensors: list[Tensor], training: bool) -> None:
+        """Mark the arguments of a forward pass as data, and record its samples unless they are activations."""
+        self.on_forward()
+        tracker = self._tracker
+        if self._input_bits_step != tracker.step.index:
+            self._input_bits_step, self._input_bits = tracker.step.index, 0
+        bits, expired = DATA, 0
+        if not tracker.combined_dependency_mask(tensors) & MODEL and not any(
+            tensor.requires_grad for tensor in tensors
+        ):
+            # Batches are often slices of one storage, which must not accumulate the bits of earlier batches.
+            expired = self._input_bits | EVALUATION
+            bits |= self._record_sample_hashes(tensors) | (0 if training else EVALUATION)
+        for state in map(tracker.storage_state_of, tensors):
+            state.bits = state.bits & ~expired | bits
+
+    def _record_sample_hashes(self, tensors: list[Tensor]) -> int:
+        arrays = [array for array in map(local_shard_to_numpy, tensors) if array is not None]
+        if not arrays:
+            return 0
+        non_masks = (array for array in arrays if ((array != 0) & (array != 1)).any())
+        array = next(non_masks, arrays[0])
+        batch = ModelInput(samples=hash_samples(array), shape=array.shape, location=current_script_location())
+        self._tracker.step.inputs.append(batch)
+        bit = self._tracker.new_dependency_bit(lambda: setattr(batch, "trained", True))
+        self._input_bits |= bit
+        return bit
+
+    def _enter_module(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if not self.depth:
+            self._outer_grad_enabled = torch.is_grad_enabled()
+        if self._tokens_dispatched:
+            self.expert_layers.add(id(module))
+        if self._needs_input or not self.depth:
+            tensors = [tensor for tensor in find_tensors((kwargs.get("input_ids"), args, kwargs)) if tensor.dim()]
+            self._needs_input = not tensors
+            if tensors:
+                self.record_input(tensors, module.training and torch.is_grad_enabled())
+
+    def _leave_module(self, module: nn.Module, output: Any) -> None:
+        is_outermost, grad_enabled = not self.depth, torch.is_grad_enabled()
+        if not is_outermost and id(module) in self.trained_layers:
+            return
+        if self._outer_grad_enabled and not grad_enabled:  # a reentrant checkpoint promises gradients for later
+            grad_enabled = is_called_from_file(sys._getframe(), "torch", "utils", "checkpoint.py")
+        if not (is_outermost or grad_enabled):
+            return
+        step, training = self._tracker.step, _training_mode(module) if is_outermost and grad_enabled else None
+
+        def on_trained() -> None:
+            if grad_enabled:
+                self.trained_layers[id(module)] = module
+            if training is not None:
+                step.training_modes.add(training)
+            if is_outermost:
+                self.trained_models[id(module)] = module
+
+        bit = self._tracker.new_dependency_bit(on_trained)
+        for tensor in find_tensors(output):
+            self._tracker.storage_state_of(tensor).bits |= bit
+        if is_outermost and grad_enabled and module.training:
+            self.trained_models[id(module)] = module
+
+    def _parent_of(self, module: nn.Module) -> nn.Module | None:
+        reference = self._parents.get(id(module))
+        parent = reference() if reference else None
+        return parent if parent is not None and any(child is module for child in parent.children()) else None
+
+    def _record_parent(self, parent: nn.Module, name: str, child: nn.Module | None) -> None:
+        if child is not None and self._parent_of(child) is None:
+            self._parents[id(child)] = weakref.ref(parent)
+
+
+def _training_mode(model: nn.Module) -> bool | None:
+    """Return whether any dropout or batch norm layer is in training mode, or None if the mode has no effect."""
+    layers = [layer for layer in model.modules() if isinstance(layer, _MODE_DEPENDENT_LAYERS)]
+    modes = [layer.training for layer in layers if getattr(layer, "p", 1)]
+    return any(modes) if modes else None
+
+
+def _has_parameters(module: nn.Module) -> bool:
+    return next(nn.Module.named_parameters(module), None) is not None

@@ -1,0 +1,292 @@
+"""Installs the observers in a rank's process and divides their records into training steps."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from geartrain.scripts.check.recording import reference_patches
+from geartrain.scripts.check.recording.communication_observer import CommunicationObserver
+from geartrain.scripts.check.recording.data_loader_observer import LoaderObserver
+from geartrain.scripts.check.recording.dispatch_mode import TensorDependencyMode
+from geartrain.scripts.check.recording.file_access import FileObserver
+from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
+from geartrain.scripts.check.recording.forward_observer import ForwardObserver
+from geartrain.scripts.check.recording.parameter_observer import ParameterObserver
+from geartrain.scripts.check.recording.records import (
+    EvalOutputRecord,
+    RankExit,
+    RankExitReason,
+    RecordWriter,
+    ScriptStep,
+    ZeroGradRecord,
+    current_script_location,
+)
+from geartrain.scripts.check.recording.shuffle_observer import hash_global_generators, observe_shuffles
+from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
+from geartrain.scripts.check.recording.tensor_summary import local_shard_to_numpy, scalar_value
+from geartrain.scripts.fake_cuda.graphs.capture import graph_state
+from geartrain.scripts.ranks.scheduler_client import SchedulerClient
+
+_MIN_STEPS_BEFORE_TIME_LIMIT = 3
+_NUM_KEPT_WRITES = 40
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordingOptions:
+    """Options for recording a script's training: when to stop, and which patches to apply to the script.
+
+    Attributes:
+        max_steps: Stop after this many steps.
+        max_cpu_seconds: Stop once a rank has trained for this long.
+        shorten_epochs: End long passes over a data loader early.
+        batch_factor: Multiplies the batch size of data loaders.
+        split_invariant: Disable dropout and batch statistics.
+        loss_scale: Replaces the initial scale of each `GradScaler`.
+    """
+
+    max_steps: int
+    max_cpu_seconds: float = float("inf")
+    shorten_epochs: bool = False
+    batch_factor: int = 1
+    split_invariant: bool = False
+    loss_scale: float | None = None
+
+
+@contextmanager
+def record_training(
+    options: RecordingOptions, folder: Path, journal: FileUndoLog, client: SchedulerClient, stop: Callable[[], None]
+) -> Iterator[None]:
+    """Record the script that runs in this context into `folder`. Call `stop` to end the rank at a limit."""
+    os.environ["WANDB_MODE"] = "disabled"
+    torch.compiler.set_stance("force_eager")  # fused kernels would hide the data flow
+    if options.batch_factor > 1:
+        reference_patches.scale_loader_batches(options.batch_factor)
+    if options.split_invariant:
+        reference_patches.disable_dropout_and_batch_statistics()
+    if options.loss_scale is not None:
+        reference_patches.set_initial_loss_scale(options.loss_scale)
+    recorder = TrainingRecorder(options, RecordWriter(folder, client.sim_thread.rank), client, stop)
+    try:
+        with recorder.install(journal):
+            yield
+    except BaseException:
+        recorder.finish("error")
+        raise
+    recorder.finish("finished")
+
+
+class TrainingRecorder:
+    """Writes a `ScriptStep` for each forward pass that leads to an update.
+
+    Optimizers that step without a forward pass in between share a record. A script without an optimizer is taken to
+    step when it writes a gradient into a parameter.
+    """
+
+    def __init__(
+        self, options: RecordingOptions, writer: RecordWriter, client: SchedulerClient, stop: Callable[[], None]
+    ) -> None:
+        self._options, self._writer, self._shared, self._stop = options, writer, client.shared, stop
+        self._tracker = tracker = TensorDependencyTracker()
+        self._forward = ForwardObserver(tracker)
+        self._parameters = ParameterObserver(tracker, self._forward, writer)
+        self._comm = CommunicationObserver(client.sim_thread.rank, tracker, self._forward, self._parameters, writer)
+        self._loaders = LoaderObserver(tracker, writer, options.shorten_epochs)
+        self._output: deque[str] = deque(maxlen=_NUM_KEPT_WRITES)
+        self._updated_step: ScriptStep | None = None
+        self._weights_perturbed_in: ScriptStep | None = None
+        self._step_updates: set[tuple[int, int]] = set()
+        self._has_optimizer = False
+        self._generators_at_forward: int | None = None
+        self._entered_optimizer: Optimizer | None = None
+        self._manually_updated: list[Tensor] = []
+        self._comm_count_at_update, self._deadline = 0, float("inf")
+
+    def install(self, journal: FileUndoLog) -> TensorDependencyMode:
+        """Install all hooks, and return the dispatch mode under which the script must run."""
+        mode = TensorDependencyMode(self._tracker, self._forward, self._comm, self._writer)
+        mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._on_forward_start
+        os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
+        self._forward.install()
+        self._parameters.install()
+        self._loaders.install()
+        self._comm.install()
+        observe_shuffles(self._tracker, self._writer)
+        self._observe_zero_grad(Optimizer, lambda optimizer: _flatten_param_groups(optimizer.param_groups))
+        self._observe_zero_grad(nn.Module, nn.Module.parameters)
+        FileObserver(self._tracker, self._writer, journal).install()
+        self._shared.on_comm_launch = self._comm.record_launch
+        self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
+        self._shared.steps.after_update.append(
+            lambda optimizer: self._finish_weight_update(_flatten_param_groups(optimizer.param_groups))
+        )
+        register_optimizer_step_pre_hook(self._before_optimizer_step)
+        for stream in (sys.stdout, sys.stderr):
+            vars(stream)["write"] = self._capture_printed_text
+        return mode
+
+    def finish(self, reason: RankExitReason) -> None:
+        """Write the remaining records."""
+        self._finish_update_without_optimizer()
+        self._write_completed_step()
+        self._loaders.write_epoch_records()
+        if reason != "error":
+            self._parameters.snapshot_weights(self._tracker.step)
+        requested_nccl = torch.distributed.is_initialized() and torch.distributed.get_backend() == "nccl"
+        output = "".join(self._output)
+        self._writer.write(RankExit(reason, self._tracker.step, output, self._has_optimizer, requested_nccl))
+
+    def _observe_zero_grad(self, owner_class: Any, get_parameters: Callable[[Any], Iterable[Tensor]]) -> None:
+        zero_grad = owner_class.zero_grad
+
+        @functools.wraps(zero_grad)
+        def record_and_zero_grad(owner: Any, *args: Any, **kwargs: Any) -> Any:
+            step = self._tracker.step
+            is_unused = step.backward_location and not step.gradients_read
+            if is_unused and self._parameters.covers_all_params_with_grads(get_parameters(owner)):
+                step.discard = ZeroGradRecord(len(step.train_inputs), current_script_location())
+            return zero_grad(owner, *args, **kwargs)
+
+        owner_class.zero_grad = record_and_zero_grad
+
+    def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        """Record an outermost update, after its closure if it has one, since that computes the gradients."""
+        self._stop_at_graph_capture()
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+
+        def record_once() -> None:
+            if self._entered_optimizer is optimizer:
+                self._entered_optimizer = None
+                if self._is_noop_optimizer_step(optimizer):
+                    return
+                updates = {(id(optimizer), id(tensor)) for tensor in _flatten_param_groups(optimizer.param_groups)}
+                if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
+                    self._on_forward_start()
+                self._step_updates |= updates
+                name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
+                loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
+                self._record_weight_update(optimizer.param_groups, name, loss_scale or 1.0)
+
+        def run_closure() -> Any:
+            loss = closure()
+            record_once()
+            return loss
+
+        if not callable(closure):
+            record_once()
+            return None
+        if len(args) > 1:
+            return (args[0], run_closure, *args[2:]), kwargs
+        return args, {**kwargs, "closure": run_closure}
+
+    def _is_noop_optimizer_step(self, optimizer: Optimizer) -> bool:
+        """Return whether a fused optimizer will skip an overflow, or a library only creates its state."""
+        if scalar_value(getattr(optimizer, "found_inf", None)):
+            return True
+        step = self._tracker.step
+        if step.index or step.backward_location:
+            return False
+        gradients = (
+            local_shard_to_numpy(tensor.grad)
+            for tensor in _flatten_param_groups(optimizer.param_groups)
+            if tensor.grad is not None
+        )
+        return not step.inputs and not any(array is not None and array.any() for array in gradients)
+
+    def _record_weight_update(
+        self, param_groups: Sequence[Mapping[str, Any]], optimizer: str, loss_scale: float = 1.0
+    ) -> None:
+        step = self._tracker.step
+        if self._updated_step is None:
+            self._updated_step, step.location = step, current_script_location()
+            self._parameters.discover_module_parameters()
+            if self._generators_at_forward not in (None, generators := hash_global_generators()):
+                step.random_draws.add(generators)
+            self._generators_at_forward = None
+        self._comm_count_at_update = self._tracker.comm_count
+        self._parameters.snapshot_optimizer_step(self._updated_step, param_groups, optimizer, loss_scale)
+
+    def _finish_weight_update(self, tensors: list[Tensor]) -> None:
+        self._parameters.record_comm_after_update(tensors, self._comm_count_at_update)
+        if self._updated_step is self._tracker.step:
+            self._tracker.reset_for_next_step()
+
+    def _on_gradient_applied(self, target: Tensor) -> None:
+        if self._forward.depth or self._shared.steps.in_optimizer_step:
+            return
+        if not self._shared.steps.optimizers:
+            self._record_update_without_optimizer(target)
+        elif self._tracker.storage_state_of(target).is_parameter:
+            self._weights_perturbed_in = self._tracker.step
+
+    def _record_update_without_optimizer(self, target: Tensor) -> None:
+        if not self._manually_updated:
+            self._parameters.discover_module_parameters()
+        state = self._tracker.storage_state_of(target)
+        tensors = [target] if target.requires_grad and target.is_leaf else self._parameters.tensors()
+        tensors = [tensor for tensor in tensors if self._tracker.storage_state_of(tensor) is state]
+        if tensors:
+            self._manually_updated += tensors
+            self._record_weight_update([{"params": tensors}], "manual")
+
+    def _finish_update_without_optimizer(self) -> None:
+        if self._manually_updated:
+            self._finish_weight_update(self._manually_updated)
+            self._manually_updated = []
+
+    def _on_forward_start(self) -> None:
+        """Close the previous step. Stopping here, and not in the optimizer, lets the script first exchange weights."""
+        self._stop_at_graph_capture()
+        self._finish_update_without_optimizer()
+        self._has_optimizer = self._has_optimizer or bool(self._shared.steps.optimizers)
+        if self._updated_step is self._tracker.step:  # an optimizer such as L-BFGS is calling its closure again
+            return
+        self._write_completed_step()
+        # As in sharpness-aware minimization, this pass sees weights that the rank's own batch has moved.
+        self._tracker.step.batch_statistics |= self._weights_perturbed_in is self._tracker.step
+        if not self._tracker.step.train_inputs:
+            self._generators_at_forward = hash_global_generators()
+        completed, cpu_seconds = self._tracker.step.index, sum(os.times()[:2])
+        self._deadline = min(self._deadline, cpu_seconds + self._options.max_cpu_seconds)
+        at_step_limit = completed >= self._options.max_steps
+        # A script that never steps must end too.
+        has_progress = completed >= _MIN_STEPS_BEFORE_TIME_LIMIT or len(self._tracker.step.inputs) > 256
+        if (at_step_limit and torch.is_grad_enabled()) or (has_progress and cpu_seconds > self._deadline):
+            self.finish("step limit" if at_step_limit else "time limit")
+            self._stop()
+
+    def _stop_at_graph_capture(self) -> None:
+        """End the run if a CUDA graph is being captured: a capture computes nothing, and replays bypass all hooks."""
+        if graph_state.capture is not None:
+            graph_state.capture = None
+            self.finish("CUDA graph")
+            self._stop()
+
+    def _write_completed_step(self) -> None:
+        if self._updated_step is not None:
+            self._writer.write(self._updated_step)
+            self._updated_step, self._step_updates = None, set()
+
+    def _capture_printed_text(self, text: str) -> int:
+        if not isinstance(text, str):  # Click writes bytes to find out whether a stream is binary
+            raise TypeError(f"write() argument must be str, not {type(text).__name__}")
+        self._output.append(text)
+        step = self._tracker.step
+        if step.eval_scalars and "." in text:
+            step.printed.append(EvalOutputRecord(text, current_script_location()))
+        return len(text)
+
+
+def _flatten_param_groups(param_groups: Sequence[Mapping[str, Any]]) -> list[Tensor]:
+    return [tensor for group in param_groups for tensor in group["params"]]

@@ -1,0 +1,271 @@
+"""The records that a rank writes while its script runs, and the file that holds them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_file, user_stack
+from geartrain.scripts.check.recording.tensor_summary import TensorSummary
+
+RankExitReason = Literal["finished", "error", "step limit", "time limit", "CUDA graph"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParameterRecord:
+    """The fixed properties of one rank's copy or shard of a parameter.
+
+    Attributes:
+        layer_type: Class name of the module that owns it, or "" if none does.
+        layer_location: The line that created that module, if known.
+        checksum: Hash of the initial values. The checksums of shards add up to that of the full tensor.
+        constant: Whether all initial values are equal, so that they do not identify the parameter.
+        replica_key: Equal on the ranks that DDP or DTensor declares to be replicas. Otherwise None.
+        sharded: Whether DTensor or FSDP manages it.
+        synced_by_ddp: Whether DDP is expected to average its gradient in every step.
+        maybe_expert: Whether its layer runs between two all-to-alls.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    layer_type: str
+    layer_location: SourceLocation | None
+    checksum: int
+    constant: bool
+    replica_key: object
+    sharded: bool
+    synced_by_ddp: bool
+    maybe_expert: bool
+
+
+@dataclass(kw_only=True)
+class ParameterSnapshot:
+    """A parameter just before an optimizer step.
+
+    Attributes:
+        written: Whether an operator wrote to it since the previous snapshot.
+        exchanged: Whether it received communicated values since then, other than through its gradient.
+        affects_loss: Whether it is trainable and the loss depends on its layer.
+        settings: Hyperparameters of its parameter group, or None if no optimizer stepped it.
+        gradient: The gradient that the optimizer used.
+        stale_gradient: Whether that gradient still contained the previous step's.
+    """
+
+    weights: TensorSummary
+    written: bool
+    exchanged: bool
+    affects_loss: bool
+    has_gradient: bool
+    settings: dict[str, object] | None = None
+    gradient: TensorSummary | None = None
+    stale_gradient: bool = False
+
+
+@dataclass(kw_only=True)
+class ModelInput:
+    """The batch of one forward pass, as one hash per sample. It is `trained` if a backward pass depends on it."""
+
+    samples: tuple[int, ...]
+    shape: tuple[int, ...]
+    location: SourceLocation | None
+    trained: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class ActivationExchange:
+    """Communication of activations in a training forward pass. For a send, `ranks` is (source, destination)."""
+
+    kind: str
+    ranks: tuple[int, ...]
+    shape: tuple[int, ...]
+    location: SourceLocation | None
+
+
+@dataclass(frozen=True)
+class EvalOutputRecord:
+    """Text that the script printed after an evaluation pass."""
+
+    text: str
+    location: SourceLocation | None
+
+
+@dataclass(frozen=True)
+class ZeroGradRecord:
+    """A call of `zero_grad` that cleared the gradients of the step's first `num_batches` trained batches."""
+
+    num_batches: int
+    location: SourceLocation | None
+
+
+@dataclass(kw_only=True)
+class ScriptStep:
+    """Everything that a rank did after one optimizer step, up to and including the next.
+
+    Attributes:
+        location: The line that updated the parameters.
+        first_payload: Hash of the first activation or gradient that the rank sent.
+        random_draws: Hashes of the random numbers that the gradients depend on.
+        data_statistics: Hashes of the statistics of plain data that they depend on, such as a mean reward.
+        batch_statistics: Whether the gradients depend on statistics of the local batch, as with batch norm.
+        compressed: Whether gradients passed through a lossy operator, such as top-k.
+        epsilon: Machine epsilon of the least precise dtype used.
+        loss_scaled: Whether a `GradScaler` checked the gradients.
+        training_modes: For each trained model that has dropout or batch norm, whether any of it was in training mode.
+        gradients_read: Whether an operator has read a gradient outside backward.
+        discard: The last call that cleared all gradients before anything had read them.
+        joined: Whether the rank ran out of data under `Join`.
+        eval_scalars: Scalars computed from evaluation outputs, by operator and line.
+        eval_reduced: Whether the ranks combined values after a forward pass and before any backward pass.
+        eval_is_random: Whether an evaluation used random numbers or batch statistics.
+    """
+
+    index: int
+    location: SourceLocation | None = None
+    backward_location: SourceLocation | None = None
+    parameters: dict[str, ParameterSnapshot] = field(default_factory=dict)
+    inputs: list[ModelInput] = field(default_factory=list)
+    exchanges: list[ActivationExchange] = field(default_factory=list)
+    first_payload: int | None = None
+    random_draws: set[int] = field(default_factory=set)
+    data_statistics: set[int] = field(default_factory=set)
+    batch_statistics: bool = False
+    compressed: bool = False
+    epsilon: float = 0.0
+    loss_scaled: bool = False
+    training_modes: set[bool] = field(default_factory=set)
+    gradients_read: bool = False
+    discard: ZeroGradRecord | None = None
+    joined: bool = False
+    eval_scalars: dict[object, list[float]] = field(default_factory=dict)
+    eval_reduced: bool = False
+    eval_is_random: bool = False
+    printed: list[EvalOutputRecord] = field(default_factory=list)
+
+    @property
+    def train_inputs(self) -> list[ModelInput]:
+        """The batches that the gradients depend on."""
+        return [batch for batch in self.inputs if batch.trained]
+
+    @property
+    def train_samples(self) -> set[int]:
+        """Hashes of the samples that the gradients depend on."""
+        return {sample for batch in self.train_inputs for sample in batch.samples}
+
+    @property
+    def eval_samples(self) -> list[int]:
+        """Hashes of the samples in forward passes without a backward pass."""
+        return [sample for batch in self.inputs if not batch.trained for sample in batch.samples]
+
+
+@dataclass(kw_only=True)
+class LoaderEpochRecord:
+    """One pass over a `DataLoader`.
+
+    Attributes:
+        indices, batch_hashes: The first sample indices and batches.
+        sampler_seed: The seed of a shuffling `DistributedSampler`.
+        shortened: Whether the recorder ended the pass early.
+    """
+
+    location: SourceLocation | None
+    dataset_id: int
+    length: int | None
+    num_workers: int
+    first_step: int
+    last_step: int
+    sampler_seed: int | None
+    batch_size: int = 0
+    num_batches: int = 0
+    indices: list[int] = field(default_factory=list)
+    batch_hashes: list[int] = field(default_factory=list)
+    shortened: bool = False
+
+
+@dataclass(frozen=True)
+class WorkerRandomState:
+    """Hash of a generator's states before and after a loader worker used it for its first batch."""
+
+    worker: int
+    generator: str
+    digest: int
+    step: int
+    location: SourceLocation | None
+
+
+@dataclass(frozen=True)
+class ShuffleRecord:
+    """A shuffle by PyTorch, NumPy or `random` outside a data loader."""
+
+    digest: int
+    step: int
+    location: SourceLocation | None
+
+
+@dataclass(frozen=True)
+class FileAccess:
+    """An access to a file. `sync_count` is the number of times that the rank had synchronized with others."""
+
+    path: str
+    kind: Literal["read", "write", "rename"]
+    sync_count: int
+    step: int
+    location: SourceLocation | None
+
+
+@dataclass(frozen=True)
+class RankExit:
+    """The end of a rank, with its activity after the last optimizer step and its last lines of output."""
+
+    reason: RankExitReason
+    tail: ScriptStep
+    output: str
+    has_optimizer: bool
+    requested_nccl: bool
+
+    @property
+    def stopped(self) -> bool:
+        """Whether the recorder ended the script."""
+        return self.reason not in ("finished", "error")
+
+
+def current_script_location() -> SourceLocation | None:
+    """Return the innermost line of user code on the stack, or of the main module if that is an installed package."""
+    location = user_stack(sys._getframe(1))[-1]
+    if not is_geartrain_file(location[0]):
+        return location
+    main_file = getattr(sys.modules["__main__"], "__file__", None) or ""
+    frame, package = sys._getframe(1), os.path.dirname(main_file) + os.sep
+    while frame.f_back is not None:
+        code = frame.f_code
+        if code.co_filename.startswith(package) and not is_geartrain_file(code.co_filename):
+            return code.co_filename, frame.f_lineno, code.co_name
+        frame = frame.f_back
+    return None
+
+
+class RecordWriter:
+    """Appends records to a rank's file without buffering, so that they survive a failed run."""
+
+    def __init__(self, folder: Path, rank: int) -> None:
+        self._descriptor = os.open(folder / f"rank-{rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+
+    def write(self, record: object) -> None:
+        """Append one record. Forked loader workers may call this too."""
+        os.write(self._descriptor, pickle.dumps(record))
+
+
+def read_records(folder: Path, rank: int) -> list[object]:
+    """Return the complete records that `rank` wrote into the private temporary `folder`."""
+    records: list[object] = []
+    with (
+        contextlib.suppress(FileNotFoundError, EOFError, pickle.UnpicklingError),
+        (folder / f"rank-{rank}").open("rb") as file,
+    ):
+        while True:
+            records.append(pickle.load(file))
+    return records

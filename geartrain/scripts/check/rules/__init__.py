@@ -1,0 +1,1 @@
+"""The rules that read the records of a script and report how it trains wrongly."""

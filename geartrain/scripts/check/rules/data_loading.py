@@ -1,0 +1,245 @@
+"""Checks that the ranks train on disjoint data that covers the dataset and is reshuffled each epoch."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from itertools import combinations
+
+from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.perf.trace.script_findings import Finding
+from geartrain.scripts.check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
+from geartrain.scripts.check.recording.records import (
+    LoaderEpochRecord,
+    ScriptStep,
+    ShuffleRecord,
+    WorkerRandomState,
+)
+from geartrain.scripts.check.rules.replica_groups import find_pipeline_stages
+
+_MIN_SHARED_SAMPLES = 10
+"""Two ranks that sample with replacement share this many before either repeats one with probability 2**-10."""
+_MIN_OVERLAPPING_STEPS = 6
+_MAX_COVERAGE = 0.55
+"""Sharding twice leaves at most half of the data, plus padding. Dropping the last batch leaves more."""
+_MIN_SHUFFLED_INDICES = 8
+
+
+def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
+    """Yield findings for ranks or loader workers that repeat each other's samples."""
+    yield from _check_sampler_seeds(run)
+    for rank in run.ranks:
+        yield from _check_loader_workers(rank)
+    batches = {frozenset(run.global_batch_hashes(step)) for step in range(run.num_steps_on_all_ranks)} - {
+        frozenset[int]()
+    }
+    if len(batches) < 2:
+        reason = "every step uses the same batch" if batches else "no batch was seen entering a model"
+        yield UncheckedRules(("duplicate-data",), reason)
+        return
+    stages = find_pipeline_stages(run)
+    pairs = [(a, b) for a, b in combinations(run.ranks, 2) if stages[a.rank] == stages[b.rank]]
+    for first, second in pairs:
+        steps = list(zip(first.steps[: run.num_steps_on_all_ranks], second.steps, strict=False))
+        steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
+        repeated, shared = [b for a, b in steps if _ranks_duplicate_computation(a, b)], _find_shared_samples(steps)
+        finding = partial(_model_input_finding_factory, ranks=(first.rank, second.rank))
+        always_shared = len({step.index for step in shared}) == len(steps) >= _MIN_OVERLAPPING_STEPS
+        if 2 * len(repeated) > len(steps):
+            yield finding(repeated[0])(
+                rule="duplicate-data",
+                message="Data-parallel ranks train on the same batches.",
+                fix="Use a DistributedSampler, shard an IterableDataset by rank, or seed random sampling by rank.",
+            )
+        elif always_shared or len(shared) >= _MIN_SHARED_SAMPLES + math.log2(len(pairs)):
+            yield finding(shared[0])(
+                rule="duplicate-data",
+                message="The ranks' shards of the data overlap within one epoch.",
+                fix="Shuffle with the same seed on all ranks, and then give each rank its own slice.",
+            )
+
+
+def _model_input_finding_factory(step: ScriptStep, ranks: tuple[int, ...]) -> partial[Finding]:
+    batch = step.train_inputs[0]
+    tensor = f"model input {list(batch.shape)}"
+    return partial(Finding, ranks=ranks, step=step.index, tensors=(tensor,), location=batch.location)
+
+
+def _ranks_duplicate_computation(first: ScriptStep, second: ScriptStep) -> bool:
+    """Return whether two ranks compute the same results from the same batch, unlike model-parallel ranks."""
+    differs_by_chance = bool(first.random_draws ^ second.random_draws) and not first.exchanges
+    same_results = first.first_payload == second.first_payload or differs_by_chance
+    return same_results and first.train_samples == second.train_samples
+
+
+def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[ScriptStep]:
+    """Return a step number for each sample that both ranks train on in the first epoch."""
+    seen: tuple[set[int], set[int]] = set(), set()
+    shared: list[ScriptStep] = []
+    num_within_epoch = 0
+    for pair in steps:
+        common = set.intersection(*({batch.samples for batch in step.train_inputs} for step in pair))
+        own = [{batch.samples for batch in step.train_inputs} - common for step in pair]
+        samples = [[sample for batch in batches for sample in batch] for batches in own]
+        if any(len(set(new) - old) < len(new) for new, old in zip(samples, seen, strict=True)):
+            break
+        has_unseen, shared_before = bool({*samples[0], *samples[1]} - seen[0] - seen[1]), len(shared)
+        for new, old in zip(samples, seen, strict=True):
+            old.update(new)
+        shared += [pair[1]] * (len(seen[0] & seen[1]) - shared_before)
+        # Ranks may swap shards between epochs, but then no unseen sample follows a shared one.
+        if has_unseen and shared_before:
+            num_within_epoch = len(shared)
+    return shared[:num_within_epoch]
+
+
+def _training_loader_epochs(rank: RankRecording) -> list[LoaderEpochRecord]:
+    """Return the iterations over a `DataLoader` that fed training steps, excluding those used for validation."""
+    passes = sorted(rank.records_of_type(LoaderEpochRecord), key=lambda loader_pass: loader_pass.first_step)
+    return [p for p in passes if 0 < p.last_step - p.first_step <= 2 * p.num_batches]
+
+
+def _check_sampler_seeds(run: ScriptRecording) -> Iterator[Finding]:
+    firsts = [
+        (rank.rank, p) for rank in run.ranks for p in _training_loader_epochs(rank)[:1] if p.sampler_seed is not None
+    ]
+    for rank, loader_pass in firsts[1:]:
+        if loader_pass.sampler_seed != firsts[0][1].sampler_seed:
+            yield Finding(
+                rule="duplicate-data",
+                message="The ranks' DistributedSamplers shuffle differently, so their shards overlap.",
+                fix="Pass the same seed and epoch to the sampler on all ranks.",
+                ranks=(firsts[0][0], rank),
+                step=loader_pass.first_step,
+                tensors=("sample indices",),
+                location=loader_pass.location,
+            )
+
+
+def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
+    finding = partial(Finding, rule="duplicate-data", ranks=(rank.rank,))
+    for loader_pass in _training_loader_epochs(rank):
+        hashes, workers = loader_pass.batch_hashes, loader_pass.num_workers
+        if len(set(hashes)) > 1 and all(a == b for a, b in zip(hashes[::workers], hashes[1::workers], strict=False)):
+            yield finding(
+                message="The workers of a DataLoader yield the same batches.",
+                fix="Shard or seed the dataset by torch.utils.data.get_worker_info().",
+                step=loader_pass.first_step,
+                tensors=("loader batch",),
+                location=loader_pass.location,
+            )
+    first_worker: dict[tuple[int, int], int] = {}
+    for state in rank.records_of_type(WorkerRandomState):
+        if first_worker.setdefault((state.step, state.digest), state.worker) != state.worker:
+            yield finding(
+                message="The workers of a DataLoader draw the same random numbers.",
+                fix="Seed the generator in each worker with torch.utils.data.get_worker_info().seed.",
+                step=state.step,
+                tensors=(state.generator,),
+                location=state.location,
+            )
+
+
+def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
+    """Yield a finding for each rank that shuffles its data into the same order in every epoch."""
+    saw_two_shuffles = False
+    for rank in run.ranks:
+        for repeated, step, location in (*_find_dataloader_shuffles(rank), *_find_manual_shuffles(rank)):
+            saw_two_shuffles = True
+            if repeated:
+                yield Finding(
+                    rule="no-reshuffle",
+                    message="The data is shuffled into the same order in every epoch.",
+                    fix="Call sampler.set_epoch(epoch) before each epoch, or add the epoch to the shuffle's seed.",
+                    ranks=(rank.rank,),
+                    step=step,
+                    tensors=("sample indices",),
+                    location=location,
+                )
+    if not saw_two_shuffles:
+        yield UncheckedRules(("no-reshuffle",), "the run had no second shuffled epoch")
+
+
+def _find_dataloader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+    """For each dataset that is shuffled twice, yield whether the order repeats, and the second epoch's start."""
+    by_dataset = defaultdict(list)
+    for loader_pass in _training_loader_epochs(rank):
+        head = loader_pass.indices[:-1]  # the last index may be padding
+        if len(loader_pass.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head):
+            by_dataset[loader_pass.dataset_id].append(loader_pass)
+    for first, *later in by_dataset.values():
+        if later and later[0].first_step > first.first_step:
+            repeated = all(a == b for other in later for a, b in zip(first.indices, other.indices, strict=False))
+            yield repeated, later[0].first_step, later[0].location
+
+
+def _find_manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
+    """For each line that shuffles data without a `DataLoader`, yield (order repeats, second epoch's step, line)."""
+    by_line: dict[SourceLocation | None, dict[int, ShuffleRecord]] = defaultdict(dict)
+    for permutation in rank.records_of_type(ShuffleRecord):
+        if permutation.step < len(rank.steps) and rank.steps[permutation.step].train_inputs:
+            by_line[permutation.location][permutation.step] = permutation
+    for location, by_step in by_line.items():
+        drawn = list(by_step.values())
+        if len(drawn) > 1 and drawn[1].step > drawn[0].step + 1:
+            orders = {(p.digest, rank.steps[p.step].train_inputs[0].samples) for p in drawn}
+            yield len(orders) == 1, drawn[1].step, location
+
+
+def check_data_against_one_rank(run: ScriptRecording, reference: ScriptRecording) -> Iterator[RuleOutcome]:
+    """Yield findings for samples that only a one-rank run uses, and for tensor-parallel ranks with different inputs."""
+    yield from _check_tensor_parallel_inputs(run, reference)
+    readers = [rank for rank in run.ranks if rank.steps and rank.steps[0].train_inputs]
+    count_samples = _count_trained_samples if run.ran_to_completion else _count_samples_per_epoch
+    used, expected = count_samples(run), count_samples(reference)
+    if not (readers and used and expected):
+        yield UncheckedRules(("missing-data",), "the length of an epoch is unknown")
+    elif used <= _MAX_COVERAGE * expected or (used < expected and _drops_samples_in_every_step(run, reference)):
+        yield _model_input_finding_factory(readers[0].steps[0], tuple(rank.rank for rank in readers))(
+            rule="missing-data",
+            message=f"Together, the ranks train on only {used / expected:.0%} as many samples as one rank does.",
+            fix="Shard the data exactly once, by the rank and size of the data-parallel group.",
+        )
+
+
+def _drops_samples_in_every_step(run: ScriptRecording, reference: ScriptRecording) -> bool:
+    """Return whether in every step the ranks together omit samples that a one-rank run uses, beyond an uneven split."""
+    pairs = [
+        (run.global_batch_hashes(step), reference.global_batch_hashes(step))
+        for step in range(run.num_steps_on_all_ranks)
+    ]
+    return len(pairs) > 1 and all(used < full and len(full - used) >= len(run.ranks) for used, full in pairs)
+
+
+def _count_trained_samples(run: ScriptRecording) -> int:
+    return sum(len(batch.samples) for rank in run.ranks for step in rank.steps_and_tail for batch in step.train_inputs)
+
+
+def _count_samples_per_epoch(run: ScriptRecording) -> int:
+    """Return the total length of the ranks' first training loaders, or 0 if one is unknown."""
+    counts = [sum((p.length or 0) * p.batch_size for p in _training_loader_epochs(rank)[:1]) for rank in run.ranks]
+    return sum(counts) if all(counts) else 0
+
+
+def _check_tensor_parallel_inputs(run: ScriptRecording, reference: ScriptRecording) -> Iterator[Finding]:
+    """Report tensor-parallel ranks that sum their activations although they received different input samples."""
+    full = reference.ranks[0]
+    for rank in run.ranks:
+        if not rank.steps or not rank.steps[0].train_inputs or not full.steps[0].train_inputs:
+            continue
+        step, shape = rank.steps[0], rank.steps[0].train_inputs[0].shape
+        is_split = any(full.parameters.get(name, p).shape != p.shape for name, p in rank.parameters.items())
+        # Inputs that are sharded by feature or position differ on purpose.
+        if not is_split or not step.exchanges or shape[1:] != full.steps[0].train_inputs[0].shape[1:]:
+            continue
+        exchange = step.exchanges[0]
+        per_sample = len(exchange.shape) > 1 and exchange.shape[0] in (shape[0], math.prod(shape[:2]))
+        peers = [other for peer in exchange.ranks for other in run.ranks[peer].steps[:1]]
+        if exchange.kind == "all_reduce" and per_sample and any(p.train_samples != step.train_samples for p in peers):
+            yield _model_input_finding_factory(step, exchange.ranks)(
+                rule="inputs-differ",
+                message="Tensor-parallel ranks add up activations that they computed from different samples.",
+                fix="Shard and seed the data by the data-parallel rank, so that a TP group shares each batch.",
+            )

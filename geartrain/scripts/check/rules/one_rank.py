@@ -1,0 +1,376 @@
+"""Compares the gradients and updates of a distributed run with those of the same script on one rank."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import reduce
+
+from geartrain.perf.trace.script_findings import Finding
+from geartrain.scripts.check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
+from geartrain.scripts.check.recording.records import ParameterSnapshot
+from geartrain.scripts.check.recording.tensor_summary import TensorSummary
+from geartrain.scripts.check.rules.replica_groups import (
+    LocalParameter,
+    ReplicaGroups,
+    ReplicaSet,
+    have_equal_gradients,
+)
+
+_FLOAT32_TOLERANCE = 5e-3
+"""Relative error that counts as rounding. It is far above epsilon because rounding can flip a ReLU (heuristic)."""
+_EPSILON_MULTIPLE = 16
+"""Tolerance in half precision, in machine epsilons: 1.6% for float16 and 12.5% for bfloat16 (heuristic)."""
+_NOISE_FLOOR = 0.02
+"""Share of the whole model's gradient norm below which a tensor's gradient may be all rounding error."""
+_UPDATE_TOLERANCE = 0.1
+"""Tolerance for the whole model's update. Adam turns gradients that are pure rounding error into full-size steps."""
+_MAX_DRIFT = 0.1
+"""Share of the tolerance by which the weights may drift apart before gradients are no longer compared."""
+
+SummaryPairs = list[tuple[str, TensorSummary, TensorSummary]]
+"""For each parameter, its name, its summary in the distributed run, and its summary on one rank."""
+
+
+@dataclass(frozen=True)
+class OneRankComparisonResult:
+    """How many steps of a distributed run matched a one-rank run, and the bug or obstacle that ended the comparison.
+
+    `depends_on_split` says that the obstacle was randomness or batch statistics.
+    """
+
+    equal_steps: int
+    finding: Finding | None = None
+    obstacle: str = ""
+    depends_on_split: bool = False
+
+
+@dataclass(frozen=True)
+class _ParameterWithShards:
+    """A parameter of the one-rank run, and the shards that make up one copy of it in the distributed run."""
+
+    full: LocalParameter
+    shards: list[ReplicaSet]
+
+
+class OneRankComparison:
+    """Compares two runs step by step, for as long as their weights and global batches are the same."""
+
+    def __init__(self, run: ScriptRecording, reference: ScriptRecording) -> None:
+        self._run, self._reference = run, reference
+        self._matches = _match_parameters(ReplicaGroups(run, reference), reference)
+        steps = [step for rank in (*run.ranks, *reference.ranks) for step in rank.steps]
+        self._epsilon = max(step.epsilon for step in steps)
+        self._tolerance = max(_FLOAT32_TOLERANCE, _EPSILON_MULTIPLE * self._epsilon)
+        self._largest_gradient = 0.0
+
+    def compare_steps(self) -> OneRankComparisonResult:
+        """Return the first difference that rounding does not explain, or the reason why the comparison ended."""
+        if not self._matches:
+            return OneRankComparisonResult(-1, obstacle="one rank starts from other weights")
+        num_steps = min(self._run.num_steps_on_all_ranks, self._reference.num_steps)
+        for step in range(num_steps):
+            if obstacle := self._reason_runs_are_incomparable(step):
+                return OneRankComparisonResult(step, obstacle=obstacle)
+            same_settings = self._have_same_hyperparameters(step)
+            if finding := self._compare_step(step, same_settings):
+                return self._benign_cause_of_difference(step) or OneRankComparisonResult(step, finding)
+            if not same_settings and self._weight_update_error(step) > self._tolerance:
+                if finding := self._check_lr_decays_too_fast(step):
+                    return OneRankComparisonResult(step, finding)
+                obstacle = "the gradients match, but one rank uses other optimizer settings"
+                return OneRankComparisonResult(step, obstacle=obstacle)
+        return OneRankComparisonResult(num_steps)
+
+    def _reason_runs_are_incomparable(self, step: int) -> str:
+        batch = self._run.global_batch_hashes(step)
+        if not batch and not step:  # later steps may reuse a forward pass, as a GAN's generator step does
+            return "no batch was seen entering a model"
+        if batch != self._reference.global_batch_hashes(step) or self._sampler_pads_batch(step):
+            return "one rank gets another global batch"
+        next_step = min(step + 1, self._run.num_steps_on_all_ranks - 1)
+        if any(_replicas_differ(replicas, next_step) for match in self._matches for replicas in match.shards):
+            return "the replicas take different steps"
+        drift = _relative_error(self._weight_changes(0, step))
+        if (
+            drift > _MAX_DRIFT * self._tolerance
+            and _relative_error(self._paired_tensor_summaries(step, _weight_summary)) > 1e-6
+        ):
+            return "rounding has moved the weights apart"
+        return ""
+
+    def _sampler_pads_batch(self, step: int) -> bool:
+        """Return whether a sampler repeated some samples to give all ranks equally many."""
+        counts = [
+            sum(map(len, {batch.samples for s in run.step_on_each_rank(step) for batch in s.train_inputs}))
+            for run in (self._run, self._reference)
+        ]
+        return 0 < counts[0] - counts[1] < len(self._run.ranks)
+
+    def _compare_step(self, step: int, same_settings: bool) -> Finding | None:
+        gradients = self._paired_tensor_summaries(step, lambda state: state.gradient)
+        norm, expected_norm = (
+            math.hypot(*(pair[side].norm for pair in _drop_parameter_names(gradients))) for side in (0, 1)
+        )
+        self._largest_gradient = max(self._largest_gradient, expected_norm)
+        # After its last step, a script may load other weights.
+        is_last = step + 1 >= min(self._run.num_steps_on_all_ranks, self._reference.num_steps)
+        update_error = 0.0 if is_last else self._weight_update_error(step)
+        if wrong := self._find_mismatched_gradients(gradients, 1.0):
+            factor = norm / expected_norm if expected_norm else 0.0
+            if not factor or self._find_mismatched_gradients(gradients, factor):
+                return self._gradient_mismatch_finding(step, wrong, None)
+            if not self._is_gradient_scale_compensated(step, factor, same_settings, update_error):
+                return self._gradient_mismatch_finding(step, wrong, factor)
+        elif same_settings and update_error > max(_UPDATE_TOLERANCE, 4 * self._tolerance):
+            return self._update_mismatch_finding(step, update_error)
+        return None
+
+    def _is_gradient_scale_compensated(
+        self, step: int, factor: float, same_settings: bool, update_error: float
+    ) -> bool:
+        """Return whether the optimizer makes up for gradients that are `factor` times those of one rank."""
+        if math.isclose(factor * self._reference.options.batch_factor, 1, rel_tol=self._tolerance):
+            return True  # a loss that is summed over the batch grows with our larger batch
+        settings = [state.settings for state in self._reference.step_on_each_rank(step)[0].parameters.values()]
+        is_builtin = all(str(group["optimizer"]).startswith("torch.optim") for group in settings if group)
+        return update_error <= _UPDATE_TOLERANCE and not (same_settings and is_builtin)
+
+    def _find_mismatched_gradients(self, gradients: SummaryPairs, factor: float) -> SummaryPairs:
+        floor = _NOISE_FLOOR * self._largest_gradient
+        return [
+            (name, actual, expected)
+            for name, actual, expected in gradients
+            if actual.scaled(1 / factor).distance(expected) > self._tolerance * (expected.magnitude + floor)
+        ]
+
+    def _benign_cause_of_difference(self, step: int) -> OneRankComparisonResult | None:
+        steps, expected = self._run.step_on_each_rank(step), self._reference.step_on_each_rank(step)[0]
+        if any(s.compressed for s in steps):
+            return OneRankComparisonResult(step, obstacle="the gradients are compressed")
+        if any(_uses_local_sgd(replicas, step) for match in self._matches for replicas in match.shards):
+            return OneRankComparisonResult(step, obstacle="the replicas take different steps")
+        if (
+            any(s.batch_statistics for s in steps)
+            or set().union(*(s.data_statistics for s in steps)) != expected.data_statistics
+        ):
+            obstacle = "the loss depends on statistics of each rank's batch"
+        elif any(s.random_draws != expected.random_draws for s in steps):
+            obstacle = "one rank draws other random numbers"
+        else:
+            return None
+        return OneRankComparisonResult(step, obstacle=obstacle, depends_on_split=True)
+
+    def _gradient_mismatch_finding(self, step: int, wrong: SummaryPairs, factor: float | None) -> Finding:
+        if factor is None:
+            difference = f"differ by about {_relative_error(wrong):.0%} from"
+            fix = (
+                "Divide the loss by the global number of samples or tokens, clip by the global norm after the "
+                "all-reduce, and use differentiable collectives in the forward pass."
+            )
+        else:
+            difference = f"are {factor:.3g} times"
+            fix = "Average the gradients exactly once over ranks and micro-batches, and clip by the global norm."
+        recorded = self._run.step_on_each_rank(step)[0]
+        return Finding(
+            rule="gradient-mismatch",
+            message=f"The gradients {difference} those of one rank with the same weights and global batch.",
+            fix=fix,
+            ranks=tuple(range(len(self._run.ranks))),
+            step=step,
+            tensors=tuple(f"{name}.grad" for name, _, _ in wrong),
+            location=recorded.location,
+        )
+
+    def _update_mismatch_finding(self, step: int, error: float) -> Finding:
+        return Finding(
+            rule="update-mismatch",
+            message=f"The update differs by about {error:.0%} from that of one rank with the same weights, global "
+            "batch and optimizer settings.",
+            fix="Give every shard its optimizer state and settings, and compute norms over whole tensors.",
+            ranks=tuple(range(len(self._run.ranks))),
+            step=step,
+            tensors=tuple(
+                pair[0] for pair in self._weight_changes(step, step + 1) if _relative_error([pair]) > error / 2
+            ),
+            location=self._run.step_on_each_rank(step)[0].location,
+        )
+
+    def _check_lr_decays_too_fast(self, step: int) -> Finding | None:
+        """Report a learning rate that decays faster than in the one-rank run, instead of differing by a constant."""
+        if self._reference.options.batch_factor > 1:
+            return None
+        initial, expected_initial = (_largest_learning_rate(run, 0) for run in (self._run, self._reference))
+        if not step and self._run.global_batch_hashes(1) == self._reference.global_batch_hashes(1):
+            step = 1  # a scheduler may step before the optimizer does
+        actual, expected = (_largest_learning_rate(run, step) for run in (self._run, self._reference))
+        if actual >= expected or actual * expected_initial >= expected * initial * (1 - 1e-6):
+            return None
+        return Finding(
+            rule="update-mismatch",
+            message=f"The learning rate is {actual:g}, but {expected:g} on one rank with the same global batches.",
+            fix="Step the scheduler once per optimizer step, and compute its length from the global batch size.",
+            ranks=tuple(range(len(self._run.ranks))),
+            step=step,
+            tensors=("lr",),
+            location=self._run.step_on_each_rank(step)[0].location,
+        )
+
+    def _have_same_hyperparameters(self, step: int) -> bool:
+        """Return whether some rank uses the hyperparameters of the one-rank run."""
+        actual, expected = (
+            [
+                {key: value for key, value in state.settings.items() if key != "optimizer"}
+                for recorded in run.step_on_each_rank(step)
+                for state in recorded.parameters.values()
+                if state.settings
+            ]
+            for run in (self._run, self._reference)
+        )
+        return all(settings in actual for settings in expected)
+
+    def _weight_update_error(self, step: int) -> float:
+        """Return the relative error of the update, apart from the rounding of the weights and of tiny gradients."""
+        threshold = 1e-4 * self._largest_gradient
+        noisy = {
+            name
+            for name, _, g in self._paired_tensor_summaries(step, lambda state: state.gradient)
+            if g.norm < threshold
+        }
+        changes = [pair for pair in self._weight_changes(step, step + 1) if pair[0] not in noisy]
+        weight_norm = math.hypot(
+            *(expected.norm for _, _, expected in self._paired_tensor_summaries(step, _weight_summary))
+        )
+        return _relative_error(changes, floor=1e-6 * weight_norm)
+
+    def _weight_changes(self, start: int, end: int) -> SummaryPairs:
+        changes = []
+        for match in self._matches:
+            before, after = (
+                _summarize_sharded_and_full(match, start, _weight_summary),
+                _summarize_sharded_and_full(match, end, _weight_summary),
+            )
+            if before and after:
+                # The sketch of a constant tensor is one sum, which would outweigh the other parameters.
+                scale = match.full.numel**-0.5 if match.full.record.constant else 1.0
+                a, b = (TensorSummary(scale * (y.sketch - x.sketch), 0.0) for x, y in zip(before, after, strict=True))
+                changes.append((match.full.record.name, a, b))
+        return changes
+
+    def _paired_tensor_summaries(
+        self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
+    ) -> SummaryPairs:
+        pairs = ((match.full.record.name, _summarize_sharded_and_full(match, step, select)) for match in self._matches)
+        return [(name, *pair) for name, pair in pairs if pair]
+
+
+def check_loss_scaling(low: ScriptRecording, high: ScriptRecording) -> Iterator[RuleOutcome]:
+    """Yield a finding if the first gradients shrink when a one-rank run starts at a higher loss scale."""
+    steps = low.ranks[0].steps[0], high.ranks[0].steps[0]
+    if steps[0].train_samples != steps[1].train_samples:
+        yield UncheckedRules(("gradient-mismatch",), "overflows hide whether the gradients depend on the loss scale")
+        return
+    norms = [{name: state.gradient.norm for name, state in s.parameters.items() if state.gradient} for s in steps]
+    low_norm, high_norm = (math.hypot(*by_name.values()) for by_name in norms)
+    if high_norm < low_norm / 2:
+        yield Finding(
+            rule="gradient-mismatch",
+            message=f"The optimizer gets gradients of norm {low_norm:.3g} at a loss scale of "
+            f"{low.options.loss_scale:g}, but {high_norm:.3g} at {high.options.loss_scale:g}.",
+            fix="Call scaler.unscale_(optimizer) before clipping, and unscale only once.",
+            ranks=(0,),
+            step=0,
+            tensors=tuple(f"{name}.grad" for name in norms[0]),
+            location=steps[0].location,
+        )
+
+
+def _weight_summary(state: ParameterSnapshot) -> TensorSummary:
+    return state.weights
+
+
+def _drop_parameter_names(pairs: SummaryPairs) -> list[tuple[TensorSummary, TensorSummary]]:
+    return [(actual, expected) for _, actual, expected in pairs]
+
+
+def _relative_error(pairs: SummaryPairs, floor: float = 0.0) -> float:
+    error = math.hypot(*(actual.distance(expected) for actual, expected in _drop_parameter_names(pairs)))
+    scale = math.hypot(*(expected.magnitude for _, expected in _drop_parameter_names(pairs))) + floor
+    return error / scale if scale else float(error > 0)
+
+
+def _replicas_differ(replicas: ReplicaSet, step: int) -> bool:
+    weights = [p.snapshots[step].weights for p in replicas if step in p.snapshots]
+    return any(other.distance(weights[0]) > 1e-6 * other.magnitude for other in weights[1:])
+
+
+def _uses_local_sgd(replicas: ReplicaSet, step: int) -> bool:
+    """Return whether all replicas step with their own gradients and then receive each other's weights."""
+    if len(replicas) < 2 or have_equal_gradients(replicas[0], replicas[-1], step):
+        return False
+    return all(step + 1 in p.snapshots and p.snapshots[step + 1].exchanged for p in replicas)
+
+
+def _largest_learning_rate(run: ScriptRecording, step: int) -> float:
+    rates = [(state.settings or {}).get("lr") for s in run.step_on_each_rank(step) for state in s.parameters.values()]
+    return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
+
+
+def _summarize_sharded_and_full(
+    match: _ParameterWithShards, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
+) -> tuple[TensorSummary, TensorSummary] | None:
+    """Return a tensor's statistics in the distributed run (shards joined) and the one-rank run, or None if unknown."""
+    summaries = []
+    for replicas in ([match.full], *match.shards):
+        copies = [summary for p in replicas if step in p.snapshots and (summary := select(p.snapshots[step]))]
+        # Gradients differ between replicas if the optimizer itself reduces them.
+        if not copies or any(other.distance(copies[0]) > 1e-5 * other.magnitude for other in copies[1:]):
+            return None
+        summaries.append(copies[0])
+    return reduce(operator.add, summaries[1:]), summaries[0]
+
+
+def _match_parameters(layout: ReplicaGroups, reference: ScriptRecording) -> list[_ParameterWithShards]:
+    """Pair up the trained parameters by their initial values. Return [] unless both runs train the same model."""
+    candidates: dict[int, list[list[ReplicaSet]]] = defaultdict(list)
+    for partition in layout.replica_sets.values():
+        for shards in [*([replicas] for replicas in partition), *([partition] if len(partition) > 1 else [])]:
+            if any(p.is_trained for replicas in shards for p in replicas):
+                candidates[sum(replicas[0].record.checksum for replicas in shards)].append(shards)
+    owner = reference.ranks[0]
+    trained = [p for record in owner.parameters.values() if (p := LocalParameter(owner, record, 0)).is_trained]
+    matches = []
+    for full in trained:
+        options = candidates[full.record.checksum]
+        if full.record.constant or sum(p.record.checksum == full.record.checksum for p in trained) > 1:
+            options = [shards for shards in options if _has_same_name(full, shards, layout)]
+        matches += [_ParameterWithShards(full, shards) for shards in options]
+    local = [p for group in layout.namesakes.values() for p in group if p.is_trained]
+    matched = {p for match in matches for replicas in ([match.full], *match.shards) for p in replicas}
+    # Master weights and optimizer shards need no match, since they mirror the parameters of modules.
+    has_modules = any(p.record.layer_type for p in trained)
+    required = [p for p in (*trained, *local) if not p.record.constant and (p.record.layer_type or not has_modules)]
+    if not matched.issuperset(required) or _model_grows_with_world_size(matches):
+        return []
+    return matches
+
+
+def _has_same_name(full: LocalParameter, shards: list[ReplicaSet], layout: ReplicaGroups) -> bool:
+    """Return whether the distributed run's `shards` match the one-rank parameter `full` in name and total size."""
+    name, first = full.record.name, shards[0][0]
+    in_one_stage = sum(other == name for _, other in layout.namesakes) == 1
+    is_whole = sum(replicas[0].numel for replicas in shards) == full.numel
+    is_only_copy = len(shards) == len(layout.replica_sets[first.stage, first.record.name])
+    return first.record.name == name and in_one_stage and is_whole and is_only_copy
+
+
+def _model_grows_with_world_size(matches: list[_ParameterWithShards]) -> bool:
+    """Return whether each rank built its own expert or pipeline stage, so that the one-rank model is smaller."""
+    copies: dict[LocalParameter, list[LocalParameter]] = defaultdict(list)
+    for match in matches:
+        copies[match.full].append(match.shards[0][0])
+    repeated = [group for group in copies.values() if len({p.owner.rank for p in group}) > 1]
+    return len(repeated) > 1 or len(repeated) == len(copies) or any(g[0].stage == g[-1].stage for g in repeated)

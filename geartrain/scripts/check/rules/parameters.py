@@ -1,0 +1,292 @@
+"""Checks that replicas and their optimizer settings stay equal, and that parameters are updated."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+from itertools import pairwise
+
+from geartrain.perf.trace.script_findings import Finding, format_file_and_line
+from geartrain.scripts.check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
+from geartrain.scripts.check.recording.records import ParameterRecord, ScriptStep
+from geartrain.scripts.check.rules.replica_groups import LocalParameter, ReplicaGroups, have_equal_gradients
+
+_DRIFT_TOLERANCE = 1e-3
+"""Share of their total update by which replicas may differ, since ranks may add in different orders."""
+_WEIGHT_ROUNDING = 1e-6
+_MIN_BACKWARD_PASSES_WITHOUT_STEP = 4
+_MIN_STEPS_FOR_PATTERN = 3
+_MAX_SYNC_PERIOD = 512
+LONG_RUN_STEPS = _MAX_SYNC_PERIOD + 8
+"""Steps after which replicas are expected to have synchronized. DiLoCo's published period is 500."""
+
+NOT_SYNCHRONIZED_YET = UncheckedRules(
+    ("replicas-differ",),
+    "the ranks had exchanged neither gradients nor weights when the run stopped. That is a bug unless they average "
+    "their models later: raise --steps to find out",
+)
+
+
+def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[RuleOutcome]:
+    """Yield a finding for each pair of replicas that diverges, unless it does so on purpose, as in local SGD."""
+    pairs = list(layout.replica_pairs())
+    if not pairs:
+        yield UncheckedRules(("replicas-differ",), "no parameter is recognizably replicated on several ranks")
+    for first, second in pairs:
+        steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks)))
+        step = next((step for step in steps if not _have_equal_weights(first, second, step)), None)
+        if step is None and steps and _diverge_in_last_step(first, second, steps[-1]):
+            step = steps[-1] + 1
+        if step is None:
+            continue
+        synced = have_equal_gradients(first, second, max(step - 1, steps[0]))
+        last = min(max(first.snapshots), max(second.snapshots))
+        received = [any(state.exchanged for i, state in p.snapshots.items() if i >= step) for p in (first, second)]
+        has_optimizer = [p.snapshots[steps[0]].settings is not None for p in (first, second)]
+        reconverged = any(_have_equal_weights(first, second, later) for later in (*steps, last) if later > step)
+        if any(received):  # if one of two training replicas only sends, the other's work is lost
+            averaged = all(received) or not all(has_optimizer)
+        else:  # the weights may travel through files or pickles
+            averaged = reconverged and not first.record.synced_by_ddp
+        if averaged and not (synced and has_optimizer[0]):
+            yield from _check_weights_averaged_not_summed(first, len(run.ranks))
+            yield UncheckedRules(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
+        elif not (synced or run.ran_to_completion or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
+            yield NOT_SYNCHRONIZED_YET
+        else:
+            yield _describe_divergence(first, second, step, step == steps[0], synced)
+
+
+def _diverge_in_last_step(first: LocalParameter, second: LocalParameter, step: int) -> bool:
+    """Return whether two replicas of a parameter differ in the end because their last gradients were not synced."""
+    if any(len(p.owner.steps) != step + 1 or step + 1 not in p.snapshots for p in (first, second)):
+        return False
+    a, b = first.snapshots[step].gradient, second.snapshots[step].gradient
+    differ = bool(a and b and a.norm) and not have_equal_gradients(first, second, step)
+    return differ and first.record.synced_by_ddp and not _have_equal_weights(first, second, step + 1)
+
+
+def _have_equal_weights(first: LocalParameter, second: LocalParameter, step: int) -> bool:
+    if step not in first.snapshots or step not in second.snapshots:
+        return False
+    a, b = first.snapshots[step].weights, second.snapshots[step].weights
+    if first.record.checksum != second.record.checksum:
+        return a.norm == b.norm
+    moved = a.distance(next(iter(first.snapshots.values())).weights)
+    return not a.distance(b) > _DRIFT_TOLERANCE * moved + _WEIGHT_ROUNDING * a.norm
+
+
+def _describe_divergence(
+    first: LocalParameter, second: LocalParameter, step: int, from_start: bool, synced: bool
+) -> Finding:
+    cause = second.owner.steps[step if from_start else step - 1]
+    location = cause.location
+    if from_start:
+        message = "Replicas start training from different weights."
+        fix = "Broadcast the weights after creating them, and load a checkpoint on every rank."
+        location = cause.train_inputs[0].location if cause.train_inputs else location
+    elif synced:
+        message = "Replicas get equal gradients but end the step with different weights."
+        fix = "Give every rank the same optimizer state, and apply each change to the weights on all ranks."
+    else:
+        message = "Replicas step with different gradients, and their weights drift apart."
+        fix = (
+            "Call the DDP wrapper and not its .module, run the last micro-batch outside no_sync(), and wrap the model "
+            "after adding or unfreezing layers. Scale, clip and skip steps equally on all ranks."
+            if first.record.synced_by_ddp
+            else "All-reduce these gradients over all ranks that hold the parameter, and scale, clip and skip steps "
+            "equally on them. Tensor-parallel ranks also need the same inputs and dropout masks."
+        )
+        location = cause.backward_location or location
+    is_unmanaged = first.record.replica_key is None and not first.record.sharded
+    if is_unmanaged and any(record.synced_by_ddp for record in first.owner.parameters.values()) and not synced:
+        fix = "DistributedDataParallel does not cover these parameters: add them to the model before wrapping it."
+    ranks, names = (first.owner.rank, second.owner.rank), (first.record.name, second.record.name)
+    return Finding(
+        rule="replicas-differ",
+        message=message,
+        fix=fix,
+        ranks=ranks,
+        step=cause.index,
+        tensors=names,
+        modules=_describe_module(first.record) if is_unmanaged else (),
+        location=location,
+    )
+
+
+def _describe_module(record: ParameterRecord) -> tuple[str, ...]:
+    """Return the class of a parameter's module and the line that created it, or nothing if it has no module."""
+    created = f" created at {format_file_and_line(record.layer_location)}" if record.layer_location else ""
+    return (record.layer_type + created,) if record.layer_type else ()
+
+
+def _check_weights_averaged_not_summed(parameter: LocalParameter, num_ranks: int) -> Iterator[Finding]:
+    """Report weights that are summed across ranks instead of averaged."""
+    for step, after in parameter.snapshots.items():
+        before = parameter.snapshots.get(step - 1)
+        if before is None or not after.exchanged or parameter.record.constant or parameter.numel < 16:
+            continue
+        if after.weights.distance(before.weights.scaled(num_ranks)) < 0.1 * after.weights.norm:
+            yield Finding(
+                rule="update-mismatch",
+                message=f"Exchanging the weights multiplies them by {num_ranks}.",
+                fix="Divide the all-reduced weights by the number of replicas.",
+                ranks=(parameter.owner.rank,),
+                step=step - 1,
+                tensors=(parameter.record.name,),
+                location=parameter.owner.steps[step - 1].location,
+            )
+            return
+
+
+def check_optimizer_settings(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[Finding]:
+    """Yield a finding for each parameter whose replicas or shards are stepped with different hyperparameters."""
+    pairs = [(first, other) for first, *others in layout.namesakes.values() for other in others]
+    replicas = set(layout.replica_pairs())
+    for first, second in pairs:
+        if not first.record.layer_type and (first, second) not in replicas:
+            continue  # equal positions in two optimizers need not hold the same parameter
+        for step in sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks))):
+            a, b = first.snapshots[step].settings or {}, second.snapshots[step].settings or {}
+            if key := next((key for key in a if b.get(key, a[key]) != a[key]), None):
+                values = [f"{value:g}" if isinstance(value, float) else value for value in (a[key], b[key])]
+                yield Finding(
+                    rule="optimizer-settings",
+                    message=f"{key} is {values[0]} on rank {first.owner.rank} but {values[1]} on rank "
+                    f"{second.owner.rank}.",
+                    fix="Step the scheduler and load its state on every rank. All-reduce any metric that it uses.",
+                    ranks=(first.owner.rank, second.owner.rank),
+                    step=step,
+                    tensors=(first.record.name,),
+                    location=second.owner.steps[step].location,
+                )
+                break
+
+
+def check_parameter_updates(run: ScriptRecording) -> Iterator[Finding]:
+    """Yield findings for parameters that are never updated, get stale gradients or become non-finite."""
+    updated = {name for rank in run.ranks for name in rank.parameters if rank.is_parameter_updated(name)}
+    for rank in run.ranks:
+        for name in rank.parameters if rank.steps else ():
+            yield from _check_stale_grads_and_nans(rank, name)
+            if name not in updated and not run.error:
+                yield from _check_unchanged_parameter(rank, name, bool(updated))
+        if not updated and run.ran_to_completion:
+            yield from _check_learning_rate(rank)
+        tail = (
+            rank.exit.tail
+            if rank.exit and rank.exit.has_optimizer and run.ran_to_completion and not run.num_steps
+            else None
+        )
+        if tail and len(tail.train_inputs) >= _MIN_BACKWARD_PASSES_WITHOUT_STEP:
+            yield Finding(
+                rule="not-updated",
+                message="The script computes gradients, but its optimizer never steps.",
+                fix="Call optimizer.step() after backward, and check the condition or loss scaler that guards it.",
+                ranks=(rank.rank,),
+                step=0,
+                location=tail.backward_location,
+            )
+
+
+def _check_learning_rate(rank: RankRecording) -> Iterator[Finding]:
+    rates = {state.settings.get("lr") for step in rank.steps for state in step.parameters.values() if state.settings}
+    if rates == {0} and len(rank.steps) >= _MIN_STEPS_FOR_PATTERN:
+        yield Finding(
+            rule="not-updated",
+            message="The learning rate is 0 in every step.",
+            fix="Step the scheduler, and create it for the optimizer that trains the model.",
+            ranks=(rank.rank,),
+            step=0,
+            tensors=("lr",),
+            location=rank.steps[0].location,
+        )
+
+
+def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
+    """Yield findings for micro-batches whose gradients are thrown away, and for a model that stays in eval mode."""
+    for rank in run.ranks:
+        lossy = [(step, step.discard) for step in rank.steps if _discards_microbatch_gradients(step)]
+        if len(lossy) >= max(_MIN_STEPS_FOR_PATTERN, len(rank.steps) / 2) and (discard := lossy[0][1]):
+            step = lossy[0][0]
+            yield Finding(
+                rule="discarded-gradient",
+                message=f"The gradients of {discard.num_batches} of {len(step.train_inputs)} micro-batches are cleared "
+                "before the optimizer uses them.",
+                fix="Call zero_grad() once per optimizer step, not once per micro-batch.",
+                ranks=(rank.rank,),
+                step=step.index,
+                tensors=tuple(f"{name}.grad" for name, state in step.parameters.items() if state.gradient),
+                location=discard.location,
+            )
+        for before, step in pairwise(rank.steps):
+            evaluated = before.eval_samples or step.eval_samples
+            if evaluated and before.training_modes == {True} and step.training_modes == {False}:
+                yield Finding(
+                    rule="eval-mode",
+                    message="After an evaluation, training continues with dropout and batch norm in eval mode.",
+                    fix="Call model.train() after evaluating.",
+                    ranks=(rank.rank,),
+                    step=step.index,
+                    location=step.train_inputs[0].location if step.train_inputs else step.location,
+                )
+
+
+def _discards_microbatch_gradients(step: ScriptStep) -> bool:
+    """Return whether a step clears the gradients of some samples and then trains on others."""
+    if step.discard is None:
+        return False
+    kept = {sample for batch in step.train_inputs[step.discard.num_batches :] for sample in batch.samples}
+    return bool(kept) and kept < step.train_samples
+
+
+def _check_stale_grads_and_nans(rank: RankRecording, name: str) -> Iterator[Finding]:
+    snapshots, finding = rank.parameter_snapshots(name), partial(Finding, ranks=(rank.rank,), tensors=(name,))
+    if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
+        yield finding(
+            rule="stale-gradient",
+            message="The gradients still contain those that the previous step applied.",
+            fix="Call optimizer.zero_grad() after each step.",
+            step=stale[0],
+            location=rank.steps[stale[0]].backward_location,
+        )
+    broken = [step for step, state in snapshots.items() if not math.isfinite(state.weights.norm)]
+    if broken and broken[0] > min(snapshots):
+        yield finding(
+            rule="non-finite",
+            message="The step makes the weights NaN or infinite.",
+            fix="Look for an empty batch, an overflow in half precision, or a learning rate that is too high.",
+            step=broken[0] - 1,
+            location=rank.steps[broken[0] - 1].location,
+        )
+
+
+def _check_unchanged_parameter(rank: RankRecording, name: str, others_updated: bool) -> Iterator[Finding]:
+    snapshots = rank.parameter_snapshots(name)
+    states = list(snapshots.values())
+    if len(states) < 2:
+        return
+    step = rank.steps[min(snapshots)]
+    finding = partial(Finding, rule="not-updated", ranks=(rank.rank,), step=step.index, tensors=(name,))
+    in_optimizer = any(state.settings is not None for state in states)
+    has_gradient = any(state.has_gradient for state in states)
+    if in_optimizer and has_gradient and not any(state.gradient and state.gradient.norm for state in states):
+        has_gradient = others_updated  # a few gradients may be zero, but not all
+    elif any(state.written for state in states):
+        return  # a learning rate of 0, or an update that is too small for the dtype
+    if has_gradient and not in_optimizer:
+        yield finding(
+            message="Trainable parameters get gradients, but no optimizer updates them.",
+            fix="Create the optimizer after sharding, moving or extending the model. To freeze a parameter, call "
+            "requires_grad_(False).",
+            modules=_describe_module(rank.parameters[name]),
+            location=step.location,
+        )
+    elif in_optimizer and not has_gradient and any(state.affects_loss for state in states):
+        yield finding(
+            message="The loss depends on these parameters, but they never have a gradient when the optimizer steps.",
+            fix="Remove the detach(), reentrant checkpoint or non-differentiable collective that cuts the graph, and "
+            "do not call zero_grad() between backward() and step().",
+            location=step.backward_location or step.location,
+        )

@@ -1,0 +1,108 @@
+"""Candidate fixes within one rank: host work, synchronization, copies, kernel launches and matmul precision."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from statistics import fmean
+
+from geartrain.common.units import format_time
+from geartrain.perf.trace.script_events import ActivityEvent, TimeCategory
+from geartrain.scripts.diagnosis.candidate_fix import CandidateFix, TimeByRankAndLine
+from geartrain.scripts.diagnosis.recorded_run import RecordedRun
+from geartrain.scripts.diagnosis.replay import WhatIfChange
+
+_RankEvents = Sequence[tuple[int, ActivityEvent]]
+
+_FIX_BY_CATEGORY = {
+    TimeCategory.DATA_LOADER: "raise the DataLoader's num_workers, or preprocess the data once",
+    TimeCategory.WORKER_STARTUP: "create the DataLoader once, with persistent_workers=True",
+    TimeCategory.HOST_COPY: "keep the data on the GPU, or prefetch it from pinned memory on a second stream",
+    TimeCategory.HOST_SYNC: "keep values on the GPU, and read them or synchronize only every N steps",
+    TimeCategory.CPU_OPERATORS: "run these operators on the GPU or in DataLoader workers",
+    TimeCategory.CPU_OPTIMIZER: "step the optimizer on the GPU; shard its state if it does not fit",
+    TimeCategory.PYTHON: "move this code out of the loop or into DataLoader workers",
+    TimeCategory.GARBAGE_COLLECTION: "call gc.freeze() after setup; collect rarely, in the same step on all ranks",
+    TimeCategory.CHECKPOINT: "save less often, or use torch.distributed.checkpoint.async_save",
+    TimeCategory.SLEEP: "remove the wait, or move it to a background thread",
+}
+_LAUNCH_ACTIONS = ("kernel", "inline_kernel", "post")
+_NOMINAL_WAIT_SECONDS = 1e-5  # waits have no duration of their own, but their lines have to be ranked
+
+
+def propose_host_fixes(run: RecordedRun) -> Iterator[CandidateFix]:
+    """Yield a possible speedup for each kind of avoidable work in a rank, such as host syncs and kernel launches."""
+    by_category: dict[TimeCategory, list[tuple[int, ActivityEvent]]] = defaultdict(list)
+    for rank in run.ranks:
+        for event in run.steady_state_events(rank):
+            by_category[event.category].append((rank.rank, event))
+    for category in _FIX_BY_CATEGORY:
+        if any(event.line or event.host for _, event in by_category[category]):
+            yield _propose_removing_host_work(run, category, by_category[category])
+    matmuls = by_category[TimeCategory.FP32_MATMUL]
+    if matmuls:
+        yield _propose_tensor_cores(matmuls)
+    launches = [entry for entry in (*by_category[TimeCategory.COMPUTE], *matmuls) if entry[1].host]
+    if launches:
+        yield _propose_fewer_kernel_launches(run, launches)
+
+
+def _change_events_in_category(
+    category: TimeCategory, rewrite: Callable[[ActivityEvent], ActivityEvent | None]
+) -> WhatIfChange:
+    return WhatIfChange(lambda _rank, _step, event: rewrite(event) if event.category is category else event)
+
+
+def _format_events_per_step(run: RecordedRun, events: _RankEvents) -> str:
+    count = len(events) / len({rank for rank, _ in events}) / run.window.num_steps
+    return (f"{count:.0f}" if count >= 10 else f"{count:.2g}") + (" per step" if run.window.stop else " in total")
+
+
+def _propose_removing_host_work(run: RecordedRun, category: TimeCategory, events: _RankEvents) -> CandidateFix:
+    spent = TimeByRankAndLine((rank, e.line, e.host + e.device or _NOMINAL_WAIT_SECONDS) for rank, e in events)
+    change = _change_events_in_category(category, lambda _: None)
+    removal = CandidateFix(category.name.lower(), category.value, _FIX_BY_CATEGORY[category], change, spent)
+    waits = [entry for entry in events if entry[1].action == "wait_mark"]
+    slow_ranks = spent.most_affected_ranks()
+    batches = [event for rank, event in events if event.action == "batch" and rank in slow_ranks]
+    if batches:
+        workers, seconds = max(event.ref[2] for event in batches), fmean(event.host for event in batches)
+        return replace(removal, detail=f"a batch takes {format_time(seconds)}; num_workers={workers}")
+    if category is TimeCategory.HOST_SYNC and waits:
+        return replace(removal, detail=_format_events_per_step(run, waits))
+    if category is TimeCategory.HOST_COPY and waits:
+        return CandidateFix(
+            "blocking_copy",
+            "blocking host-device copies",
+            "use pinned memory (pin_memory=True) and non_blocking=True",
+            _change_events_in_category(category, lambda event: event if event.action == "kernel" else None),
+            spent,
+            _format_events_per_step(run, waits),
+            fallback=removal,
+        )
+    return removal
+
+
+def _propose_tensor_cores(matmuls: _RankEvents) -> CandidateFix:
+    return CandidateFix(
+        "fp32_matmul",
+        "fp32 matmuls without tensor cores",
+        'call torch.set_float32_matmul_precision("high") (A100 or newer), or use torch.autocast',
+        _change_events_in_category(TimeCategory.FP32_MATMUL, lambda event: event._replace(device=event.ref)),
+        TimeByRankAndLine((rank, event.line, event.device) for rank, event in matmuls),
+    )
+
+
+def _propose_fewer_kernel_launches(run: RecordedRun, launches: _RankEvents) -> CandidateFix:
+    return CandidateFix(
+        "kernel_launches",
+        "kernel launches",
+        "use CUDA graphs or torch.compile, or give each kernel a larger batch",
+        WhatIfChange(
+            lambda _rank, _step, event: event._replace(host=0.0) if event.action in _LAUNCH_ACTIONS else event
+        ),
+        TimeByRankAndLine((rank, event.line, event.host) for rank, event in launches),
+        _format_events_per_step(run, launches),
+        upper_bound=True,
+    )

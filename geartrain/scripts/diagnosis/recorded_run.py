@@ -1,0 +1,156 @@
+"""Prepares the logs of a script run for replay: events per rank, transfer times and the steady-state steps."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from geartrain.perf.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
+from geartrain.perf.trace.script_events import ActivityEvent, CommCallSite, ScriptActivity, TimeCategory
+from geartrain.perf.trace.time_breakdown import RunBreakdown
+
+
+@dataclass(frozen=True)
+class SteadyStateSteps:
+    """The steady-state training steps `first` to `stop - 1`, counted from 0. If empty, it stands for the whole run."""
+
+    first: int
+    stop: int
+
+    @classmethod
+    def after_warmup(cls, num_steps: int) -> SteadyStateSteps:
+        """Skip the first step, which includes setup, and if possible the second, in which DDP rebuilds its buckets."""
+        return cls(0, 0) if num_steps < 2 else cls(min(2, num_steps - 1), num_steps)
+
+    @property
+    def num_steps(self) -> int:
+        return max(1, self.stop - self.first)
+
+    def __contains__(self, step: int) -> bool:
+        return not self.stop or self.first <= step < self.stop
+
+    def mean_step_time(self, step_ends: Sequence[Sequence[float]], run_end: float) -> float:
+        """Return the mean step time, given each rank's step end times. A step ends when its last rank ends it."""
+        complete = [ends for ends in step_ends if len(ends) >= self.stop]
+        if not self.stop or not complete:
+            return run_end / max(1, self.stop)
+        begin, end = (max(ends[step - 1] for ends in complete) for step in (self.first, self.stop))
+        return (end - begin) / self.num_steps
+
+
+class RecordedTransfer(NamedTuple):
+    """One rank's part in a communication operation.
+
+    Attributes:
+        step: The training step that posted it.
+        seconds: Its duration, without waiting for other ranks or for earlier operations.
+        queued_behind: ID of the preceding operation of its group, which has to finish first.
+        needs_peers: Whether it waits for the other ranks. A buffered send does not.
+    """
+
+    op: CommOp
+    site: CommCallSite
+    step: int
+    seconds: float
+    queued_behind: int | None
+    needs_peers: bool
+
+
+@dataclass
+class RecordedRank:
+    """One rank's events, split into training steps, and its communication operations by ID."""
+
+    rank: int
+    steps: list[list[ActivityEvent]]
+    transfers: dict[int, RecordedTransfer]
+    activity: ScriptActivity
+
+
+class RecordedRun:
+    """The events and communication of all ranks of a training script, prepared for replaying its timing.
+
+    Attributes:
+        ranks: The ranks to replay.
+        window: The steady-state steps for which all ranks have events.
+    """
+
+    def __init__(self, record: RunRecord, breakdown: RunBreakdown) -> None:
+        self.record = record
+        last_posts: dict[OpKey, float] = defaultdict(float)
+        for log in record.logs:
+            for op in log.ops:
+                last_posts[op.key] = max(last_posts[op.key], op.posted)
+        self.ranks = [
+            _parse_rank_log(log, times.op_ready_times, last_posts)
+            for log, times in zip(record.logs, breakdown.ranks, strict=True)
+        ]
+        step_counts = [len(rank.steps) - 1 for rank in self.ranks if len(rank.steps) > 1]
+        self.window = SteadyStateSteps.after_warmup(min(step_counts, default=0))
+
+    def steady_state_events(self, rank: RecordedRank) -> Iterator[ActivityEvent]:
+        """Yield a rank's events in the steady-state steps."""
+        return (event for step, events in enumerate(rank.steps) if step in self.window for event in events)
+
+    @cached_property
+    def num_ranks_by_op(self) -> dict[OpKey, int]:
+        """The number of replayed ranks that post each communication operation."""
+        counts: dict[OpKey, int] = defaultdict(int)
+        for rank in self.ranks:
+            for transfer in rank.transfers.values():
+                counts[transfer.op.key] += 1
+        return counts
+
+
+def _parse_rank_log(log: RankLog, ready_times: dict[OpKey, float], last_posts: dict[OpKey, float]) -> RecordedRank:
+    activity = log.activity or ScriptActivity()
+    rank = RecordedRank(log.rank, [[]], {}, activity)
+    last_in_queue: dict[OpKey, tuple[int | None, float]] = {}
+    for event in activity.events or _events_from_timestamps(log, activity):
+        rank.steps[-1].append(event)
+        if event.action == "step":
+            rank.steps.append([])
+        index = activity.op_indices.get(event.ref) if activity.events and event.action == "post" else event.ref
+        if event.action != "post" or index is None:
+            continue
+        op = log.ops[index]
+        if op.done < 0 or math.isinf(ready_times[op.key]):
+            continue
+        previous, previous_done = last_in_queue.get(op.key[:-1], (None, 0.0))
+        if previous_done > op.done:  # gloo runs some operations concurrently
+            previous, previous_done = None, 0.0
+        last_in_queue[op.key[:-1]] = event.ref, op.done
+        rank.transfers[event.ref] = RecordedTransfer(
+            op,
+            activity.call_sites.get(event.ref, CommCallSite()),
+            step=len(rank.steps) - 1,
+            seconds=max(0.0, op.done - max(ready_times[op.key], previous_done)),
+            queued_behind=previous,
+            needs_peers=last_posts[op.key] <= op.done,
+        )
+    return rank
+
+
+def _events_from_timestamps(log: RankLog, activity: ScriptActivity) -> Iterator[ActivityEvent]:
+    """Reconstruct the events of a rank that ran in real time. All time between its log entries counts as compute."""
+    indices = {op.key: index for index, op in enumerate(log.ops) if not op.task_name}
+    entries = [(log.ops[i].posted, log.ops[i].posted, ActivityEvent("post", ref=i)) for i in indices.values()]
+    for blocked in log.blocked:
+        if not blocked.task_name:
+            index = indices.get(blocked.key or ())
+            event = ActivityEvent("host") if index is None else ActivityEvent("wait_comm", ref=index)
+            entries.append((blocked.begin, blocked.end, event))
+    for interval in activity.host_intervals:
+        entries.append((interval.begin, interval.end, ActivityEvent("host", interval.category, interval.line)))
+    for end in log.step_ends:
+        entries += [(end, end, ActivityEvent("update")), (end, end, ActivityEvent("step"))]
+    entries.append((log.end, log.end, ActivityEvent("host")))
+    now = 0.0
+    for begin, end, event in sorted(entries, key=lambda entry: entry[0]):
+        if begin > now:
+            yield ActivityEvent("inline_kernel", TimeCategory.COMPUTE, device=begin - now)
+        yield event._replace(host=max(0.0, end - max(now, begin))) if event.action == "host" else event
+        now = max(now, begin, end)

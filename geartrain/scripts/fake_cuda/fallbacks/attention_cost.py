@@ -1,0 +1,72 @@
+"""Costs of the attention kernels whose work depends on tensor values: sequence lengths and block masks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from geartrain.common.torch_compat import without_dispatch_modes
+from geartrain.perf.capture.op_cost import dtype_key, stored_bytes
+from geartrain.perf.compute.models import OpCost
+
+_FLASH_OPS = ("aten::_flash_attention_forward", "aten::_flash_attention_backward")
+_MASKED_OPS = frozenset((*_FLASH_OPS, "geartrain::flex_attention", "geartrain::flex_attention_backward"))
+
+
+def masked_attention_cost(op: Any, args: Any, kwargs: Any, to_cpu: Callable[[Tensor], Tensor]) -> OpCost | None:
+    """Return the cost of a FlashAttention or FlexAttention call, or None for any other operator.
+
+    It is the cost of dense attention with as many keys as the average query attends to.
+    """
+    if op._name not in _MASKED_OPS:
+        return None
+    arguments = dict(zip((argument.name for argument in op._schema.arguments), args, strict=False)) | kwargs
+    with without_dispatch_modes():
+        return (_flash_attention_cost if op._name in _FLASH_OPS else _flex_attention_cost)(
+            str(op), tree_map_only(Tensor, to_cpu, arguments)
+        )
+
+
+def _flash_attention_cost(name: str, arguments: dict[str, Any]) -> OpCost:
+    inputs = arguments["query"], arguments["key"], arguments["value"]
+    q, k, v = ((x if x.dim() == 4 else x[None]).transpose(1, 2) for x in inputs)
+    window = arguments.get("window_size_left"), 0 if arguments["is_causal"] else arguments.get("window_size_right")
+    lengths = [(q.shape[2], k.shape[2])]
+    if arguments["cum_seq_q"] is not None:
+        pairs = zip(arguments["cum_seq_q"].diff().tolist(), arguments["cum_seq_k"].diff().tolist(), strict=True)
+        lengths = [pair for pair in pairs if 0 < pair[0] <= q.shape[2] and 0 < pair[1] <= k.shape[2]]
+        lengths = lengths or [(arguments["max_q"], arguments["max_k"])]  # the boundaries have no values
+    num_scores = sum(_count_unmasked_scores(*pair, window) for pair in lengths)
+    return _dense_attention_cost(name, q, k, v, num_scores / max(1, sum(queries for queries, _ in lengths)))
+
+
+def _count_unmasked_scores(num_queries: int, num_keys: int, window: tuple[int | None, int | None]) -> int:
+    left, right = (num_queries + num_keys if size is None or size < 0 else size for size in window)
+    diagonal = torch.arange(num_keys - num_queries, num_keys, device="cpu")
+    return int(((diagonal + right + 1).clamp(0, num_keys) - (diagonal - left).clamp(0, num_keys)).sum())
+
+
+def _flex_attention_cost(name: str, arguments: dict[str, Any]) -> OpCost:
+    q, k, v = arguments["inputs"][:3]
+    blocks_per_row = sum(float(counts.float().mean()) for counts in arguments["blocks"][::2])
+    # An empty block mask was built from tensors without values: assume a causal one.
+    keys_per_query = min(k.shape[2], blocks_per_row * arguments["block_size"][1]) or k.shape[2] / 2
+    return _dense_attention_cost(name, q, k, v, keys_per_query)
+
+
+def _dense_attention_cost(name: str, q: Tensor, k: Tensor, v: Tensor, keys_per_query: float) -> OpCost:
+    """Return the cost for tensors of shape (batch, heads, length, head size): two matmuls, or five in backward."""
+    is_backward, num_keys = "backward" in name, max(1, round(keys_per_query))
+    width = 3 * q.shape[3] + 2 * v.shape[3] if is_backward else q.shape[3] + v.shape[3]
+    shapes = (tuple(q.shape), *((*x.shape[:2], num_keys, x.shape[3]) for x in (k, v)))
+    return OpCost(
+        name=name,
+        flop=2.0 * q.shape[:3].numel() * num_keys * width,
+        nbytes=stored_bytes([q, k, v, q]) * (2.0 if is_backward else 1.0),
+        dtype=dtype_key(q.dtype),
+        key=(name, shapes, (str(q.dtype).removeprefix("torch."),) * 3),
+    )

@@ -1,0 +1,130 @@
+"""Sparse tensors on the fake CUDA device, such as the gradients of `Embedding(sparse=True)`.
+
+A sparse tensor, its indices and its values each have their own device label. An operator receives a sparse CPU tensor
+that shares their memory, and all three labels are set on its result.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from geartrain.common.errors import ScriptError
+from geartrain.scripts.fake_cuda.backend import kernel_registrar, torch_c
+from geartrain.scripts.fake_cuda.device_override import DeviceRelabeler
+from geartrain.scripts.fake_cuda.unsupported import unsupported_message
+
+DISPATCH_KEYS = ("SparsePrivateUse1", "SparseCUDA")
+DENSE_TO_SPARSE_OPS = (
+    "_to_sparse",
+    "_to_sparse.sparse_dim",
+    *(f"_to_sparse_{layout}" for layout in ("csr", "csc", "bsr", "bsc")),
+)
+
+_indices: Any = torch.ops.aten._indices.default._op
+_values: Any = torch.ops.aten._values.default._op
+_is_coalesced: Any = torch.ops.aten.is_coalesced.default._op
+_ACCESSOR_OPS = (
+    "aten::_indices",
+    "aten::_values",
+    "aten::is_coalesced",
+    "aten::_nnz",
+    "aten::sparse_dim",
+    "aten::dense_dim",
+)
+_device_index = torch_c.TensorBase.get_device
+
+
+class SparseKernels:
+    """Runs operators that involve sparse fake CUDA tensors.
+
+    Args:
+        relabeler: Changes the device of a tensor.
+        current_device: Returns the index of the current device.
+    """
+
+    def __init__(self, relabeler: DeviceRelabeler, current_device: Callable[[], int]) -> None:
+        self._relabeler, self._current_device = relabeler, current_device
+
+    def register(self) -> None:
+        """Permanently register the sparse kernels with the dispatcher."""
+        aten, others = kernel_registrar("aten"), kernel_registrar("_")
+        names = [name for name in torch_c._dispatch_get_all_op_names() if name.startswith("aten::")]
+        sparse_ops = [name for name in names if torch_c._dispatch_has_kernel_for_dispatch_key(name, "SparseCPU")]
+        for key in DISPATCH_KEYS:
+            others.fallback(key, self._run_op, False)
+            for name in sparse_ops:  # a composite kernel would treat the tensors as dense
+                self._register_op(aten, name.removeprefix("aten::"), key)
+        for name in DENSE_TO_SPARSE_OPS:
+            self._register_op(aten, name, "PrivateUse1")
+
+    def _register_op(self, aten: Any, name: str, key: str) -> None:
+        base, _, overload = name.partition(".")
+        op = getattr(getattr(torch.ops.aten, base), overload or "default")
+        aten.impl(name, key, functools.partial(self._run_op, op), False)
+
+    def _run_op(self, op: Any, *args: Any, **kwargs: Any) -> Any:
+        if op._schema.name in _ACCESSOR_OPS:
+            return self._call_accessor(args[0], op._op)
+        schema, index = op._schema, self._output_device((*args, *kwargs.values()))
+        mutated = args[0] if schema.arguments and schema.arguments[0].is_write else None
+        cpu_args = [self._to_cpu_arg(item) for item in args]
+        result = op._op(*cpu_args, **{name: self._to_cpu_arg(item) for name, item in kwargs.items()})
+        if mutated is None:
+            return self._to_device_result(result, index)
+        if mutated.is_sparse:  # its indices and values may have been replaced
+            mutated.data = self._to_device_result(cpu_args[0], index)
+        return mutated
+
+    def _output_device(self, values: Any) -> int:
+        device_indices = [_device_index(item) for item in values if isinstance(item, Tensor)]
+        return max(device_indices) if device_indices else int(self._current_device())
+
+    def _call_accessor(self, tensor: Tensor, accessor: Callable[[Tensor], Any]) -> Any:
+        """Read a component or property of a sparse tensor while it is temporarily labeled as CPU."""
+        index = _device_index(tensor)
+        self._relabeler.mark_cpu(tensor)
+        try:
+            return accessor(tensor)
+        finally:
+            self._relabeler.mark_cuda(tensor, index)
+
+    def _to_cpu_arg(self, value: Any) -> Any:
+        if isinstance(value, list | tuple):
+            return [self._to_cpu_arg(item) for item in value]
+        if isinstance(value, torch.device):
+            return torch.device("cpu")
+        return self.cpu_view(value) if isinstance(value, Tensor) and _device_index(value) >= 0 else value
+
+    def cpu_view(self, tensor: Tensor) -> Tensor:
+        """Return a CPU tensor that shares memory with a dense or sparse fake CUDA tensor."""
+        if not tensor.is_sparse:
+            return self._relabeler.cpu_view(tensor)
+        indices, values = (
+            self._relabeler.cpu_view(self._call_accessor(tensor, accessor)) for accessor in (_indices, _values)
+        )
+        view: Tensor = torch.sparse_coo_tensor(
+            indices,
+            values,
+            tensor.shape,
+            check_invariants=False,
+            is_coalesced=self._call_accessor(tensor, _is_coalesced),
+        )
+        return view
+
+    def _to_device_result(self, result: Any, index: int) -> Any:
+        if isinstance(result, list | tuple):
+            return type(result)([self._to_device_result(item, index) for item in result])
+        if isinstance(result, Tensor) and index >= 0 > _device_index(result):
+            if result.is_sparse:
+                for component in (_indices(result), _values(result)):
+                    if _device_index(component) < 0:
+                        self._relabeler.mark_cuda(component, index)
+            elif result.layout is not torch.strided:
+                raise ScriptError(unsupported_message(f"has a {result.layout} tensor on a GPU", "use the COO layout"))
+            self._relabeler.mark_cuda(result, index)
+        return result

@@ -1,0 +1,364 @@
+"""Entry point of a rank process: sets up environment, clock and output, then runs the script."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import logging
+import multiprocessing.util
+import os
+import random
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import numpy.random  # which numpy itself would load in each rank
+import torch
+import torch.distributed
+import torch.multiprocessing
+
+from geartrain.common.errors import RankFailed
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import Store, override_rendezvous, redirect_groups_to_backend, reset_group_table
+from geartrain.common.torch_compat.compiler import KernelParameter, compiler_patches
+from geartrain.common.usercode.exit_guard import describe_exit_status
+from geartrain.common.usercode.main_module import MainModule
+from geartrain.common.usercode.stack_frames import (
+    register_entry_point,
+    register_user_package,
+)
+from geartrain.engines.simulated.op_timing import OpTimingMode
+from geartrain.perf.capture import compute_accounting
+from geartrain.perf.compute.models import MissingDtypeWarningHandler
+from geartrain.perf.trace.script_events import ActivityEvent, TimeCategory
+from geartrain.scripts.fake_cuda.fallbacks.usage import describe_used_fallbacks
+from geartrain.scripts.fake_cuda.graphs.capture import capturable
+from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.scripts.fused_kernel_cost import fused_kernel_cost
+from geartrain.scripts.host_time.checkpoint_writes import time_checkpoint_writes
+from geartrain.scripts.host_time.data_loaders import DataLoaderTiming
+from geartrain.scripts.host_time.garbage_collection import time_garbage_collection
+from geartrain.scripts.host_time.host import SimulatedHost
+from geartrain.scripts.memory.gpu_tracker import GpuMemoryProfile
+from geartrain.scripts.ranks.context import RankSetup, set_current_rank_setup
+from geartrain.scripts.ranks.process_group import BACKEND, patch_ddp_join_work_lifetime
+from geartrain.scripts.ranks.scheduler_client import (
+    SchedulerClient,
+    get_client,
+    main_thread_client,
+    set_main_client,
+)
+from geartrain.scripts.ranks.spawn.launcher import WorkerLauncher
+from geartrain.scripts.ranks.store import FileStore, RemoteStore, TCPStore
+from geartrain.scripts.ranks.virtual_clock import VirtualClock, install_virtual_clock
+from geartrain.scripts.shapes_only.placeholder_values import placeholder_uses
+from geartrain.scripts.shapes_only.script_hooks import ShapesOnlyCpuMode, install_shapes_only_hooks
+
+_LOOPBACK_ADDRESS = "127.0.0.1"
+
+ScriptObserver = Callable[[SchedulerClient, Callable[[], None]], AbstractContextManager[None]]
+"""Returns a context for a rank's script to run in, given the rank's client and a function that ends the rank."""
+
+
+@dataclass(frozen=True)
+class SimulatedScript:
+    """A script and the options with which simulated ranks run it.
+
+    Args:
+        main: The script or module to run.
+        environment: Additional environment variables, by rank.
+        seed: Seed for the ranks' initial RNG states.
+        real_clock: Whether to leave `time` unpatched.
+        fake_cuda: Whether to give the script the cluster's GPUs as fake CUDA devices.
+        steps: Number of training steps after which to stop the script, or None to run it to its end.
+        measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
+        shapes_only: Whether large tensors hold no data.
+        share_ranks: Whether, with `shapes_only`, equivalent ranks share a process.
+        observer: Observes the script in each rank.
+    """
+
+    main: MainModule
+    environment: Mapping[int, Mapping[str, str]]
+    seed: int
+    real_clock: bool
+    fake_cuda: bool
+    steps: int | None = None
+    measure_host: bool = False
+    shapes_only: bool = False
+    share_ranks: bool = True
+    observer: ScriptObserver | None = None
+
+
+def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient, mode: OpTimingMode | None) -> None:
+    """Run the script in this forked process, report the outcome and exit. Never returns."""
+    set_main_client(client)
+    set_current_rank_setup(setup)
+    rank = setup.rank
+    notes: list[str] = []
+    setattr(MissingDtypeWarningHandler, "handler", notes.append)  # noqa: B010  (a warning would look like one of the script's)
+    try:
+        _set_up_process(program, rank, client)
+        gpu = client.shared.gpu
+        if gpu is not None:
+            gpu.install(GpuMemoryProfile(client.shared.steps, setup.placement.device(rank)))
+            os.environ.update(program.environment[rank])  # installing has cleared CUDA_VISIBLE_DEVICES
+        with ExitStack() as stack:
+            stack.enter_context(redirect_groups_to_backend(BACKEND, RemoteStore(), rank, len(program.environment)))
+            if program.shapes_only:
+                client.shared.shapes_only = True
+                install_shapes_only_hooks(None if gpu is None else gpu.report.kernel_wrappers)
+                stack.enter_context(ShapesOnlyCpuMode())
+            if mode is not None:
+                stack.enter_context(mode)
+                compute_accounting.set_op_time_accumulator(mode, mode.repeats)
+                _install_host_timing(client.shared.host, program.shapes_only)
+            if program.observer is not None:
+                stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
+            # Added last, so that the other listeners see the final step.
+            client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
+            _run_as_main(program, rank, WorkerLauncher(program.environment[rank], setup.running_ranks, notes))
+        client.shared.steps.end_current_step()
+        if program.steps is not None:
+            notes.append(
+                f"The script ended after {client.shared.steps.completed_steps} of {program.steps} optimizer steps."
+            )
+        _join_threads()
+        _finish_rank(client, notes)
+    except BaseException as error:
+        _flush_output()
+        client.report_failure(error)
+    finally:
+        os._exit(1)
+
+
+def _stop_at_step_limit(program: SimulatedScript, client: SchedulerClient, notes: Sequence[str]) -> None:
+    """End the process after the last requested step. An exception would not do, since the script may catch it."""
+    if client.shared.steps.completed_steps == program.steps:
+        plural = "" if program.steps == 1 else "s"
+        _finish_rank(client, [*notes, f"Stopped the script after {program.steps} optimizer step{plural}."])
+
+
+def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
+    """Run the `atexit` handlers, report success to the scheduler and exit."""
+    atexit_module: Any = atexit
+    atexit_module._run_exitfuncs()
+    _flush_output()
+    gpu, host = client.shared.gpu, client.shared.host
+    host.pause_python_profiler()
+    client.send("record_activity", host.activity)
+    memory = gpu.memory_profile.peak_memory() if gpu is not None and gpu.report.gpu_used else None
+    client.send("report_gpu_memory", memory, list(placeholder_uses))
+    client.request(
+        "thread_exit",
+        [*notes, *sorted(host.notes), describe_used_fallbacks(), *([gpu.finish()] if gpu is not None else [])],
+    )
+    os._exit(0)
+
+
+def _run_as_main(program: SimulatedScript, rank: int, launcher: WorkerLauncher) -> None:
+    """Run the script; `sys.exit` with a status other than 0 fails the rank."""
+    try:
+        launcher.run_script(program.main.run)
+    except SystemExit as system_exit:
+        if system_exit.code not in (None, 0):
+            raise RankFailed(
+                f"rank {rank} left early, with {describe_exit_status(system_exit.code)}; "
+                "a rank must reach the end of its script",
+                rank=rank,
+            ) from system_exit
+
+
+register_entry_point(_run_as_main)
+
+
+def _join_threads() -> None:
+    """Wait for the script's threads, as the interpreter does at shutdown."""
+    threading_module: Any = threading
+    threading_module._shutdown()
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, ForwardedOutput):
+            stream.finish()
+        else:
+            stream.flush()
+
+
+# --- the process ------------------------------------------------------------------------------------------------------
+
+
+def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient) -> None:
+    """Set up this process as if a launcher had started it for the script."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent process handles Ctrl-C
+    _reset_exit_handlers()
+    multiprocessing.set_start_method(None, force=True)
+    os.environ.update(program.environment[rank])
+    if program.main.is_module:
+        register_user_package(program.main.name)
+    prefix = f"[{rank}] " if len(program.environment) > 1 else ""
+    streams: Any = sys
+    streams.stdout, streams.stderr = (
+        ForwardedOutput(client, name, getattr(sys, name), prefix) for name in ("stdout", "stderr")
+    )
+    torch.set_num_threads(1)
+    torch.backends.mha.set_fastpath_enabled(False)  # the fused layer operator has no cost model
+    reset_group_table()
+    seeds = [derive_seed(program.seed, rank, purpose) for purpose in ("torch", "python", "numpy")]
+    torch.manual_seed(seeds[0])
+    random.seed(seeds[1])
+    numpy.random.seed(seeds[2] % 2**32)
+    install_rpc_hooks(rank, len(program.environment))
+    modules = [sys.modules[f"torch.distributed{name}"] for name in ("", ".distributed_c10d", ".rendezvous")]
+    for module in modules:
+        for store in (TCPStore, FileStore):
+            if hasattr(module, store.__name__):
+                setattr(module, store.__name__, store)
+    patch_on_import({"torch.distributed.algorithms.join": patch_ddp_join_work_lifetime})
+    _track_training_steps(client)
+    install_compile_hooks(None if program.real_clock else install_virtual_clock(client))
+
+
+def _reset_exit_handlers() -> None:
+    """Replace the exit handlers inherited from the parent with those of a new process."""
+    atexit_module: Any = atexit
+    atexit_module._clear()
+    finalize: Any = weakref.finalize
+    for finalizer in list(finalize._registry):
+        finalizer.atexit = False
+    finalize._registered_with_atexit = False
+    processes: Any = multiprocessing.util
+    processes._finalizer_registry.clear()
+    for handler in (logging.shutdown, processes._exit_function):
+        atexit.register(handler)
+
+
+def _install_host_timing(host: SimulatedHost, shapes_only: bool) -> None:
+    DataLoaderTiming(host, steady_state=shapes_only).install()
+    time_checkpoint_writes(host, shapes_only)
+    time_garbage_collection(host)
+    if host.measures:
+        host.profiler.start_sampling()
+
+
+def _track_training_steps(client: SchedulerClient) -> None:
+    steps, gpu, host = client.shared.steps, client.shared.gpu, client.shared.host
+    steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.peek_end_time(), capturable)
+    steps.after_update.append(lambda _: _add_comm_overlap_slowdown(client))
+    steps.after_update.append(
+        lambda _: host.record_event(ActivityEvent("update", stream=gpu.streams.current if gpu else None))
+    )
+    steps.on_step_end.append(lambda completed, _: host.record_step_end(completed))
+    if gpu is not None:
+        steps.on_step_end.append(lambda *_: gpu.resample_speed())
+    steps.on_step_end.append(lambda _, end_time: get_client().send("record_step_end", end_time))
+
+
+def _add_comm_overlap_slowdown(client: SchedulerClient) -> None:
+    """Add the compute time that this step lost to overlapped collectives."""
+    shared = client.shared
+    delay = shared.overlap.pop_compute_delay()
+    if delay and shared.gpu is not None and shared.gpu.report.gpu_used:
+        with shared.host.attribute_time_to(TimeCategory.OTHER):
+            shared.gpu.streams.launch(0.0, delay)
+    else:
+        client.sim_thread.now += delay
+
+
+class ForwardedOutput:
+    """A text stream that forwards writes to the scheduler, which prints them in virtual time order.
+
+    Args:
+        client: Scheduler client of this process.
+        name: "stdout" or "stderr".
+        stream: The original stream, to which other attributes are delegated.
+        prefix: Prefix for each line. Output is line-buffered with a prefix and unbuffered without.
+    """
+
+    def __init__(self, client: SchedulerClient, name: str, stream: Any, prefix: str) -> None:
+        self._client, self._name, self._stream, self._prefix, self._line = client, name, stream, prefix, ""
+
+    def write(self, text: str) -> int:
+        if main_thread_client() is None:  # in a process that the rank has started
+            return int(self._stream.write(text))
+        if not self._prefix:
+            self._client.send("print_output", self._name, text)
+            return len(text)
+        *lines, rest = (self._line + text).split("\n")
+        self._line = rest.rpartition("\r")[2]  # drop text that a progress bar overwrites
+        if lines:
+            prefixed = "".join(f"{self._prefix}{_text_after_carriage_return(line)}\n" for line in lines)
+            self._client.send("print_output", self._name, prefixed)
+        return len(text)
+
+    def flush(self) -> None:
+        return
+
+    def finish(self) -> None:
+        """Flush a final line that has no newline."""
+        if self._line:
+            self.write("\n")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def _text_after_carriage_return(line: str) -> str:
+    return line.removesuffix("\r").rpartition("\r")[2]
+
+
+def install_compile_hooks(clock: VirtualClock | None) -> None:
+    """Patch `torch.compile` in this rank's process, so that compilation does not advance the virtual clock.
+
+    Args:
+        clock: The rank's virtual clock, or None if it uses real time.
+
+    Compiled code takes virtual time; compiling does not.
+    """
+
+    @contextmanager
+    def compiling() -> Iterator[None]:
+        with compute_accounting.uncharged(), clock.use_wall_clock() if clock else nullcontext():
+            yield
+
+    def on_kernel_run(parameters: Sequence[KernelParameter], arguments: Sequence[Any]) -> None:
+        compute_accounting.add_simulated_op_time(fused_kernel_cost(parameters, arguments))
+
+    patch_on_import(compiler_patches(compiling, on_kernel_run))
+
+
+def install_rpc_hooks(rank: int, world_size: int) -> None:
+    """Patch `init_rpc` in this rank's process, so that scripts can use `torch.distributed.rpc`.
+
+    Remote calls go over real sockets and take no virtual time.
+    """
+    module: Any = torch.distributed
+    make_store: Callable[..., Any] = module.TCPStore
+
+    def make_rpc_store() -> Store:
+        """Create a real TCP store, which PyTorch's native RPC threads can query."""
+        shared, is_master = RemoteStore("rpc/"), rank == 0
+        port = 0 if is_master else int(shared.get("port"))  # 0: any that is free
+        store = make_store(_LOOPBACK_ADDRESS, port, world_size, is_master=is_master, wait_for_workers=False)
+        if is_master:
+            shared.set("port", str(store.port))
+        rpc_store: Store = store
+        return rpc_store
+
+    def patch(module: Any) -> None:
+        original_init = module.init_rpc
+
+        @functools.wraps(original_init)
+        def init_rpc(*args: Any, **kwargs: Any) -> None:
+            get_client().send("allow_external_waits")
+            with override_rendezvous(make_rpc_store, rank, world_size):
+                original_init(*args, **kwargs)
+
+        module.init_rpc = init_rpc
+
+    patch_on_import({"torch.distributed.rpc": patch})

@@ -1,0 +1,150 @@
+"""Runs an unmodified `torchrun` script under the virtual clock."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from geartrain.common.errors import ConfigurationError, GeartrainError
+from geartrain.common.os_features import require_posix
+from geartrain.common.resource_limits import check_int_range
+from geartrain.common.usercode.main_module import MainModule
+from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
+from geartrain.engines.simulated.failure_reports import FailureExplainer
+from geartrain.engines.simulated.host_gpus import call_in_forkable_process, write_output
+from geartrain.engines.simulated.state import SimulationState
+from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.comm.transfer_times import route_collective
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.scripts.fake_cuda.unsupported import is_too_few_ranks_error
+from geartrain.scripts.ranks.error_advice import suggest_fix
+from geartrain.scripts.ranks.main import ScriptObserver, SimulatedScript
+from geartrain.scripts.ranks.preloading import preload_torch_modules
+from geartrain.scripts.ranks.processes import run_script_in_forked_ranks
+from geartrain.scripts.shapes_only.run import DEFAULT_STEPS, run_shapes_only
+
+
+def simulate_script(
+    script: str,
+    args: Sequence[str],
+    cluster: Cluster,
+    ranks: int,
+    *,
+    compute: ComputeModel | None = None,
+    real_clock: bool = False,
+    seed: int | None = None,
+    algorithms: Mapping[str, str] | None = None,
+    module: bool = False,
+    fake_cuda: bool = True,
+    steps: int | None = None,
+    measure_host: bool = False,
+    shapes_only: bool = False,
+    share_ranks: bool = True,
+    observer: ScriptObserver | None = None,
+    on_restart: Callable[[], None] | None = None,
+) -> RunRecord:
+    """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
+
+    Args:
+        script: A Python file that reads RANK, WORLD_SIZE and so on from its environment, as under torchrun.
+        args: Command-line arguments of the script.
+        cluster: The nodes and links to simulate.
+        ranks: Number of ranks, placed one per device, node by node.
+        compute: Estimates operator times. With None, computation takes no time.
+        real_clock: Whether `time.time`, `sleep` and similar functions use real time.
+        seed: Seed for the ranks' (distinct) initial RNG states, jitter and stragglers. None picks a new seed for every
+            run.
+        algorithms: Algorithm for each collective type, overriding the size-based choice.
+        module: Whether `script` is a module name, as with `python -m`.
+        fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. The host's GPUs are never used.
+        steps: Stop the script after this many optimizer steps. Default: run it to its end, or for 3 steps if
+            `shapes_only` is set.
+        shapes_only: Give large tensors no data, to get the step time and memory of a job that this machine cannot
+            hold. Losses and other computed values are then placeholders.
+        share_ranks: With `shapes_only`, run one process for each class of equivalent ranks.
+        measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
+        observer: Observes the script in each rank's process. It must be picklable.
+        on_restart: Called, instead of printing a message, before a script that needs a rank for every GPU of a node is
+            restarted with the unused GPUs hidden.
+
+    Raises:
+        ScriptError: If the script cannot be simulated.
+        DeadlockError, CollectiveMismatch, RankFailed: If the run fails. These carry the partial record.
+    """
+    require_posix("simulating a script")
+    if steps is not None:
+        check_int_range("--steps", steps, minimum=1)
+    elif shapes_only:
+        steps = DEFAULT_STEPS
+    if not (share_ranks or shapes_only):
+        raise ConfigurationError("--no-share-ranks has no effect without --shapes-only")
+    main = MainModule(script, tuple(args), module)
+    main.check()
+    placement = Placement(cluster, ranks)
+    nodes = (
+        (0,) * ranks if cluster.name == LOCAL_CLUSTER_NAME else placement.nodes
+    )  # its one node per rank only models compute
+    make_env = partial(
+        make_torchrun_env, address="127.0.0.1", port=DEFAULT_MASTER_PORT, run_id="simulated", agent_store=False
+    )
+    environments = {rank: {**make_env(rank, nodes), "OMP_NUM_THREADS": "1"} for rank in range(ranks)}
+    run_seed = int.from_bytes(os.urandom(4), "little") if seed is None else seed
+    program = SimulatedScript(
+        main,
+        environments,
+        run_seed,
+        real_clock,
+        fake_cuda,
+        steps,
+        measure_host=measure_host,
+        shapes_only=shapes_only,
+        share_ranks=share_ranks,
+        observer=observer,
+    )
+    simulate = partial(_simulate, cluster=cluster, algorithms=dict(algorithms or {}), compute=compute)
+    try:
+        return call_in_forkable_process(partial(simulate, program))
+    except GeartrainError as error:
+        if not is_too_few_ranks_error(error) or nodes.count(0) >= cluster.node(0)[0].devices_per_node:
+            raise
+    if on_restart:
+        on_restart()
+    else:
+        write_output("stderr", "The script uses all GPUs of a node. Restarting it with one visible GPU per rank.\n")
+    return call_in_forkable_process(partial(simulate, _hide_unused_gpus(program)))
+
+
+def _hide_unused_gpus(program: SimulatedScript) -> SimulatedScript:
+    environments = {
+        rank: {**env, "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(int(env["LOCAL_WORLD_SIZE"]))))}
+        for rank, env in program.environment.items()
+    }
+    return replace(program, environment=environments)
+
+
+def _collective_seconds(cluster: Cluster, world_size: int, kind: str, ranks: tuple[int, ...], nbytes: int) -> float:
+    routed = route_collective(Placement(cluster, world_size), kind, ranks, nbytes)
+    return routed.overhead_seconds + routed.transmission_seconds
+
+
+def _simulate(
+    program: SimulatedScript, cluster: Cluster, algorithms: dict[str, str], compute: ComputeModel | None
+) -> RunRecord:
+    preload_torch_modules(program.main)
+
+    def make_simulation() -> SimulationState:
+        explain = FailureExplainer(suggest_fix)
+        explain.simulation = SimulationState(Placement(cluster, len(program.environment)), algorithms, explain, compute)
+        return explain.simulation
+
+    run = partial(run_script_in_forked_ranks, program, compute=compute)
+    record = (
+        run_shapes_only(make_simulation, run, program.share_ranks) if program.shapes_only else run(make_simulation())
+    )
+    record.collective_seconds = partial(_collective_seconds, cluster, len(program.environment))
+    return record

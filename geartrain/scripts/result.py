@@ -1,0 +1,156 @@
+"""The result of running a user's script on any engine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.errors import ConfigurationError, ScriptError
+from geartrain.common.output_files import check_output_files
+from geartrain.common.resource_limits import check_can_start_ranks
+from geartrain.common.units import format_time
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import pretty_json, write_trace
+from geartrain.perf.trace.summary import summarise, summary_table
+from geartrain.perf.trace.time_breakdown import RunBreakdown, compute_run_time_breakdown
+from geartrain.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.run.predict.memory import RankMemory
+from geartrain.scripts.diagnosis import gpu_memory
+from geartrain.scripts.diagnosis.results import StepDiagnosis
+
+
+@dataclass(frozen=True, repr=False)
+class ScriptRun(Result):
+    """The timing results of a script run.
+
+    Attributes:
+        record: The logs of all ranks.
+        notes: Notes on how compute time was estimated.
+    """
+
+    record: RunRecord
+    notes: tuple[str, ...] = ()
+
+    @cached_property
+    def time_breakdown(self) -> RunBreakdown:
+        """The time of each rank, divided into computing, exposed communication and waiting."""
+        return compute_run_time_breakdown(self.record)
+
+    @cached_property
+    def diagnosis(self) -> StepDiagnosis:
+        """The steady-state step time, its ranked causes with their source lines and gains, and the straggler."""
+        from geartrain.scripts.diagnosis.analysis import diagnose_script_run  # imports PyTorch
+
+        return diagnose_script_run(self.record, self.time_breakdown)
+
+    @property
+    def step_time(self) -> float | None:
+        """The mean seconds per training step after warm-up, or None if the script took fewer than two steps."""
+        return self.diagnosis.step_time
+
+    @cached_property
+    def summary(self) -> dict[str, Any]:
+        """The run's summary statistics, as `geartrain simulate --json` prints them. `time` is the slowest rank's."""
+        straggler = self.diagnosis.straggler
+        totals = summarise(self.record, self.time_breakdown, straggler.rank if straggler else None)
+        return {**totals, **asdict(self.diagnosis)}
+
+    @property
+    def time(self) -> float:
+        """The seconds until the last rank finished, in virtual time if the run was simulated."""
+        return max((rank.total.time for rank in self.time_breakdown.ranks), default=0.0)
+
+    @property
+    def memory(self) -> RankMemory | None:
+        """The peak memory of the fullest simulated GPU, by category, and whether it fits. None if no GPU was used."""
+        return gpu_memory.fullest_gpu_memory(self.record)
+
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
+        diagnosis, record = self.diagnosis, self.record
+        yield Paragraph(diagnosis.format_headline(self.time), "bold")
+        yield Paragraph(self._describe_run(), label="Run")
+        yield from diagnosis.straggler_paragraphs()
+        yield from gpu_memory.describe_memory(record)
+        yield from diagnosis.cause_paragraphs(self.time, details)
+        yield from gpu_memory.describe_shapes_only_assumptions(record)
+        if details:
+            yield summary_table(self.summary)
+        for rank, cause in record.lost.items():
+            yield Paragraph(f"Rank {rank} {cause}; the others continued.")
+        yield from (Paragraph(f"Restart: {restart}") for restart in record.restarts)
+        yield from (Paragraph(f"Noticed: {finding}") for finding in record.findings)
+        if record.virtual:
+            yield Paragraph(self._describe_measured_host_times(), "dim")
+        for note in (*diagnosis.caveats, *record.notes, *self.notes):
+            yield Paragraph(note, "dim")
+
+    def _describe_run(self) -> str:
+        diagnosis, num_ranks = self.diagnosis, self.record.world_size
+        ranks = f"{num_ranks} {self.record.engine} rank{'' if num_ranks == 1 else 's'}"
+        if diagnosis.step_time is None:
+            return f"{ranks}; too few optimizer steps recorded for a step time"
+        return (
+            f"{ranks}, {diagnosis.steps} steps ({diagnosis.warmup_steps} as warm-up), {format_time(self.time)} in total"
+        )
+
+    def _describe_measured_host_times(self) -> str:
+        measured = [f"{name} ({format_time(time)})" for name, time in self.diagnosis.measured_on_host.items()]
+        if not measured:
+            return "No host time was measured on this machine; all of it is modeled."
+        return f"CPU time measured on this machine: {', '.join(measured)}. The rest is modeled."
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the data that `geartrain simulate --json` prints."""
+        restarts = [asdict(restart) for restart in self.record.restarts]
+        lost_work = sum(restart.lost_work for restart in self.record.restarts)
+        diagnostics = {"findings": [finding.as_json() for finding in self.record.findings], "notes": self.record.notes}
+        return {
+            **self.summary,
+            "restarts": restarts,
+            "lost_work": lost_work,
+            **diagnostics,
+            **gpu_memory.memory_and_shapes_json(self.record),
+        }
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return one summary dict per rank."""
+        return list(self.summary["ranks"])
+
+    def files(self) -> Mapping[str, bytes]:
+        return {"run.json": pretty_json(self.summary), "ranks.csv": as_csv(self.records())}
+
+    def to_html(self) -> str:
+        return render_result_page("Where the time of the script went", self.display_items(details=True))
+
+    def trace(self, file: str | Path, *, overwrite: bool = False) -> Path:
+        """Write a timeline (.json or .json.gz) for https://ui.perfetto.dev and return its path."""
+        with use_argument_names_in_errors():
+            check_output_files([Path(file)], overwrite)
+        write_trace(file, self.record, self.time_breakdown, {"diagnosis": asdict(self.diagnosis)})
+        return Path(file)
+
+
+def validate_script_launch_args(
+    script: str | Path,
+    ranks: int,
+    *,
+    trace: Path | None = None,
+    overwrite: bool = False,
+    module: bool = False,
+    simulated: bool = False,
+) -> None:
+    """Raise `ConfigurationError` if the script is missing, `ranks` is invalid, or `trace` is not writable."""
+    if not module and not Path(script).is_file():
+        raise ScriptError(f"there is no script {str(script)!r}; give the path of a Python file written for torchrun")
+    if ranks < 1:
+        raise ConfigurationError(f"--ranks {ranks}: a run needs at least 1 rank")
+    check_can_start_ranks(ranks, simulated=simulated)
+    if trace:
+        check_output_files([trace], overwrite)
+    elif overwrite:
+        raise ConfigurationError("--overwrite has no effect without --trace")

@@ -1,0 +1,334 @@
+"""SASG: top-k sparsification that skips uploads while a worker's gradient has barely changed."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from itertools import chain
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.compression.base import Codec, CodecRandomGenerators, Payload, pack_bytes, unpack_bytes
+from geartrain.distributed.compression.dense import Dense
+from geartrain.distributed.compression.error_feedback import ErrorFeedback
+from geartrain.distributed.compression.top_k import TopKCodec
+from geartrain.distributed.gradient_exchange.compressed_reduce import bucket_specs, load_codec_state
+from geartrain.distributed.servers.asynchronous import single_server_roles
+from geartrain.perf.capture.compute_accounting import cache_op_costs
+from geartrain.strategies.compressed import top_k
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.checkpoint.resharding import reshard_exchange_state
+from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    BucketExchange,
+    Context,
+    Count,
+    Equivalence,
+    GradientSyncHooks,
+    Proportion,
+    Requirements,
+    Roles,
+    Service,
+    StepHooks,
+    Strategy,
+    Task,
+    TrainingLoop,
+    Worker,
+    bucketed_hooks,
+)
+
+_UNUSED_GENERATORS = CodecRandomGenerators(torch.Generator(), torch.Generator())  # top-k draws no random numbers
+
+
+@dataclass(frozen=True, kw_only=True)
+class SASG(Strategy):
+    """Workers send top-k gradients to a server, and skip the upload if their gradient has barely changed.
+
+        g_i  = gradient of worker i's samples at w
+        h_i  = gradient of the same samples at the weights of its last upload
+        if |g_i - h_i|^2 > slack/W^2 * mean of |g|^2 over the last `delay` steps, or that upload is `delay` steps old:
+            u_i  = g_i/W + e_i
+            s_i <- the k largest |u_i|, sent to the server;   k = max(1, floor(density * n))
+            e_i <- u_i - s_i
+        g   <- sum_i s_i        on the server, which keeps each worker's latest upload
+
+    Differs from the paper: the server replies with g instead of the new weights, which have the same size, and each
+    worker applies the task's optimizer. A reused upload therefore gets the current learning rate. The threshold uses
+    |g|^2 instead of |w(t+1) - w(t)|^2 / lr^2, which is the same for plain SGD. Gradients are weighted by local batch
+    size. In your own loop, worker 0 is also the server.
+
+    Args:
+        density: fraction of the values in an upload, in (0, 1]; 0.01 in the paper (recalled). With 1 it is LASG: an
+            upload is the gradient itself, without indices.
+        delay: largest number of steps between two uploads of a worker, and the window of the mean; 1 or more.
+            With 1 every step uploads. The paper's is 10 (recalled).
+        slack: how much a gradient may change without an upload, 0 or more; 1 in LAG, from which the rule comes.
+
+    Costs, per worker and step, for M bytes of gradients: it sends one byte, and k (element + 4) more if it uploads, and
+    receives M. A second forward and backward pass, unless `delay` forces the upload. A worker stores the weights of its
+    last upload and the error feedback; the server stores W uploads.
+
+        T = 2 t_c + 3 alpha + (uploads * k (element + 4) + W M)/B
+
+    Use it if uploads are much slower or more expensive than downloads. On symmetric links the dense replies dominate,
+    and `top_k` is faster. Avoid dropout, which differs between the two gradients. It cannot run in timing-only mode.
+    Your own loop must call `optimizer.step(closure)`; clipping in the closure uses the worker's local gradients.
+
+    Example:
+        >>> str(SASG(density=1.0, delay=50))
+        'sasg:density=1.0,delay=50'
+    """
+
+    name = "sasg"
+    paper = Paper(
+        title="Communication-Efficient Distributed Learning via Sparse and Adaptive Stochastic Gradient",
+        authors="Xiaoge Deng, Dongsheng Li, Tao Sun, Xicheng Lu",
+        year=2021,
+        venue="arXiv 2112.04088",
+        section="abstract; the rule for skipping is that of LASG, arXiv 2002.11360, and the outline is from memory",
+    )
+    effect = "lossy"
+    needs_dense_gradients = True
+    requirements = Requirements(data_dependent=True, attachable=True, closure=True)
+    on_resize = "own"
+
+    density: Proportion = 0.01
+    delay: Count = 10
+    slack: float = 0.1
+
+    def roles(self, num_workers: int) -> Roles:
+        return single_server_roles() if num_workers > 1 else Roles()
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        if ctx.role == "worker":
+            return super().bind(ctx, task)
+        model = task.build_model(ctx.seed).to(ctx.device)
+        return _SASGServer(self, ctx, bucket_layouts(trainable_parameters(model), None))
+
+    def make_codec(self) -> Codec:
+        """Return the codec that compresses the gradients that a worker sends to the server."""
+        return Dense() if self.density == 1 else ErrorFeedback(inner=TopKCodec(density=self.density))
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        if ctx.num_workers == 1:
+            return bucketed_hooks(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
+        return _SASGHooks(self, ctx, loop)
+
+    def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
+        """Redistribute the error-feedback residuals when resuming with a different number of workers.
+
+        Every worker then sends its gradient in the next step, as at the start of training.
+        """
+        return reshard_exchange_state(states, rank, num_workers)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        plain_top_k = top_k.TopK(density=0.3, bucket_size=None, overlap=False)
+        return (
+            Equivalence(SASG(density=0.3, delay=1), "equals", plain_top_k),
+            Equivalence(SASG(density=1.0, delay=1), "equals", DDP()),
+        )
+
+
+class _GradientUploadStatus(IntEnum):
+    """The byte that a worker sends to the server in each step, before any gradient."""
+
+    SKIP = 0
+    UPLOAD = 1
+    SHUTDOWN = 2
+
+
+class _SASGServer(Service):
+    """Keeps each worker's latest compressed gradient, and sends their dense sum to all workers in every step.
+
+    Attributes:
+        uploads: Packed uint8 payloads, indexed by worker and gradient bucket.
+    """
+
+    def __init__(self, strategy: SASG, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
+        self._ctx, self._step = ctx, 0
+        self._codec, self._specs = strategy.make_codec(), bucket_specs(layouts)
+        self._remote_workers = [rank for rank in range(ctx.num_workers) if rank != ctx.rank]
+        self._payload_templates = [
+            self._codec.encode(zeros, spec, self._codec.init_state(spec), _UNUSED_GENERATORS)[0].sent
+            for zeros, spec in zip(self._allocate_gradient_sums(), self._specs, strict=True)
+        ]
+        self.uploads = [
+            [pack_bytes(template).clone() for template in self._payload_templates] for _ in range(ctx.num_workers)
+        ]
+
+    def _allocate_gradient_sums(self) -> list[Tensor]:
+        return [torch.zeros(spec.numel, dtype=spec.dtype, device=spec.device) for spec in self._specs]
+
+    def run(self) -> None:
+        sums = self._allocate_gradient_sums()
+        while self.receive_compressed_gradients():
+            step = self._step
+            self._step += 1  # before replying, so that a checkpoint sees it
+            self._ctx.mark_step(step, "begin")
+            self.send_gradient_sums(sums)
+            self._ctx.mark_step(step, "end")
+
+    def receive_compressed_gradients(self) -> bool:
+        """Receive this step's compressed gradients. Return False if a worker has shut down."""
+        group = self._ctx.everyone
+        headers = torch.zeros(self._ctx.num_workers, 1, dtype=torch.uint8, device=self._ctx.device)
+        header_works = {rank: post_recv(headers[rank], rank, group) for rank in self._remote_workers}
+        upload_works: list[dist.Work] = []
+        for rank, works in header_works.items():
+            wait_all(works)
+            if headers[rank].item() == _GradientUploadStatus.UPLOAD:
+                upload_works += [work for upload in self.uploads[rank] for work in post_recv(upload, rank, group)]
+        wait_all(upload_works)
+        return _GradientUploadStatus.SHUTDOWN not in headers.flatten().tolist()
+
+    def send_gradient_sums(self, sums: Sequence[Tensor]) -> None:
+        """Sum the latest uploads into `sums`, one flat tensor per bucket, and send these to the workers."""
+        with self._ctx.trace.span("decompress"), cache_op_costs(self, "sum"):
+            for index, flat in enumerate(sums):
+                flat.zero_()
+                for upload in self.uploads:
+                    payload = Payload(unpack_bytes(upload[index], self._payload_templates[index]))
+                    self._codec.add(payload, self._specs[index], flat)
+        replies = [post_send(flat, rank, self._ctx.everyone) for rank in self._remote_workers for flat in sums]
+        wait_all(chain(*replies))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"uploads": self.uploads, "step": self._step}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._step = state["step"]
+        if len(state["uploads"]) == self._ctx.num_workers:  # otherwise all workers upload in the next step
+            for upload, saved in zip(chain(*self.uploads), chain(*state["uploads"]), strict=True):
+                upload.copy_(saved)
+
+
+class _SASGHooks(GradientSyncHooks):
+    """Step hooks that keep gradients local during backward and exchange them in the optimizer step."""
+
+    owns_step = True
+
+    def __init__(self, strategy: SASG, ctx: Context, loop: TrainingLoop) -> None:
+        self._layouts = bucket_layouts(trainable_parameters(loop.model), None)
+        super().__init__(loop, self._layouts, BucketExchange(), ctx.workers, overlap=False)
+        self._strategy, self._ctx, self._loop = strategy, ctx, loop
+        self._codec, self._specs = strategy.make_codec(), bucket_specs(self._layouts)
+        self._residuals = [self._codec.init_state(spec) for spec in self._specs]
+        self._has_dedicated_server = ctx.world_size > ctx.num_workers
+        self._server_rank = ctx.num_workers if self._has_dedicated_server else 0
+        self._local_server = _SASGServer(strategy, ctx, self._layouts) if ctx.rank == self._server_rank else None
+        self._upload_weights = [parameter.detach().clone() for parameter in self._parameters]  # at the last upload
+        self._age = strategy.delay  # steps since then
+        self._squared_norms = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
+
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        must_upload = self._age >= self._strategy.delay or self._gradient_changed_enough_to_send()
+        with torch.no_grad():
+            self._exchange_with_server(self._prepare_gradient_upload() if must_upload else [])
+            self._age += 1
+            self._squared_norms.append(_squared_norm(self._buckets.flat_buffers))
+        optimizer_step()
+
+    def _gradient_changed_enough_to_send(self) -> bool:
+        workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
+        pairs = zip(self._buckets.flat_buffers, self._recompute_gradients_at_old_weights(), strict=True)
+        change = workers**2 * _squared_norm(now - before for now, before in pairs)
+        return not change <= allowed / workers**2  # written so that NaN also triggers an upload
+
+    def _recompute_gradients_at_old_weights(self) -> list[Tensor]:
+        """Recompute this batch's gradients at the weights that this worker had when it last sent a gradient.
+
+        The result has one flat tensor per bucket. If it is close to the current gradients, sending them can be skipped.
+        """
+        gradients = [parameter.grad for parameter in self._parameters]
+        saved_buffers = [(buffer, buffer.clone()) for buffer in self._loop.model.buffers()]
+        self._swap_current_and_last_upload_weights()
+        for parameter in self._parameters:
+            parameter.grad = None
+        try:
+            self._loop.recompute_gradients()
+            return [
+                torch.cat([_flat_gradient(p) for p in layout.parameters]).mul_(self._weight) for layout in self._layouts
+            ]
+        finally:
+            self._swap_current_and_last_upload_weights()
+            for parameter, gradient in zip(self._parameters, gradients, strict=True):
+                parameter.grad = gradient
+            with torch.no_grad():
+                for buffer, value in saved_buffers:
+                    buffer.copy_(value)
+
+    def _swap_current_and_last_upload_weights(self) -> None:
+        for index, parameter in enumerate(self._parameters):
+            parameter.data, self._upload_weights[index] = self._upload_weights[index], parameter.data
+
+    def _compress_bucket(self, index: int, flat: Tensor) -> tuple[Tensor, ...]:
+        with self._ctx.trace.span("compress"), cache_op_costs(self, "encode", index):
+            encoded = self._codec.encode(flat, self._specs[index], self._residuals[index], _UNUSED_GENERATORS)
+        payload, self._residuals[index] = encoded
+        return payload.sent
+
+    def _prepare_gradient_upload(self) -> list[Tensor]:
+        """Return each bucket's compressed gradient as bytes, and save the weights at which it was computed."""
+        for saved, parameter in zip(self._upload_weights, self._parameters, strict=True):
+            saved.copy_(parameter)
+        self._age = 0
+        self._ctx.trace.count("uploads", 1)
+        return [pack_bytes(self._compress_bucket(index, flat)) for index, flat in enumerate(self._buckets.flat_buffers)]
+
+    def _exchange_with_server(self, upload: Sequence[Tensor]) -> None:
+        """Send `upload`, which is empty in a skipped step, and receive the summed gradients into the buckets."""
+        buckets = self._buckets.flat_buffers
+        if self._local_server is None:
+            self._send_to_server(_GradientUploadStatus.UPLOAD if upload else _GradientUploadStatus.SKIP, upload)
+            wait_all([work for flat in buckets for work in post_recv(flat, self._server_rank, self._ctx.everyone)])
+            return
+        for index, payload in enumerate(upload):
+            self._local_server.uploads[self._ctx.rank][index].copy_(payload)
+        self._local_server.receive_compressed_gradients()
+        self._local_server.send_gradient_sums(buckets)
+
+    def _send_to_server(self, header: _GradientUploadStatus, upload: Sequence[Tensor] = ()) -> None:
+        messages = [torch.full((1,), header.value, dtype=torch.uint8, device=self._ctx.device), *upload]
+        wait_all([work for message in messages for work in post_send(message, self._server_rank, self._ctx.everyone)])
+
+    def state_dict(self) -> dict[str, Any]:
+        server = self._local_server.state_dict() if self._local_server else None
+        return {
+            "left": self._residuals,
+            "own": {"age": self._age, "upload_weights": self._upload_weights, "server": server},
+            "num_workers": self._ctx.num_workers,
+            "squared_norms": list(self._squared_norms),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for residual, saved_residual in zip(self._residuals, state["left"], strict=True):
+            load_codec_state(residual, saved_residual)
+        if state["num_workers"] != self._ctx.num_workers:
+            return  # every worker uploads in the next step, as in the first one
+        self._age = state["own"]["age"]
+        self._squared_norms.extend(state["squared_norms"])
+        for weight, saved in zip(self._upload_weights, state["own"]["upload_weights"], strict=True):
+            weight.copy_(saved)
+        if self._local_server:
+            self._local_server.load_state_dict(state["own"]["server"])
+
+    def close(self) -> None:
+        if self._has_dedicated_server:
+            self._send_to_server(_GradientUploadStatus.SHUTDOWN)
+        super().close()
+
+
+def _flat_gradient(parameter: Tensor) -> Tensor:
+    gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+    return gradient.detach().reshape(-1)
+
+
+def _squared_norm(tensors: Iterable[Tensor]) -> float:
+    return sum(float(tensor.square().sum()) for tensor in tensors)

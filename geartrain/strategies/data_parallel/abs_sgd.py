@@ -1,0 +1,380 @@
+"""ABS-SGD: workers keep computing micro-batches while the previous gradients are all-reduced."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.perf.compute.models import step_times
+from geartrain.training.checkpoint.resharding import reshard_residuals
+from geartrain.training.core.backward import (
+    cache_op_costs_if_static_graph,
+    find_nonfinite_flag_param,
+    weighted_backward,
+)
+from geartrain.training.core.buckets import assign_buckets, trainable_parameters
+from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    Batches,
+    Context,
+    Count,
+    Positive,
+    Requirements,
+    StepResult,
+    Strategy,
+    StrategyError,
+    Task,
+    Worker,
+)
+
+_DEFAULT_MAX_BATCH_GROWTH = 2
+"""By default, a round has at most this many times the samples of the global batch."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ABSSGD(Strategy):
+    """Adapts each worker's batch size so that it computes instead of waiting.
+
+        round t, on worker i; all workers have the same weights w_t:
+            start to all-reduce the gradient sum G_i and sample count n_i of round t-1;   G_i, n_i <- 0
+            repeat: G_i <- G_i + sum over the next micro-batch of grad(w_t),   n_i <- n_i + its samples
+                until the all-reduce has finished and every worker has run `min_microbatches` micro-batches
+            w_{t+1} <- w_t - lr * sum_i G_i / sum_i n_i          gradients at w_{t-1}: a delay of exactly one round
+
+    Args:
+        microbatch_size: samples per micro-batch.
+        min_microbatches: smallest number of micro-batches per worker and round.
+        max_microbatches: largest number of micro-batches per worker and round; a worker that reaches it waits. none:
+            enough for twice the worker's share of the global batch, or of `target_batch` if that is larger.
+        target_batch: minimum number of samples per round, over all workers; none: no minimum. The workers exchange
+            their counts until it is reached.
+        lr_scale: multiplier of the task's learning rate, above 0. Gradients that are one step stale need about half the
+            learning rate, and even less with momentum.
+
+    Costs, per worker and round, for M bytes of gradients: an all-reduce of M bytes and a count, 2 (W - 1)/W M with a
+    ring, and an all-reduce of 8 bytes (repeated whenever `target_batch` is not reached). Two copies of the gradients
+    are stored.
+
+        round = max(all-reduce time, `min_microbatches` of the slowest worker) + up to one micro-batch
+        samples of worker i in a round = microbatch_size * min(floor(round / its micro-batch time), max_microbatches)
+
+    Use it if devices differ in speed, or if the all-reduce takes about as long as compute. A step is one round, whose
+    number of samples depends on the workers' speed. Stale gradients halve the largest stable learning rate, and with
+    momentum they lower it further, so it can need more time than tuned `ddp`. Try `--batch-split speed` first.
+
+    Example:
+        >>> str(ABSSGD(microbatch_size=16))
+        'abs_sgd:microbatch_size=16'
+    """
+
+    name = "abs_sgd"
+    paper = Paper(
+        title="ABS-SGD: A Delayed Synchronous Stochastic Gradient Descent Algorithm with Adaptive Batch Size for "
+        "Heterogeneous GPU Clusters",
+        authors="Xin Zhou, Ling Chen, Houming Wu",
+        year=2023,
+        venue="arXiv 2308.15164",
+        section="abstract; the start rule, weighting and data are our interpretation, the "
+        "analytical models are derived",
+    )
+    effect = "late"
+    matches_single_process = False
+    requirements = Requirements(background_tasks=True, dynamic_batch_size=True)
+    attach_unsupported_reason = (
+        "it chooses the number of micro-batches during each step; pipe_sgd is the variant with a fixed batch size"
+    )
+    on_resize = "own"
+
+    microbatch_size: Count = 8
+    min_microbatches: Count = 1
+    max_microbatches: Count | None = None
+    target_batch: Count | None = None
+    lr_scale: Positive = 0.5
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.max_microbatches is not None and self.max_microbatches < self.min_microbatches:
+            raise StrategyError(
+                f"abs_sgd: max_microbatches={self.max_microbatches} is less than "
+                f"min_microbatches={self.min_microbatches}; give {self.min_microbatches} or more"
+            )
+
+    def max_microbatches_per_step(self, batch: int, num_workers: int) -> int:
+        """Return the most micro-batches that a worker runs per round, given the global batch size."""
+        if self.max_microbatches is not None:
+            return self.max_microbatches
+        local_batch = max(batch, self.target_batch or 0) / num_workers
+        return _DEFAULT_MAX_BATCH_GROWTH * max(self.min_microbatches, math.ceil(local_batch / self.microbatch_size))
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if task.autocast == torch.float16:
+            raise StrategyError(
+                f"{self.name} cannot skip a round that overflows in float16; use autocast=torch.bfloat16"
+            )
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        return _ABSSGDWorker(self, ctx, task)
+
+    def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
+        """Redistribute the accumulated, not yet all-reduced gradients when the number of workers changes."""
+        unsent = reshard_residuals(
+            [{key: state[key] for key in ("sums", "items")} for state in states], rank, num_workers
+        )
+        return {**states[0], **unsent}
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        workers = placement.num_workers
+        microbatch_times = [self._microbatch_time(rank, workload, placement, compute_model) for rank in range(workers)]
+        nbytes = (workload.num_parameters + 1) * workload.element_size
+        seconds, gradient_traffic = native_collective_cost(placement, "all_reduce", nbytes, workload.element_size)
+        vote_seconds, vote_traffic = native_collective_cost(placement, "all_reduce", 8, 4)
+        update = cost_terms.slowest_worker_compute(workload, placement, workers, compute_model).update
+        limit = self.max_microbatches_per_step(batch, workers)
+        # A worker votes at the end of a micro-batch; the result arrives during the next one.
+        vote_starts = [
+            _num_microbatches_within_time(max(seconds, self.min_microbatches * microbatch_time), microbatch_time, limit)
+            * microbatch_time
+            for microbatch_time in microbatch_times
+        ]
+        vote_end = max(seconds, *vote_starts) + vote_seconds
+        counts = [
+            _num_microbatches_within_time(vote_end, microbatch_time, limit) for microbatch_time in microbatch_times
+        ]
+        ends = [count * microbatch_time for count, microbatch_time in zip(counts, microbatch_times, strict=True)]
+        end = max(vote_end, *ends)
+        exposed = max(0.0, seconds - min(ends))
+        return Cost(
+            compute=min(ends) + update,
+            exposed_communication=exposed,
+            wait=end - exposed - min(ends),
+            hidden_communication=seconds - exposed,
+            sent=tuple(gradients + votes for gradients, votes in zip(gradient_traffic, vote_traffic, strict=True)),
+            memory=cost_terms.worker_memory(workload, self.microbatch_size, sent=workload.gradient_bytes),
+            notes=(
+                f"a step is one round, in which the workers process {self._format_local_batch_sizes(counts)} samples",
+            ),
+        )
+
+    def _microbatch_time(
+        self, rank: int, workload: Workload, placement: Placement, compute_model: ComputeModel
+    ) -> float:
+        """Return the seconds that worker `rank` needs for one micro-batch."""
+        times = step_times(workload, placement.device(rank), self.microbatch_size, compute_model)
+        return (sum(times.forward) + sum(times.backward)) / placement.speed(rank)
+
+    def _format_local_batch_sizes(self, counts: Sequence[int]) -> str:
+        return " + ".join(str(count * self.microbatch_size) for count in counts)
+
+
+def _num_microbatches_within_time(seconds: float, microbatch_time: float, limit: int) -> int:
+    """Return how many micro-batches a worker starts within `seconds`, at most `limit`."""
+    return min(limit, math.ceil(seconds / microbatch_time * (1 - 1e-9)))
+
+
+class _GradientAccumulator:
+    """Flat buffers, one per dtype, in which autograd accumulates per-sample gradients until `reset`.
+
+    The last element of the first buffer holds the number of samples.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self.flats: list[Tensor] = []
+        self._views: list[tuple[nn.Parameter, Tensor]] = []
+        for indices in assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], None):
+            group = [parameters[index] for index in indices]
+            numels = [parameter.numel() for parameter in group]
+            extra = 0 if self.flats else 1
+            flat = torch.zeros(sum(numels) + extra, dtype=group[0].dtype, device=group[0].device)
+            parts = flat[: sum(numels)].split(numels)
+            self._views += [(p, part.view(p.shape)) for p, part in zip(group, parts, strict=True)]
+            self.flats.append(flat)
+
+    @property
+    def count(self) -> Tensor:
+        """A one-element view that counts the samples or tokens whose gradients have been accumulated."""
+        return self.flats[0][-1:]
+
+    def reset(self) -> None:
+        for flat in self.flats:
+            flat.zero_()
+
+    def bind_parameter_grads(self) -> None:
+        """Point each parameter's `.grad` at its view of the buffers."""
+        for parameter, view in self._views:
+            parameter.grad = view
+
+    def divide_by_item_count(self) -> None:
+        """Turn the gradient sums into means over the samples or tokens seen. A count of zero is allowed."""
+        count = self.count.clamp(min=torch.finfo(self.count.dtype).tiny)
+        for flat in self.flats:
+            flat.div_(count.to(flat.dtype))
+
+    def signal_nonfinite_loss(self, nonfinite_flag_param: nn.Parameter, value: Tensor) -> None:
+        """Add `value` (zero or NaN) to the gradient element that signals a non-finite loss."""
+        view = next(view for parameter, view in self._views if parameter is nonfinite_flag_param)
+        view.view(-1)[0] += value
+
+
+class _ABSSGDWorker(Worker):
+    """Accumulates micro-batches in one gradient buffer while the other buffer is all-reduced."""
+
+    def __init__(self, strategy: ABSSGD, ctx: Context, task: Task) -> None:
+        self._strategy, self._ctx, self._task = strategy, ctx, task
+        self.model = task.build_model(ctx.seed).to(ctx.device)
+        parameters = trainable_parameters(self.model)
+        self._reject_half_precision_parameters(parameters)
+        self._nonfinite_flag_param = find_nonfinite_flag_param(self.model)
+        self._optimizer = OptimizerStep(task, self.model, lr_scale=strategy.lr_scale)
+        self._accumulating, self._in_flight = _GradientAccumulator(parameters), _GradientAccumulator(parameters)
+        self._items, self._has_gradients = 0.0, False  # loss items accumulated; whether any are unsent
+        self._microbatch_limit = 1  # set by the first micro-batch, whose weight gives the global batch size
+        self._vote = torch.zeros(2, dtype=torch.float32, device=ctx.device)  # [samples, at its limit]
+        if ctx.uses_meta_tensors and strategy.target_batch is not None:
+            raise StrategyError(
+                f"{strategy} counts samples at run time, which a timing-only run cannot; leave target_batch out"
+            )
+        self._queues = (
+            [self._make_background_all_reduce_queue(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
+        )
+
+    def _reject_half_precision_parameters(self, parameters: Sequence[nn.Parameter]) -> None:
+        half = next((p.dtype for p in parameters if p.element_size() < 4), None)
+        if half is not None:
+            raise StrategyError(
+                f"{self._strategy} accumulates gradients and sample counts in the parameters' dtype, for which {half} "
+                "is too imprecise; train in float32"
+            )
+
+    def _make_background_all_reduce_queue(self, name: str) -> BackgroundCollectives:
+        group = self._ctx.group(range(self._ctx.num_workers))
+        assert group is not None, "every worker is in it"
+        return BackgroundCollectives(self._ctx, group, _all_reduce, name)
+
+    def step(self, batches: Batches) -> StepResult:
+        sending = self._has_gradients
+        if sending:
+            self._start_gradient_all_reduce()
+        loss, samples = self._run_microbatches(batches)
+        if sending:
+            self._apply_reduced_gradients()
+        self._accumulating.bind_parameter_grads()
+        return StepResult(loss, samples, updates=int(sending), staleness=1.0 if sending else None)
+
+    def _start_gradient_all_reduce(self) -> None:
+        """Start all-reducing the previous step's gradients, and switch accumulation to the second gradient buffer."""
+        self._accumulating, self._in_flight = self._in_flight, self._accumulating
+        self._in_flight.count.fill_(self._items)
+        self._accumulating.reset()
+        self._items = 0.0
+        for flat in self._in_flight.flats if self._queues else ():
+            self._queues[0].start(flat)
+
+    def _run_microbatches(self, batches: Batches) -> tuple[float | None, int]:
+        """Accumulate micro-batches until all workers agree to stop. Return the mean loss and the sample count."""
+        strategy, total, count, vote_pending, ended = self._strategy, 0.0, 0, False, False
+        self._accumulating.bind_parameter_grads()
+        while not ended:
+            if count < self._microbatch_limit:
+                loss, items = self._run_microbatch(batches)
+                # item() synchronizes with the device. Otherwise the host would run ahead and queue too many
+                # micro-batches.
+                total += 0.0 if self._ctx.uses_meta_tensors else loss.item() * items
+                self._items += items
+                count += 1
+            vote_pending, ended = self._poll_stop_accumulating_vote(count, vote_pending)
+        self._has_gradients = True
+        return None if self._ctx.uses_meta_tensors else total / (self._items or 1), count * strategy.microbatch_size
+
+    def _run_microbatch(self, batches: Batches) -> tuple[Tensor, float]:
+        """Accumulate one micro-batch's gradients. Return its mean loss and its number of samples or tokens."""
+        size = self._strategy.microbatch_size
+        batch = batches.take(size).to(self._ctx.device)
+        self._microbatch_limit = self._strategy.max_microbatches_per_step(
+            round(size / batch.weight), self._ctx.num_workers
+        )
+        with cache_op_costs_if_static_graph(self._task, self.model, batch):
+            loss = self._task.compute_loss(self.model, batch)
+            items = size if loss.items is None else loss.items
+            weighted_backward(loss.mean, items)
+        detached = loss.mean.detach()
+        self._accumulating.signal_nonfinite_loss(self._nonfinite_flag_param, detached - detached)
+        return detached, items
+
+    def _poll_stop_accumulating_vote(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
+        """Poll the workers' vote to stop accumulating gradients. Return (vote is pending, vote has passed).
+
+        A worker votes once its all-reduce has finished and it has run enough micro-batches. It keeps computing until
+        all workers have voted, or blocks if it has reached its limit. All workers get the same result.
+        """
+        samples, at_limit = count * self._strategy.microbatch_size, count >= self._microbatch_limit
+        if not self._queues:
+            return False, count >= self._strategy.min_microbatches and self._target_batch_reached(samples, at_limit)
+        sums, counts = self._queues
+        if at_limit:
+            sums.wait()
+        if not vote_pending:
+            if count < self._strategy.min_microbatches or not sums.ready():
+                return False, False
+            self._vote[0], self._vote[1] = samples, at_limit
+            counts.start(self._vote)
+        if at_limit:
+            counts.wait()
+        if not counts.ready():
+            return True, False
+        return False, self._strategy.target_batch is None or self._target_batch_reached(*self._vote.tolist())
+
+    def _target_batch_reached(self, samples: float, at_limit: float) -> bool:
+        target = self._strategy.target_batch
+        return target is None or samples >= target or at_limit == self._ctx.num_workers
+
+    def _apply_reduced_gradients(self) -> None:
+        """Take an optimizer step with the mean of the all-reduced gradients."""
+        self._in_flight.divide_by_item_count()
+        self._in_flight.bind_parameter_grads()
+        self._optimizer.step()
+
+    def finish(self) -> None:
+        """All-reduce and apply the gradients of the final round."""
+        if self._has_gradients:
+            self._start_gradient_all_reduce()
+            for queue in self._queues:
+                queue.wait()
+            self._apply_reduced_gradients()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "model": self.model.state_dict(),
+            "optimizer": self._optimizer.state_dict(),
+            "sums": self._accumulating.flats,
+            "items": self._items,
+            "has_gradients": self._has_gradients,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.model.load_state_dict(state["model"])
+        self._optimizer.load_state_dict(state["optimizer"])
+        for flat, saved in zip(self._accumulating.flats, state["sums"], strict=True):
+            flat.copy_(saved)
+        self._items, self._has_gradients = state["items"], state["has_gradients"]
+
+    def close(self) -> None:
+        for queue in self._queues:
+            queue.close()
+        self._optimizer.zero_grad()
+
+
+def _all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
+    dist.all_reduce(flat, group=group)

@@ -1,0 +1,195 @@
+"""DeAR's gradient reducer: reduce-scatter during backward, all-gather during the next forward.
+
+    on_grad_ready(p)           a group's reduce-scatter starts with its last gradient; the last group goes first
+    end_step                   all reduce-scatters have ended; the all-gather of the first group starts
+    _wait_for_reduction(g)     wait for the all-gather of g and start the next one; g is then updated
+
+On each worker, all reduce-scatters of a step end before its first all-gather starts, so one background task and one
+process group serve both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from geartrain.distributed.collectives.autotune import benchmark_collectives
+from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.p2p import as_subgroup
+from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, get_collective
+from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place
+from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateReducer
+from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
+from geartrain.training.strategy_api import Context
+
+CollectiveImplementation = Literal["native", "ring"]
+DeARExchange = Literal["native", "ring", "measured"]
+
+_MAX_RING_TO_NATIVE_TIME_RATIO = 0.95
+"""Ring collectives replace the backend's if they take less than this fraction of its time.
+
+The margin is our choice, to allow for timing noise.
+"""
+
+
+def pick_faster_collective(seconds: Mapping[CollectiveImplementation, float]) -> CollectiveImplementation:
+    """Return "ring" if geartrain's ring collectives are clearly faster than the backend's, else "native"."""
+    if len(seconds) == 1:
+        return next(iter(seconds))
+    return "ring" if seconds["ring"] < _MAX_RING_TO_NATIVE_TIME_RATIO * seconds["native"] else "native"
+
+
+def _make_ring_or_backend_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
+    """Return a function that picks ring or backend collectives by message size, identically on all workers."""
+    if exchange != "measured":
+        return lambda nbytes: exchange
+    choice = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
+
+    def fastest(nbytes: int) -> CollectiveImplementation:
+        scatter_times, gather_times = (
+            choice.times_at_nearest_size("reduce_scatter", nbytes),
+            choice.times_at_nearest_size("all_gather", nbytes),
+        )
+        return pick_faster_collective(
+            {
+                "native": scatter_times[NATIVE_ALGORITHM_NAME] + gather_times[NATIVE_ALGORITHM_NAME],
+                "ring": scatter_times["ring"] + gather_times["ring"],
+            }
+        )
+
+    return fastest
+
+
+def _ring_reduce_scatter(flat: Tensor, group: dist.ProcessGroup) -> None:
+    reduce_scatter_in_place(flat, as_subgroup(group), 1)
+
+
+def _ring_all_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
+    all_gather_in_place(flat, as_subgroup(group), 1)
+
+
+@dataclass(frozen=True, eq=False)
+class _GradientBucket:
+    """A bucket of parameters whose gradients are communicated and applied together.
+
+    `shard` is this rank's reduce-scatter output. It is None with ring collectives, which work in place on `flat`.
+    """
+
+    flat: Tensor
+    shard: Tensor | None
+
+    def start_reduce_scatter(self, queue: BackgroundCollectives) -> None:
+        if self.shard is None:
+            queue.start(self.flat, function=_ring_reduce_scatter)
+        else:
+            queue.start(self.shard, self.flat, function=get_collective("reduce_scatter", NATIVE_ALGORITHM_NAME))
+
+    def start_all_gather(self, queue: BackgroundCollectives) -> None:
+        if self.shard is None:
+            queue.start(self.flat, function=_ring_all_gather)
+        else:
+            queue.start(self.flat, self.shard, function=get_collective("all_gather", NATIVE_ALGORITHM_NAME))
+
+
+class DeARReducer(DeferredUpdateReducer):
+    """Reduce-scatters one worker's gradients during backward, and all-gathers them during the next forward.
+
+    Args:
+        ctx, model, optimizer: The worker's context, model and optimizer.
+        bucket_size: Size in bytes below which a group takes the next module; None for a single group.
+        modules_per_bucket: Number of modules per group. Overrides `bucket_size`.
+        exchange: Use the native collectives, geartrain's ring, or whichever is measured to be faster.
+        tuner: Tuner for the threshold, or None to keep it fixed.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        model: nn.Module,
+        optimizer: Optimizer,
+        *,
+        bucket_size: int | None,
+        modules_per_bucket: int | None,
+        exchange: DeARExchange,
+        tuner: BayesianTuner | None,
+    ) -> None:
+        super().__init__(ctx, model, optimizer)
+        self._bucket_size, self._modules_per_bucket, self.tuner = bucket_size, modules_per_bucket, tuner
+        self._select_implementation = _make_ring_or_backend_selector(exchange, ctx)
+        group = ctx.group(range(ctx.num_workers))
+        assert group is not None, "every worker is in it"
+        self._queue = BackgroundCollectives(ctx, group, _ring_reduce_scatter, "halves")
+        self._last_step_time: float | None = None
+        self._groups = self._build_buckets()
+
+    def _build_buckets(self) -> list[_GradientBucket]:
+        """Allocate the gradient buckets and their reduce-scatter outputs, in forward order."""
+        threshold = round(self.tuner.value) if self.tuner else self._bucket_size
+        flats = self._allocate_buckets(None if self._modules_per_bucket else threshold, self._modules_per_bucket)
+        groups = []
+        for flat, gradients in zip(flats, self._gradients, strict=True):
+            is_native = self._uses_native_collectives([parameter for parameter, _ in gradients])
+            shard = flat.new_empty(flat.numel() // self._ctx.num_workers) if is_native else None
+            groups.append(_GradientBucket(flat, shard))
+        return groups
+
+    def _uses_native_collectives(self, parameters: Sequence[nn.Parameter]) -> bool:
+        return self._select_implementation(sum(p.nbytes for p in parameters)) == "native"
+
+    def _bucket_padding(self, parameters: Sequence[nn.Parameter]) -> int:
+        numel = sum(p.numel() for p in parameters)
+        return -numel % self._ctx.num_workers if self._uses_native_collectives(parameters) else 0
+
+    def _start_reduction(self, index: int) -> None:
+        self._groups[index].start_reduce_scatter(self._queue)
+
+    def wait_after_backward(self) -> None:
+        self._queue.wait()
+
+    def end_step(self, update_all: Callable[[], Any] | None = None) -> None:
+        self._groups[0].start_all_gather(self._queue)
+        super().end_step(update_all)
+        if self.tuner:
+            self._tune_bucket_size(self.tuner)
+
+    def _wait_for_reduction(self, index: int) -> None:
+        self._queue.wait()
+        if index + 1 < len(self._groups):
+            self._groups[index + 1].start_all_gather(self._queue)
+
+    def apply_pending_updates(self) -> None:
+        self._last_step_time = None  # do not time the next step: it has no all-gather to wait for
+        super().apply_pending_updates()
+
+    def discard_pending_updates(self) -> None:
+        self._last_step_time = None
+        super().discard_pending_updates()
+
+    def _tune_bucket_size(self, tuner: BayesianTuner) -> None:
+        ctx, since = self._ctx, self._last_step_time
+        self._last_step_time = ctx.clock.now()
+        if since is None or not tuner.observe(self._last_step_time - since):
+            return
+        self.apply_pending_updates()
+        value = torch.zeros(1, dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
+        if ctx.rank == 0:
+            value.fill_(tuner.propose())
+        dist.broadcast(value, group=ctx.workers, group_src=0)
+        self.set_bucket_size(value.item())
+
+    def set_bucket_size(self, value: float) -> None:
+        """Rebuild the gradient buckets for a new size in bytes, keeping the parameters and optimizer state."""
+        assert self.tuner is not None, "only asked for where there is one"
+        self.tuner.set_current_value(value)
+        self.buckets.close()
+        self._groups = self._build_buckets()
+
+    def close(self) -> None:
+        super().close()
+        self._queue.close()

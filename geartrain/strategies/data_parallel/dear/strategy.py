@@ -1,0 +1,296 @@
+"""DeAR: splits each all-reduce so that it overlaps with both backward and the next forward.
+
+Consecutive modules are fused into groups 1..G, in forward order, up to a size threshold. With P workers:
+
+    backward     when the gradients of group g are ready, and those of g+1..G are in flight
+                     RS(g):  shard_j <- sum_i weight_i * g_i         on worker j, its P-th part of the group
+    step         wait for all RS;  start AG(1)
+    forward      before the first module of group g runs
+                     wait for AG(g):  all workers get all shards;  start AG(g+1)
+                     w_g <- step of the optimizer with the sum       for the parameters of the group
+
+RS is a reduce-scatter and AG an all-gather. Gradients are gathered rather than parameters, so every worker has the same
+optimizer work and state. See `geartrain.strategies.data_parallel.dear.cost` for the timing.
+
+    t_DeAR = max(t_ff, t_ag) + max(t_bp, t_rs)      divisible transfers, t_rs = t_ag = t_ar / 2 (derived)
+    t_WFBP = t_ff + max(t_bp, t_ar)                 at t_bp = 2 t_ff the gain is at most 1.25, at t_ar = 4 t_ff
+
+Differs from the paper: modules may run in any order, with less overlap if it is not the registration order. A group is
+updated all at once, before its first module. The pending update is applied before an evaluation, a checkpoint and the
+end of training (the original loses the last one). Gradients are weighted per worker instead of divided by P. Native
+collectives pad each group by fewer than P elements; the ring needs no padding. The authors give both 1 to 100 MB and 1
+to 256 MB as bounds of the threshold; the former are used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.cost_terms import (
+    DEFAULT_COMPUTE,
+    ComputeModel,
+    Cost,
+    Placement,
+    Traffic,
+    Workload,
+    sum_traffic,
+)
+from geartrain.distributed.gradient_exchange.deferred_update_cost import (
+    bucket_optimizer_step_time,
+    bucket_parameters_by_module,
+    layer_indices_by_bucket,
+)
+from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.dear.cost import (
+    DeARBucketTimes,
+    estimate_step_time,
+)
+from geartrain.strategies.data_parallel.dear.reducer import (
+    CollectiveImplementation,
+    DeARExchange,
+    DeARReducer,
+    pick_faster_collective,
+)
+from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.optimizer_step import blocked_overlap_warnings
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    Context,
+    Count,
+    Equivalence,
+    NoOpHooks,
+    Requirements,
+    Size,
+    StepHooks,
+    Strategy,
+    StrategyError,
+    Task,
+    TrainingLoop,
+)
+
+_DEFAULT_BUCKET_BYTES = 25 * 2**20
+_BUCKET_BYTES_TUNING_BOUNDS = (10**6, 10**8)
+"""Lower and upper bound for tuning the gradient bucket size, in bytes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeAR(Strategy):
+    """Overlaps a reduce-scatter with backward, and the all-gather and update with the next forward.
+
+        backward        reduce-scatter each group of modules as soon as its gradients are ready
+        next forward    for each group: wait for its all-gather, start the next one, update the group, run it
+
+    Args:
+        bucket_size: largest size of a group of consecutive modules; none: one group. 25 MB in the paper's code, 25 MiB
+            here, as in `ddp`.
+        modules_per_bucket: number of modules per group, instead of `bucket_size`; 1: no fusion. 4 in the paper's code.
+        exchange: "native": the backend's collectives; "ring": geartrain's own, built from sends and receives;
+            "measured": the faster of the two for each size, measured before the first step (the reduce-scatter of gloo
+            is slow).
+        tune: optimise the bucket size during training, between 1 and 100 MB, starting at `bucket_size`: 10 trials of 5
+            steps, by Bayesian optimisation. All workers use the choice of worker 0.
+
+    Costs, per worker and step, for M bytes of gradients on P workers: 2 M (P - 1)/P bytes in 2 (P - 1) messages per
+    group, like an all-reduce. Padding adds less than 4 P bytes to each native collective. Memory: one extra copy of the
+    gradients, plus 1/P of a copy with native collectives. Tuning sends 8 bytes to each worker every 5 steps, 10 times.
+
+    Use it if communication takes about as long as compute: what backward cannot hide is hidden by the next forward. If
+    a task's update needs all gradients at once, as with `max_grad_norm` or float16, it still trains correctly, but the
+    all-gathers no longer overlap with forward. In your own loop, gradients are None after backward, so gradient
+    clipping, gradient scalers and optimizers that need all gradients at once do not work. If you run forward between
+    steps for another purpose, it waits for the update. Small first groups expose less communication; large groups save
+    latency.
+
+    Example:
+        >>> str(DeAR(modules_per_bucket=4, exchange="ring"))
+        'dear:modules_per_bucket=4,exchange=ring'
+    """
+
+    name = "dear"
+    paper = Paper(
+        title="DeAR: Accelerating Distributed Deep Learning with Fine-Grained All-Reduce Pipelining",
+        authors="Lin Zhang, Shaohuai Shi, Xiaowen Chu, Wei Wang, Bo Li, Chengjian Liu",
+        year=2023,
+        venue="ICDCS 2023, arXiv 2302.12445",
+        section="abstract and the authors' code; the analytical models are derived",
+    )
+    needs_dense_gradients = True
+    requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
+    on_resize = "equal"
+    search_space = {
+        "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB"),
+        "exchange": ("native", "ring"),
+    }
+
+    bucket_size: Size | None = _DEFAULT_BUCKET_BYTES
+    modules_per_bucket: Count | None = None
+    exchange: DeARExchange = "native"
+    tune: bool = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.modules_per_bucket is not None and (self.bucket_size != _DEFAULT_BUCKET_BYTES or self.tune):
+            raise StrategyError(
+                f"dear: modules_per_bucket={self.modules_per_bucket} cannot be combined with bucket_size or tune.\n"
+                "  give either modules_per_bucket, or bucket_size and tune"
+            )
+        if self.tune and not (
+            self.bucket_size and _BUCKET_BYTES_TUNING_BOUNDS[0] <= self.bucket_size <= _BUCKET_BYTES_TUNING_BOUNDS[1]
+        ):
+            raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return NoOpHooks() if ctx.num_workers == 1 else _DeARHooks(self, ctx, loop)
+
+    def warnings_for_task(self, task: Task) -> tuple[str, ...]:
+        return blocked_overlap_warnings(task, "the all-gathers do not overlap with forward")
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(DeAR(), "equals", DDP()),
+            Equivalence(DeAR(bucket_size=None), "equals", DDP()),
+            Equivalence(DeAR(modules_per_bucket=1), "equals", DDP()),
+            Equivalence(DeAR(modules_per_bucket=1, exchange="ring"), "equals", DDP(exchange="ring")),
+            Equivalence(DeAR(bucket_size=None, exchange="ring"), "equals", DDP(exchange="ring")),
+        )
+
+    # --- analytical cost model ---
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        if placement.num_workers == 1:
+            return Single().cost(workload, placement, batch, compute_model)
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        groups = bucket_parameters_by_module(
+            workload, self.bucket_size if self.modules_per_bucket is None else None, self.modules_per_bucket
+        )
+        numels = [sum(workload.parameters[i].numel for i in group) for group in groups]
+        cost_by_numel = {
+            numel: self._bucket_comm_cost(numel, workload, placement, compute_model) for numel in set(numels)
+        }
+        group_costs = [cost_by_numel[numel] for numel in numels]
+        update = [bucket_optimizer_step_time(group, workload, placement, compute_model) for group in groups]
+        scatter, gather = (
+            [group_cost.reduce_scatter_seconds for group_cost in group_costs],
+            [group_cost.all_gather_seconds for group_cost in group_costs],
+        )
+        group_times = DeARBucketTimes(
+            layers=layer_indices_by_bucket(workload, groups),
+            reduce_scatter_seconds=scatter,
+            all_gather_seconds=gather,
+            optimizer_seconds=update,
+        )
+        times = estimate_step_time(compute.forward_by_layer, compute.backward, group_times, compute.host)
+        return Cost(
+            compute=times.seconds - times.exposed_comm_seconds,
+            exposed_communication=times.exposed_comm_seconds,
+            hidden_communication=sum(scatter) + sum(gather) - times.exposed_comm_seconds,
+            sent=sum_traffic((group_cost.sent for group_cost in group_costs), placement.num_ranks),
+            memory=cost_terms.worker_memory(
+                workload, compute.max_local_batch_size, shards=sum(group_cost.shard_bytes for group_cost in group_costs)
+            ),
+            notes=(
+                f"{len(groups)} bucket(s); reduce-scatter and all-gather run one after another",
+                *self._cost_notes(group_costs),
+            ),
+        )
+
+    def _bucket_comm_cost(
+        self, numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
+    ) -> _BucketCommCost:
+        """Estimate the time and traffic of one gradient bucket's reduce-scatter and all-gather.
+
+        With `exchange="measured"`, the faster of the backend's collectives and geartrain's ring is assumed.
+        """
+        workers = placement.num_workers
+        costs: dict[CollectiveImplementation, _BucketCommCost] = {}
+        if self.exchange != "ring":
+            padded = numel + -numel % workers
+            scatter, scatter_traffic = cost_terms.backend_collective_cost(placement, "reduce_scatter", padded, workload)
+            gather, gather_traffic = cost_terms.backend_collective_cost(placement, "all_gather", padded, workload)
+            sent = tuple(a + b for a, b in zip(scatter_traffic, gather_traffic, strict=True))
+            costs["native"] = _BucketCommCost(
+                "native", scatter, gather, sent, padded // workers * workload.element_size
+            )
+        if self.exchange != "native":
+            scatter, _ = cost_terms.p2p_collective_cost(
+                placement, "reduce_scatter", "ring", numel, workload, compute_model
+            )
+            gather, _ = cost_terms.p2p_collective_cost(placement, "all_gather", "ring", numel, workload, compute_model)
+            # As in an all-reduce, worker r ends the first half with chunk r + 1.
+            _, sent = cost_terms.p2p_collective_cost(placement, "all_reduce", "ring", numel, workload, compute_model)
+            costs["ring"] = _BucketCommCost("ring", scatter, gather, sent, 0)
+        return costs[
+            pick_faster_collective(
+                {
+                    implementation: cost.reduce_scatter_seconds + cost.all_gather_seconds
+                    for implementation, cost in costs.items()
+                }
+            )
+        ]
+
+    def _cost_notes(self, group_costs: Sequence[_BucketCommCost]) -> list[str]:
+        notes = []
+        if self.exchange == "measured":
+            rings = sum(cost.implementation == "ring" for cost in group_costs)
+            notes.append(
+                f"exchange=measured: the analytical model chooses ring for {rings} bucket(s); a run chooses by timing"
+            )
+        if self.tune:
+            notes.append("tune=true: predicted for the initial bucket_size, without the messages of tuning")
+        return notes
+
+
+@dataclass(frozen=True)
+class _BucketCommCost:
+    """Cost of one gradient bucket: reduce-scatter and all-gather seconds, per-rank traffic, and shard size."""
+
+    implementation: CollectiveImplementation
+    reduce_scatter_seconds: float
+    all_gather_seconds: float
+    sent: tuple[Traffic, ...]
+    shard_bytes: int
+
+
+def _build_reducer(strategy: DeAR, ctx: Context, model: nn.Module, optimizer: Optimizer) -> DeARReducer:
+    return DeARReducer(
+        ctx,
+        model,
+        optimizer,
+        bucket_size=strategy.bucket_size,
+        modules_per_bucket=strategy.modules_per_bucket,
+        exchange=strategy.exchange,
+        tuner=BayesianTuner(*_BUCKET_BYTES_TUNING_BOUNDS, start=float(strategy.bucket_size or 0))
+        if strategy.tune
+        else None,
+    )
+
+
+class _DeARHooks(DeferredUpdateHooks):
+    """Step hooks for DeAR, which also checkpoint the bucket size tuner."""
+
+    _reducer: DeARReducer
+
+    def __init__(self, strategy: DeAR, ctx: Context, loop: TrainingLoop) -> None:
+        super().__init__(ctx, loop, _build_reducer(strategy, ctx, loop.model, loop.optimizer))
+
+    def state_dict(self) -> dict[str, Any]:
+        self._reducer.apply_pending_updates()
+        tuner = self._reducer.tuner
+        return {"tuner": tuner.state_dict()} if tuner else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        reducer, tuning = self._reducer, state.get("tuner")  # absent after a single-worker run
+        reducer.discard_pending_updates()
+        if reducer.tuner and tuning:
+            reducer.tuner.load_state_dict(tuning)
+            reducer.set_bucket_size(reducer.tuner.value)

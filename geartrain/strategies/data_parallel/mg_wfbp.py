@@ -1,0 +1,268 @@
+"""MG-WFBP: all-reduces gradients during backward, merging them where that saves message latency."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.distributed.gradient_exchange.compressed_reduce import BucketCost
+from geartrain.distributed.gradient_exchange.cost import step_cost_for_bucket_assignment
+from geartrain.distributed.gradient_exchange.grad_reduce import AsyncGradReducer
+from geartrain.distributed.gradient_exchange.tensor_fusion import fuse_tensors
+from geartrain.perf.capture.op_cost import ComputeTimeFn
+from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    BucketExchange,
+    Context,
+    Equivalence,
+    GradientSyncHooks,
+    Requirements,
+    StepHooks,
+    Strategy,
+    TrainingLoop,
+    bucketed_hooks,
+)
+
+NUM_PROFILED_STEPS = 2
+"""Number of initial training steps that are timed to decide which gradients share an all-reduce."""
+
+_NUM_TIMING_REPEATS = 5
+
+
+@dataclass(frozen=True, kw_only=True)
+class MGWFBP(Strategy):
+    """Merged-gradient wait-free backpropagation.
+
+        measured:  when the gradient of each tensor k is ready, and the time a + b n of a message of n bytes
+        merge:     tensor k+1 joins the group of k if it is ready before that group would be sent, and either the link
+                   is busy until then or waiting takes less than a          (`exchange.tensor_fusion`)
+        then:      each group is all-reduced when its last member is ready, one after another
+
+    The first step sends all gradients in one message after backward and then measures message times. After the second
+    step, which is warmed up, the groups are rebuilt from its timings. Measurements are averaged across workers, so all
+    of them form the same groups.
+
+    Differs from the paper: tensors under 8192 elements are not merged unconditionally; a and b are measured during the
+    run instead of taken from a table.
+
+    Costs, per worker and step, for M bytes of gradients on W workers by a ring: 2 M (W - 1)/W bytes in 2 (W - 1)
+    messages per group. Once: two all-reduces of 8 bytes per tensor, and twelve to measure message times.
+
+        T = max(t_f + t_b, end of the last group) + t_u
+
+    Here t_f is the forward time, t_b the backward time, and t_u the optimizer time.
+
+    Use it if messages have a high latency and the model has many layers: it merges small messages where that saves
+    time. On a busy machine, the two measured steps may mislead it; `ddp` with a bucket size that you choose
+    needs no measurement.
+
+    Example:
+        >>> str(MGWFBP())
+        'mg_wfbp'
+    """
+
+    name = "mg_wfbp"
+    paper = Paper(
+        title="MG-WFBP: Efficient Data Communication for Distributed Synchronous SGD Algorithms",
+        authors="Shaohuai Shi, Xiaowen Chu, Bo Li",
+        year=2019,
+        venue="arXiv 1811.11141",
+        section="from the code of the survey arXiv 2005.13247",
+    )
+    needs_dense_gradients = True
+    requirements = Requirements(attachable=True, timing_dependent=True)
+    on_resize = "equal"
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        if ctx.num_workers == 1:
+            return bucketed_hooks(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
+        return _MGWFBPHooks(ctx, loop)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (Equivalence(MGWFBP(), "equals", DDP()),)
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        if placement.num_workers == 1:
+            memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="moved")
+            return Cost(compute=compute.forward_backward + compute.update, sent=(Traffic(),), memory=memory)
+        size = workload.element_size
+
+        def bucket_cost(shapes: tuple[torch.Size, ...], dtype: torch.dtype, estimate_time: ComputeTimeFn) -> BucketCost:
+            nbytes = sum(shape.numel() for shape in shapes) * size
+            seconds, sent = native_collective_cost(placement, "all_reduce", nbytes, size)
+            return BucketCost(encode_time=0.0, comm_time=seconds, decode_time=0.0, sent=sent)
+
+        order = [k for k in reversed(range(len(workload.parameters))) if workload.parameters[k].numel]
+        nbytes = [workload.parameters[k].numel * size for k in order]
+        ready = _make_ready_times_monotonic(cost_terms.grad_ready_times(compute, workload, [[k] for k in order]))
+        min_seconds, max_seconds = (
+            native_collective_cost(placement, "all_reduce", n, size)[0] for n in (size, sum(nbytes))
+        )
+        alpha, beta = _fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes)
+        groups = [[order[j] for j in group] for group in fuse_tensors(ready, nbytes, alpha, beta)]
+        return replace(
+            step_cost_for_bucket_assignment(workload, placement, compute, compute_model, groups, True, bucket_cost),
+            memory=_peak_memory(workload, compute.max_local_batch_size),
+        )
+
+
+def _peak_memory(workload: Workload, samples: int) -> dict[str, int]:
+    """Return a worker's peak bytes by category, in the first or a later step, whichever needs more.
+
+    The first step has no optimizer state or merged gradient buckets yet, but is followed by a test all-reduce as large
+    as the model.
+    """
+    first = cost_terms.worker_memory(workload, samples, optimizer=0.0, gradients="moved")
+    later = cost_terms.worker_memory(workload, samples, post_backward_temporaries=workload.gradient_bytes)
+    return max(first, later, key=lambda kinds: sum(kinds.values()))
+
+
+def _fit_latency_and_time_per_byte(
+    min_seconds: float, max_seconds: float, nbytes: Sequence[int]
+) -> tuple[float, float]:
+    """Return the latency and seconds per byte, from the times of the smallest and largest message."""
+    return min_seconds, max(0.0, max_seconds - min_seconds) / sum(nbytes)
+
+
+def _make_ready_times_monotonic(ready_times: Sequence[float]) -> list[float]:
+    """Return the running maximum of gradient-ready times, because gradients are all-reduced in a fixed order."""
+    return list(accumulate(ready_times, max))
+
+
+class _GradientFusionProfiler:
+    """Times the backward pass and test all-reduces, to decide which gradients to merge into one message."""
+
+    def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
+        self._ctx = ctx
+        self._order = [parameter for parameter in reversed(parameters) if parameter.numel()]
+        self._empty = [parameter for parameter in parameters if not parameter.numel()]
+        self._ready_times: dict[nn.Parameter, float] = {}
+        self.costs: tuple[float, float] | None = None  # seconds for the smallest and the largest message
+
+    def reset(self) -> None:
+        self._ready_times.clear()
+
+    def on_grad_ready(self, parameter: nn.Parameter) -> None:
+        self._ready_times[parameter] = self._ctx.clock.now()
+
+    def choose_bucket_layouts(self) -> list[BucketLayout]:
+        """Merge gradients into all-reduce buckets based on the measured times. All workers get the same buckets."""
+        latest = max(self._ready_times.values(), default=0.0)
+        ready_times = [self._ready_times.get(parameter, latest) for parameter in self._order]
+        nbytes = [parameter.nbytes for parameter in self._order]
+        costs = self.costs or self._time_smallest_and_largest_all_reduce(sum(nbytes))
+        numbers = [*costs, *(ready_time - min(ready_times) for ready_time in ready_times)]
+        device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
+        totals = torch.tensor(numbers, dtype=torch.float64, device=device)
+        dist.all_reduce(totals, group=self._ctx.workers)
+        min_seconds, max_seconds, *ready = [total / self._ctx.num_workers for total in totals.tolist()]
+        self.costs = (min_seconds, max_seconds)
+        groups = fuse_tensors(
+            _make_ready_times_monotonic(ready),
+            nbytes,
+            *_fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes),
+        )
+        layouts = [part for group in groups for part in _split_by_dtype_and_device([self._order[k] for k in group])]
+        return [*layouts, *(BucketLayout((parameter,), (0, 0)) for parameter in self._empty)]
+
+    def _time_smallest_and_largest_all_reduce(self, nbytes: int) -> tuple[float, float]:
+        largest = max(self._order, key=lambda parameter: parameter.nbytes)
+        buffer = torch.zeros(nbytes // largest.element_size(), dtype=largest.dtype, device=largest.device)
+        return self._time_all_reduce(buffer[:1]), self._time_all_reduce(buffer)
+
+    def _time_all_reduce(self, tensor: Tensor) -> float:
+        """Return the minimum seconds of several all-reduces, after one that synchronizes the workers."""
+        times = []
+        for _ in range(_NUM_TIMING_REPEATS + 1):
+            before = self._ctx.clock.now()
+            dist.all_reduce(tensor, group=self._ctx.workers)
+            times.append(self._ctx.clock.now() - before)
+        return min(times[1:])
+
+
+def _split_by_dtype_and_device(parameters: Sequence[nn.Parameter]) -> list[BucketLayout]:
+    """Return one bucket layout per dtype and device, keeping the parameter order."""
+    kinds: dict[tuple[torch.dtype, torch.device], list[nn.Parameter]] = {}
+    for parameter in parameters:
+        kinds.setdefault((parameter.dtype, parameter.device), []).append(parameter)
+    return [BucketLayout(tuple(kind), (0, sum(p.numel() for p in kind))) for kind in kinds.values()]
+
+
+class _SkipEmptyBucketsReducer(AsyncGradReducer):
+    def start(self, flat: Tensor) -> None:
+        if flat.numel():
+            super().start(flat)
+
+
+def _buckets_to_parameter_indices(
+    layouts: Sequence[BucketLayout], parameters: Sequence[nn.Parameter]
+) -> list[list[int]]:
+    index = {parameter: k for k, parameter in enumerate(parameters)}
+    return [[index[parameter] for parameter in layout.parameters] for layout in layouts]
+
+
+def _buckets_from_parameter_indices(
+    groups: Sequence[Sequence[int]], parameters: Sequence[nn.Parameter]
+) -> list[BucketLayout]:
+    tensors = [tuple(parameters[k] for k in group) for group in groups]
+    return [BucketLayout(group, (0, sum(p.numel() for p in group))) for group in tensors]
+
+
+class _MGWFBPHooks(StepHooks):
+    sums_gradients = True
+
+    def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
+        self._ctx, self._loop = ctx, loop
+        self._parameters = trainable_parameters(loop.model)
+        self._profiler = _GradientFusionProfiler(ctx, self._parameters)
+        self._steps, self._merged = 0, False
+        self._set_bucket_layouts(bucket_layouts(self._parameters, None), overlap=False)
+
+    def _set_bucket_layouts(self, layouts: Sequence[BucketLayout], *, overlap: bool) -> None:
+        self._layouts, self._merged = list(layouts), overlap
+        self._inner = GradientSyncHooks(
+            self._loop, layouts, _SkipEmptyBucketsReducer(self._ctx.workers), self._ctx.workers, overlap=overlap
+        )
+
+    def signal_nonfinite_loss(self, parameter: nn.Parameter, value: Tensor) -> None:
+        self._inner.signal_nonfinite_loss(parameter, value)
+
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        if last and self._steps < NUM_PROFILED_STEPS:
+            self._profiler.on_grad_ready(parameter)
+        self._inner.on_grad_ready(parameter, last=last)
+
+    def after_backward(self) -> None:
+        self._inner.after_backward()
+
+    def after_step(self) -> None:
+        self._steps += 1
+        if self._steps <= NUM_PROFILED_STEPS:
+            self._set_bucket_layouts(self._profiler.choose_bucket_layouts(), overlap=True)
+            self._profiler.reset()
+
+    def state_dict(self) -> dict[str, Any]:
+        groups = _buckets_to_parameter_indices(self._layouts, self._parameters) if self._merged else None
+        return {"steps": self._steps, "groups": groups, "costs": self._profiler.costs}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._steps, self._profiler.costs = state["steps"], state["costs"]
+        if state["groups"] is not None:
+            self._set_bucket_layouts(_buckets_from_parameter_indices(state["groups"], self._parameters), overlap=True)
+
+    def close(self) -> None:
+        self._inner.close()

@@ -1,0 +1,326 @@
+"""AD-PSGD: workers train without blocking, while background tasks average pairs of models.
+
+    X <- X W_k - lr * g(x_stale_i) e_i^T            one logical update; W_k averages one pair, both become (x_i + x_j)/2
+
+    gradient loop     g = gradient at the last snapshot;  x <- x - lr * g;  take a snapshot of the current x
+    background task   active worker:   s <- x;  send s to a random neighbour;  receive its y;  x <- x + (y - s)/2
+                      passive worker:  receive s from any rank;  y <- x;  x <- x + (s - y)/2;  send y
+    result            the mean of all models
+
+Even workers are active and odd ones passive. Only active workers wait for a reply, so there is no deadlock. On the
+passive side, "y <- x; x <- x + (s - y)/2" is one critical section. Both sides apply the same difference, so an exchange
+preserves the sum of the two models even if either is updated meanwhile.
+
+The gradient is evaluated at the snapshot from the end of the previous step, and applied to the current model.
+
+At the end, an active worker's background task stops after its current exchange. Passive workers keep replying until all
+have finished; then one all-reduce averages the models. A dead worker is detected by its exchange partners, which stop
+contacting it, and is left out of the average. Gloo does not detect a worker that dies while a passive worker is
+receiving its model; the run then ends at the engine's timeout.
+
+In the hierarchical variant (H-ADPSGD), the workers of a node form a replica group that acts as one worker. Its leader
+broadcasts x, all members compute and all-reduce gradients, and the leader applies them and averages.
+
+Differs from the paper: the active side adds (y - s)/2 instead of setting x <- (x + y)/2. This is the same if x is still
+s, and otherwise fully preserves a gradient applied during the exchange. Momentum stays local. With an odd number of
+workers, the first and last are both active, so ring and exponential graphs have no edge between them. Floating-point
+buffers (batch norm) stay local and are averaged at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+from statistics import fmean
+from typing import Any
+
+import torch.distributed as dist
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.averaging import gossip_graphs
+from geartrain.distributed.averaging.elastic_group import ElasticGroup
+from geartrain.distributed.averaging.replica_groups import (
+    ReplicaGroup,
+    assign_replica_groups,
+    float_buffers,
+    grouped_collective_cost,
+    l2_distance,
+)
+from geartrain.distributed.collectives.surviving_ranks import average_over_survivors, find_survivors
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, shard_layout
+from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
+from geartrain.strategies.decentralized.adpsgd.pairwise_averaging import (
+    NO_PARTNERS,
+    ActiveAverager,
+    PairwiseModelAverager,
+    PassiveAverager,
+    SharedModel,
+)
+from geartrain.strategies.decentralized.dpsgd import DPSGD
+from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
+from geartrain.training.core.shardability import OptimizerScope
+from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.strategy_api import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class ADPSGD(Strategy):
+    """Asynchronous decentralised parallel SGD: pairs of models are averaged in the background.
+
+        x_i <- x_i - lr * g(x_stale_i)          in the gradient loop
+        x_i, x_j <- (x_i + x_j)/2               in a background task, one random neighbour at a time
+
+    Args:
+        graph: "random": an active worker, which starts exchanges, averages with any passive one, which only responds,
+            as in the paper; "ring": with one of its two neighbours; "exponential": with one that is 1, 3, 5, 9, ...
+            ranks away, so that each of n workers has about 2 log2 n partners and models agree quickly.
+        averages_per_step: largest number of averages per gradient of an active worker; none: it averages continuously,
+            as in the paper. A limit saves bandwidth.
+        steps_per_average: largest number of gradients between two averages of a worker, which then waits; none: it
+            never waits, as in the paper. Set a limit if an average takes longer than several gradients, because models
+            drift apart otherwise.
+        hierarchical: the workers of a node sum their gradients and act as one.
+
+    Costs: an exchange sends the model, S bytes, in one message in each direction. The number of exchanges depends on
+    timing. Memory: four copies of the model (snapshot, shared copy, two exchange buffers), the gradients and the
+    optimizer state.
+
+        gradients per second   1/(t_grad + t_apply) per worker, independent of the others
+        exchanges per second   1/(2 alpha + 2 S/B) per active worker, in parallel
+        steps_per_average = k  a step takes max(t_grad + t_apply, (2 alpha + 2 S/B)/k), more if partners are busy
+
+    Here alpha is the latency of a message, B the link bandwidth, t_grad the time of forward and backward, and t_apply
+    the time of an update.
+
+    Use it if workers differ in speed, if their speed changes, or if the network is slow: a slow worker delays only the
+    one that averages with it. Runs are not repeatable on real processes, because results depend on when messages
+    arrive. Models with several data types and optimizers like LBFGS are rejected.
+
+    Example:
+        >>> str(ADPSGD(graph="ring", averages_per_step=1))
+        'adpsgd:graph=ring,averages_per_step=1'
+    """
+
+    name = "adpsgd"
+    paper = DPSGD.paper
+    effect = "gossip"
+    needs_dense_gradients = True
+    requirements = Requirements(any_source=True, background_tasks=True, timing_dependent=True)
+    attach_unsupported_reason = (
+        "a background thread changes the model at any time, even during the loop's forward and backward; "
+        "dpsgd averages with neighbours between steps"
+    )
+    on_lost_worker = "survives"
+    on_resize = "own"
+
+    graph: gossip_graphs.PairwiseGossipGraphName = "random"
+    averages_per_step: Count | None = None
+    steps_per_average: Count | None = None
+    hierarchical: bool = False
+
+    @property
+    def optimizer_split_granularity(self) -> OptimizerScope | None:
+        return "model"
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        return _ADPSGDWorker(self, ctx, task)
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        replica_groups = assign_replica_groups(placement.nodes[: placement.num_workers], hierarchical=self.hierarchical)
+        leaders = [members[0] for members in replica_groups]
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        sent = [Traffic()] * placement.num_ranks
+        intra_node_seconds = grouped_collective_cost("all_reduce", placement, workload, replica_groups, sent)
+        intra_node_seconds += grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
+        copy_seconds = cost_terms.memory_bound_op_time(placement, 2, 1, workload, compute_model)
+        step = compute.forward_backward + compute.update + copy_seconds + intra_node_seconds
+        seconds = exchange_time(placement, leaders, workload.gradient_bytes, self.graph)
+        min_step_time = 0.0 if self.steps_per_average is None else seconds / self.steps_per_average
+        for leader, exchanges in self._model_exchanges_per_step(leaders, max(step, min_step_time), seconds).items():
+            sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
+        gap = gossip_graphs.spectral_gap(gossip_graphs.expected_pairwise_mixing_matrix(self.graph, len(leaders)))
+        return Cost(
+            compute=compute.forward_backward + compute.update + copy_seconds,
+            exposed_communication=intra_node_seconds,
+            wait=max(0.0, min_step_time - step),
+            hidden_communication=min(seconds, step),
+            sent=tuple(sent),
+            memory=cost_terms.worker_memory(
+                workload, compute.max_local_batch_size, gradients="moved", averaging=3 * workload.gradient_bytes
+            ),
+            notes=(
+                f"an exchange sends exactly {workload.gradient_bytes} bytes each way; "
+                "the exchanges per step and the time waited for them are estimated without contention for a peer",
+                f"spectral gap {gap:.4g} for {len(leaders)} replica group(s) on {self.graph} (mean mixing matrix): "
+                f"an exchange leaves at most {1 - gap:.4g} of the squared consensus distance on average",
+            ),
+        )
+
+    def _model_exchanges_per_step(self, leaders: Sequence[int], step: float, seconds: float) -> dict[int, float]:
+        """Return the expected number of pairwise model exchanges per step for each rank in `leaders`.
+
+        Both the exchanges that a rank starts and those that it answers count.
+        """
+        partners = gossip_graphs.bipartite_gossip_peers(self.graph, len(leaders))
+        counts = dict.fromkeys(leaders, 0.0)
+        max_exchanges = inf if self.averages_per_step is None else self.averages_per_step
+        for active, peers in enumerate(partners):
+            count = min(step / seconds, max_exchanges) if peers else 0.0
+            counts[leaders[active]] += count
+            for passive in peers:
+                counts[leaders[passive]] += count / len(peers)
+        return counts
+
+
+def exchange_time(
+    place: Placement, leaders: Sequence[int], nbytes: int, graph: gossip_graphs.PairwiseGossipGraphName = "random"
+) -> float:
+    """Return the mean seconds that two neighboring workers need to swap models; 0 if there are no such pairs.
+
+    One swap takes 2 * (latency + `nbytes` / bandwidth).
+    """
+    pairs = [
+        (leaders[i], leaders[j])
+        for i, peers in enumerate(gossip_graphs.bipartite_gossip_peers(graph, len(leaders)))
+        for j in peers
+    ]
+    pairs = pairs[:1] if place.homogeneous else pairs
+    seconds = [
+        cost_terms.transfer_time(place, [(i, j, nbytes)]) + cost_terms.transfer_time(place, [(j, i, nbytes)])
+        for i, j in pairs
+    ]
+    return fmean(seconds) if seconds else 0.0
+
+
+class _ADPSGDWorker(Worker):
+    def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
+        self._strategy, self._ctx = strategy, ctx
+        self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
+        self.model = task.build_model(ctx.seed).to(ctx.device)
+        self._backward = TaskBackward(task, self.model, self._replica_group.members)
+        layout = shard_layout(self.model, 1, "even")
+        self._snapshot = flatten_parameters(layout)
+        self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
+        self._shared = SharedModel(ctx, self._snapshot.clone())
+        shards = {0: (self._shared.flat, self._buckets.flat_buffers[0])}
+        self._update = ShardOptimizer(task, self.model, layout, shards, "model")
+        self._steps_since_average, self._step_limit = 0, strategy.steps_per_average
+        self._averager = self._make_averager()
+        self._members = ElasticGroup(ctx)
+
+    def _make_averager(self) -> PairwiseModelAverager | None:
+        replica_group, ctx = self._replica_group, self._ctx
+        group = ctx.group(replica_group.leader_ranks)  # reserved for the background task
+        liveness_group = ctx.group(replica_group.leader_ranks) if self._step_limit else None
+        if group is None or replica_group.count == 1:
+            return None
+        partners = gossip_graphs.bipartite_gossip_peers(self._strategy.graph, replica_group.count)
+        own_partners = partners[replica_group.index]
+        if own_partners:
+            notify = self._step_limit is not None
+            return ActiveAverager(
+                ctx, self._shared, group, notify=notify, partners=own_partners, index=replica_group.index
+            )
+        requesters = gossip_graphs.out_neighbors(partners)[replica_group.index]
+        return PassiveAverager(ctx, self._shared, group, liveness_group=liveness_group, requesters=requesters)
+
+    def step(self, batches: Batches) -> StepResult:
+        if self._averager is not None:
+            self._averager.set_max_model_exchanges(self._strategy.averages_per_step or inf)
+        batch = self._replica_group.reweight_batch(batches.take().to(self._ctx.device))
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
+        self._replica_group.all_reduce(self._buckets.flat_buffers)
+        if self._replica_group.is_leader:
+            self._wait_if_averaging_overdue()
+            with self._shared.locked() as flat:
+                self._update.clip_and_step()
+                copy_or_simulate_copy(self._snapshot, flat)
+        self._update.advance_lr_schedule()
+        self._replica_group.broadcast([self._snapshot])
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
+        )
+
+    def _wait_if_averaging_overdue(self) -> None:
+        """Wait for a model average with a peer if `steps_per_average` steps have passed without one.
+
+        Does not wait if all peers have failed.
+        """
+        if self._step_limit is None or self._averager is None:
+            return
+        self._poll_completed_model_averages()
+        while self._step_limit is not None and self._steps_since_average >= self._step_limit:
+            self._on_model_averaged(self._averager.averaged.get())
+        self._steps_since_average += 1
+
+    def _poll_completed_model_averages(self) -> None:
+        """Check, without blocking, whether the background task has averaged the model with a peer."""
+        while self._averager is not None and self._step_limit is not None and self._averager.averaged.ready():
+            self._on_model_averaged(self._averager.averaged.get())
+
+    def _on_model_averaged(self, item: str | None) -> None:
+        self._steps_since_average = 0
+        if item == NO_PARTNERS:
+            self._step_limit = None
+
+    def pause(self) -> None:
+        """Let background model averaging run without limit while training is paused, so that no peer is blocked."""
+        if self._averager is not None and self._step_limit is not None:
+            self._averager.set_max_model_exchanges(inf)
+
+    def _pause_averaging_on_all_workers(self) -> tuple[int, ...]:
+        """Wait until background model averaging has stopped on all ranks. Return the surviving replicas' indices."""
+        leaders, device = self._replica_group.leaders, self._ctx.device
+        if self._averager is None or leaders is None:
+            return (0,)
+        if self._strategy.steps_per_average is not None:
+            self.pause()
+            find_survivors(leaders, device)
+        self._averager.pause()
+        alive = find_survivors(leaders, device)
+        self._poll_completed_model_averages()
+        return alive
+
+    def state_dict(self) -> dict[str, Any]:
+        self._pause_averaging_on_all_workers()
+        # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
+        self._members.run_with_retry(lambda: dist.barrier(group=self._members.group))
+        return {
+            "model": self.model.state_dict(),
+            "backward": self._backward.state_dict(),
+            "shared": self._shared.flat,
+            "update": self._update.state_dict(),
+            "exchanges": self._averager.count if self._averager else 0,
+            "since": self._steps_since_average,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.model.load_state_dict(state["model"])
+        self._backward.load_state_dict(state["backward"])
+        self._shared.flat.copy_(state["shared"])
+        self._update.load_state_dict(state["update"])
+        self._steps_since_average = state["since"]
+        if self._averager is not None:
+            self._averager.count = state["exchanges"]
+
+    def finish(self) -> None:
+        """At the end of training, replace the model with the mean of all replicas whose workers are still alive."""
+        alive = self._pause_averaging_on_all_workers()
+        tensors = [self._snapshot, *float_buffers(self.model)]
+        with self._shared.locked() as flat:
+            copy_or_simulate_copy(self._snapshot, flat)
+            if self._replica_group.leaders is not None:
+                average_over_survivors(tensors, self._replica_group.leaders, alive)
+                if not self._ctx.uses_meta_tensors:
+                    self._ctx.trace.count("consensus_distance", l2_distance([flat], [self._snapshot]))
+            self._replica_group.broadcast(tensors)
+
+    def close(self) -> None:
+        self._buckets.close()
+        self._backward.close()
+        if self._averager is not None:
+            self._averager.stop()

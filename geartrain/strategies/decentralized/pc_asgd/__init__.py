@@ -1,0 +1,5 @@
+"""The `pc_asgd` strategy."""
+
+from geartrain.strategies.decentralized.pc_asgd.strategy import PCASGD
+
+__all__ = ["PCASGD"]

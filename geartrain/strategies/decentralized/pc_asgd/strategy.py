@@ -1,0 +1,232 @@
+"""PC-ASGD: gossip training that extrapolates stale neighbor models to the current step, or ignores them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+import torch
+from torch import Tensor, nn
+
+from geartrain.distributed.averaging import gossip_graphs
+from geartrain.distributed.averaging.model_average import FlatModel
+from geartrain.distributed.averaging.replica_groups import average_with_buffers
+from geartrain.strategies.decentralized.dpsgd import DPSGD
+from geartrain.strategies.decentralized.pc_asgd.stale_models import NeighbourModel, StaleModelExchange
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    Context,
+    Equivalence,
+    NoOpHooks,
+    Range,
+    Requirements,
+    StepHooks,
+    Strategy,
+    StrategyError,
+    TrainingLoop,
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PCASGD(Strategy):
+    """Workers average models with neighbours; stale ones are predicted (P), left out (C), or both.
+
+        x_k'  = x_k + age * u_k - compensation / lr * u_k^2 * (drift of x_i since then)       predicted model of k
+        P     = mean of x_i, the up-to-date neighbour models, and x_k' for the stale ones
+        C     = mean of x_i and the up-to-date neighbour models
+        x_i  <- theta * P + (1 - theta) * C - lr * g_i(x_i)
+
+    Here g_i is the gradient of worker i, and x_i its model.
+
+    x_k is the latest model received from k, `age` steps old, and u_k is the update of that step. With plain SGD, u_k is
+    -lr * g_k and the third term is the delay compensation of DC-ASGD.
+
+    Differs from the paper, whose formulas we could not read and have reconstructed: u_k replaces the gradient, so that
+    momentum and Adam are predicted too; a neighbour is left out until its first model arrives.
+
+    Args:
+        graph: the neighbour graph: "ring", "exponential" or "uniform", as for `dpsgd`.
+        delay: age in steps at which models from other machines are used, 0 or more; models from the same machine are
+            never stale. None: each worker adapts the delays to arrival times, up to 16 steps, and waits beyond that.
+        theta: weight of P, 0 to 1. None: each step takes P or C, whichever agrees more with the worker's own descent
+            direction.
+        compensation: strength of the delay compensation, 0 or more. None: no prediction; stale models are averaged as
+            received, which is asynchronous D-PSGD.
+
+    Costs, per step and neighbour, for a model of S bytes: S, plus S for the update of a model that may be stale, unless
+    theta is 0 or compensation is none. Workers wait only for messages that arrive later than expected. Memory: two
+    copies of the model per neighbour and step of delay.
+
+    Use it if links have high latency but enough bandwidth for one or two models per step, and gradients have little
+    noise, which prediction multiplies by the delay. For low bandwidth, use `local_sgd` or `adpsgd`. Runs are
+    reproducible with a fixed delay, and depend on timing otherwise. After the last step all models are averaged. All
+    workers must take the same number of steps.
+
+    Example:
+        >>> str(PCASGD(delay=4, theta=0.5))
+        'pc_asgd:delay=4,theta=0.5'
+    """
+
+    name = "pc_asgd"
+    paper = Paper(
+        title="Asynchronous Training Schemes in Distributed Learning with Time Delay",
+        authors="Haoxiang Wang, Zhanhong Jiang, Chao Liu, Soumik Sarkar, Dongxiang Jiang, Young M. Lee",
+        year=2022,
+        venue="arXiv 2208.13154",
+        section="abstract; the formulas are reconstructed; DC-ASGD is arXiv 1609.08326",
+    )
+    effect = "gossip"
+    requirements = Requirements(attachable=True)
+    on_resize = "own"
+
+    graph: Literal["ring", "exponential", "uniform"] = "ring"
+    delay: int | None = None
+    theta: Annotated[float, Range(0, 1)] | None = None
+    compensation: float | None = 0.1
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return _PCASGDHooks(self, ctx, loop) if ctx.num_workers > 1 else NoOpHooks()
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(PCASGD(delay=0), "equals", DPSGD()),
+            Equivalence(PCASGD(delay=0, graph="exponential", theta=0.5), "equals", DPSGD(graph="exponential")),
+        )
+
+
+class _PCASGDHooks(StepHooks):
+    saved = ("_models",)
+
+    def __init__(self, strategy: PCASGD, ctx: Context, loop: TrainingLoop) -> None:
+        self._theta, self._compensation = strategy.theta, strategy.compensation
+        self._ctx, self._loop = ctx, loop
+        self._flat = FlatModel(loop.model, loop.optimizer)
+        received = gossip_graphs.in_neighbors(strategy.graph, ctx.num_workers)
+        self._models = StaleModelExchange(
+            ctx,
+            received[ctx.rank],
+            gossip_graphs.out_neighbors(received)[ctx.rank],
+            None if strategy.delay is None else _staleness_steps_by_rank(ctx, strategy.delay),
+            send_changes=strategy.theta != 0 and strategy.compensation is not None,
+        )
+        self._start_model: list[Tensor] = []  # the model as the step began; none between steps
+        self._mixed: list[Tensor] = []
+
+    @property
+    def needs_grad_hooks(self) -> bool:
+        return False  # a task says when a step begins
+
+    def before_forward(self) -> None:
+        if not self._start_model:
+            self._start_model = self._flat.values()
+            self._models.start_model_exchange(self._start_model)
+
+    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        self.before_forward()
+
+    def after_backward(self) -> None:
+        self.before_forward()
+        weight = self._loop.batch_weight() * self._ctx.num_workers
+        if weight != 1:
+            for parameter in self._loop.model.parameters():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(weight)
+
+    @torch.no_grad()
+    def before_step(self) -> None:
+        """Average the model with the neighbouring workers' models, before the optimizer applies the local gradient."""
+        self.before_forward()  # with a closure the backward comes later
+        neighbours = self._models.receive_neighbor_models()
+        mixed = _average_models(self._start_model, [neighbour.model for neighbour in neighbours if not neighbour.age])
+        if self._theta != 0 and any(neighbour.age for neighbour in neighbours):
+            predicted = _average_models(
+                self._start_model, [self._extrapolate_stale_neighbour_model(neighbour) for neighbour in neighbours]
+            )
+            mixed = self._blend_candidate_model_averages(predicted, mixed)
+        self._flat.set_parameters(mixed)
+        self._mixed = mixed
+
+    def _extrapolate_stale_neighbour_model(self, neighbour: NeighbourModel) -> list[Tensor]:
+        if not neighbour.age or self._compensation is None:
+            return neighbour.model
+        parts = zip(
+            neighbour.model,
+            neighbour.parameter_update,
+            neighbour.local_model_drift,
+            self._flat.learning_rates(),
+            strict=True,
+        )
+        return [
+            extrapolate_stale_weights(x, u, moved, neighbour.age, self._compensation / lr if lr else 0.0)
+            for x, u, moved, lr in parts
+        ]
+
+    def _blend_candidate_model_averages(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
+        pairs = zip(predicted, clipped, strict=True)
+        if self._theta is not None:
+            return [torch.lerp(c, p, self._theta) for p, c in pairs]
+        use_predicted = self._alignment_with_negative_gradient(predicted) >= self._alignment_with_negative_gradient(
+            clipped
+        )
+        return [torch.where(use_predicted.to(p.device), p, c) for p, c in pairs]
+
+    def _alignment_with_negative_gradient(self, candidate: list[Tensor]) -> Tensor:
+        """Score how well moving to the averaged model `candidate` agrees with this worker's descent direction.
+
+        The score is the negative gradient projected on the unit vector of that move plus the local gradient step.
+        """
+        dot, squared_norm = (torch.zeros((), device=self._ctx.device) for _ in range(2))
+        for x, now, g, lr in zip(
+            candidate, self._start_model, self._flat.gradients(), self._flat.learning_rates(), strict=True
+        ):
+            direction = x - now - lr * g
+            dot = dot - (direction * g).sum().to(dot)
+            squared_norm = squared_norm + direction.square().sum().to(squared_norm)
+        return dot / squared_norm.sqrt().clamp(min=1e-30)
+
+    @torch.no_grad()
+    def after_step(self) -> None:
+        self._models.start_weight_delta_exchange(
+            [x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)]
+        )
+        self._start_model, self._mixed = [], []
+
+    def finish(self) -> None:
+        """At the end of training, replace this worker's model with the mean of all workers' models."""
+        self._models.wait_for_transfers()
+        flats = self._flat.values()
+        average_with_buffers(flats, self._loop.model, self._models.group)
+        self._flat.set_parameters(flats)
+
+
+def _staleness_steps_by_rank(ctx: Context, delay: int) -> list[int]:
+    """Return how many steps old each worker's model is when used here: 0 on this machine, otherwise `delay`."""
+    nodes = ctx.nodes[: ctx.num_workers]
+    if delay and len(set(nodes)) == 1:
+        raise StrategyError(
+            f"pc_asgd: delay={delay} applies to models from other machines, "
+            f"but all {ctx.num_workers} workers are on one machine.\n"
+            "  leave out delay, or give 0"
+        )
+    return [0 if node == nodes[ctx.rank] else delay for node in nodes]
+
+
+def extrapolate_stale_weights(model: Tensor, change: Tensor, moved: Tensor, age: int, compensation: float) -> Tensor:
+    """Estimate a neighbour's current weights from a copy `model` that is `age` steps old.
+
+    The result is `model + age * change - compensation * change**2 * moved`, where `change` is the neighbour's last
+    known update and `moved` is the drift of the local model since then.
+    """
+    return model + age * change - compensation * change.square() * moved
+
+
+def _average_models(local: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:
+    """Return the unweighted mean of the models, summed in the same order as in D-PSGD."""
+    weight, means = 1 / (len(others) + 1), []
+    for flat, *rest in zip(local, *others, strict=True):
+        total = flat * weight
+        for other in rest:
+            total.add_(other, alpha=weight)
+        means.append(total)
+    return means

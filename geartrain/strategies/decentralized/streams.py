@@ -1,0 +1,307 @@
+"""Streams: learning from data that arrive faster than they can be used, by all-reduce or gossip."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.common.resource_limits import MAX_INT_OPTION
+from geartrain.distributed import cost_terms
+from geartrain.distributed.averaging import gossip_graphs
+from geartrain.distributed.averaging.model_average import FlatModel
+from geartrain.distributed.averaging.replica_groups import average_with_buffers
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    Batch,
+    Batches,
+    BucketExchange,
+    Context,
+    Equivalence,
+    GradientSyncHooks,
+    Positive,
+    Strategy,
+    Task,
+    TaskWorker,
+    TrainingLoop,
+    Worker,
+)
+
+_ALL_REDUCE_STRATEGY = DDP(overlap=False, bucket_size=None)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Streams(Strategy):
+    """Workers learn from a data stream and drop the samples that they cannot keep up with.
+
+        h_i <- g_i(w_i);   `rounds` times   h_i <- sum_j A_ij h_j        with neighbours: D-SGD
+        h_i <- mean_j g_j                                                with rounds=0: distributed mini-batches (DMB)
+        w_i <- w_i - lr * h_i
+
+        y_i <- w_i / b + (1 - 1/b) v_i                                   accelerated (AD-SGD): h_i of g_i(y_i),
+        w_i <- w_i - b * lr * h_i                                        b = (t + 1)/2 in step t = 1, 2, ...
+        v_i <- w_i / b + (1 - 1/b) v_i                                   the result
+
+        dropped = max(0, arrival_rate * (time of a step) - batch)
+
+    Here g_i is the gradient of worker i, and A_ij the averaging weight that it gives to worker j.
+
+    Differs from the paper: the result is the last model instead of an average of all iterates; there is no projection;
+    dropped samples are counted but not skipped in the task's data, which is equivalent for independent samples.
+
+    Args:
+        rounds: exchanges with neighbours in a step, 0 or more; 0: the exact mean, by an all-reduce.
+        graph: the neighbours: "ring", two of them, or "exponential", those 1, 2, 4, ... ranks before.
+        accelerated: use AD-SGD's three sequences of models. Meant for plain SGD, with a learning rate low enough for
+            the growing step size.
+        arrival_rate: samples per second, over all workers, above 0. None: the value in the cluster file, or unlimited
+            if it has none.
+
+    Costs, per worker and step, for M bytes of gradients: an all-reduce, or `rounds` times M to each neighbour, after
+    backward. Accelerated: two more copies of the model.
+
+        step = max(t_c + t_exchange, batch / arrival_rate)
+
+    Here t_c is the compute time of a step.
+
+    Use it to choose the batch size for data that cannot be stored. A larger batch drops fewer samples because it
+    communicates less often, but too large a batch learns less per sample. `geartrain predict` reports the smallest
+    batch that drops nothing. Use gossip rounds on links for which an all-reduce needs too many messages.
+
+    Example:
+        >>> str(Streams(rounds=3, arrival_rate=50000.0))
+        'streams:rounds=3,arrival_rate=50000.0'
+    """
+
+    needs_dense_gradients = True
+    name = "streams"
+    paper = Paper(
+        title="Scaling-up Distributed Processing of Data Streams for Machine Learning",
+        authors="Matthew Nokleby, Haroon Raja, Waheed U. Bajwa",
+        year=2020,
+        venue="arXiv 2005.08854",
+        section="abstract and first page; the methods are from memory, AD-SGD from arXiv 1704.07888",
+    )
+    effect = "gossip"
+    attach_unsupported_reason = "it decides which samples of the stream are used; a loop reads its own data"
+    on_resize = "own"
+
+    rounds: int = 0
+    graph: Literal["ring", "exponential"] = "ring"
+    accelerated: bool = False
+    arrival_rate: Positive | None = None
+
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Strategy:
+        return replace(self, arrival_rate=placement.cluster.arrival_rate) if self.arrival_rate is None else self
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        stream = _FixedRateDataStream(ctx, self.arrival_rate)
+        return TaskWorker(ctx, task, partial(_StreamsHooks, self, stream), stream.take)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(Streams(), "equals", _ALL_REDUCE_STRATEGY),
+            Equivalence(
+                Streams(rounds=1), "equals", _ALL_REDUCE_STRATEGY, num_workers=2
+            ),  # with two workers, gossip is exact
+        )
+
+    # --- cost -------------------------------------------------------------------------------------------------------
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        cost = self._step_cost(workload, placement, batch, compute_model)
+        if self.arrival_rate is None:
+            return cost
+        idle_seconds = batch / self.arrival_rate - cost.step_time
+        if idle_seconds >= 0:
+            return replace(cost, wait=cost.wait + idle_seconds, notes=(*cost.notes, "no data is dropped"))
+        fraction = 1 - batch / (self.arrival_rate * cost.step_time)
+        min_batch = self.min_batch_without_dropped_samples(workload, placement, compute_model)
+        advice = (
+            f"none with a batch of {min_batch:,} or more"
+            if min_batch
+            else "no batch avoids it: workers compute too slowly"
+        )
+        return replace(cost, notes=(*cost.notes, f"{fraction:.1%} of the data is dropped; {advice}"))
+
+    def min_batch_without_dropped_samples(
+        self, workload: Workload, place: Placement, model: ComputeModel = DEFAULT_COMPUTE
+    ) -> int | None:
+        """Return the smallest global batch size at which training keeps up with the data stream, or None."""
+        if self.arrival_rate is None:
+            return place.num_workers
+
+        def drops_data(batch: int) -> bool:
+            return self._step_cost(workload, place, batch, model).step_time * arrival_rate > batch
+
+        arrival_rate, high = self.arrival_rate, place.num_workers
+        while drops_data(high):
+            high *= 2
+            if high > MAX_INT_OPTION:
+                return None
+        low = high // 2
+        while high - low > 1:
+            middle = (low + high) // 2
+            low, high = (middle, high) if drops_data(middle) else (low, middle)
+        return max(high, place.num_workers)
+
+    def _step_cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Cost:
+        """Return the cost of a step, assuming that data is always available."""
+        exact = _ALL_REDUCE_STRATEGY.cost(workload, place, batch, model)
+        copies = 2 * workload.gradient_bytes if self.accelerated else 0
+        memory = {**exact.memory, **({"sequences": copies} if copies else {})}
+        if not self.rounds or place.num_workers == 1:
+            return replace(exact, memory=memory, notes=())
+        received, nbytes = gossip_graphs.in_neighbors(self.graph, place.num_workers), workload.gradient_bytes
+        degree = max(map(len, received))
+        flows = [(source, worker, nbytes) for worker, peers in enumerate(received) for source in peers]
+        combining = cost_terms.memory_bound_op_time(place, 2 + 3 * degree, 1 + degree, workload, model)
+        sent = [
+            Traffic(nbytes=self.rounds * len(peers) * nbytes, messages=self.rounds * len(peers))
+            for peers in gossip_graphs.out_neighbors(received)
+        ]
+        return Cost(
+            compute=exact.compute + self.rounds * combining,
+            exposed_communication=self.rounds * cost_terms.transfer_time(place, flows),
+            sent=tuple(sent),
+            memory={**memory, "received": degree * nbytes},
+            notes=(gossip_graphs.describe_consensus_speed(self.graph, place.num_workers),),
+        )
+
+
+class _FixedRateDataStream:
+    """Models data that arrive at a fixed rate: waits for each batch, and counts samples that training misses.
+
+    Attributes:
+        dropped: Samples dropped during the previous step, over all workers.
+    """
+
+    def __init__(self, ctx: Context, arrival_rate: float | None) -> None:
+        self._clock, self._rate, self.dropped = ctx.clock, arrival_rate, 0.0
+        self._since = ctx.clock.now() if arrival_rate else 0.0
+
+    def take(self, batches: Batches) -> Batch:
+        batch = batches.take()
+        if self._rate:
+            needed = batch.num_samples / batch.weight  # of all workers
+            elapsed = self._clock.now() - self._since
+            if elapsed < needed / self._rate:
+                self._clock.sleep(needed / self._rate - elapsed)
+            self.dropped = max(0.0, elapsed * self._rate - needed)
+            self._since = self._clock.now()
+        return batch
+
+    def state_dict(self) -> dict[str, float]:
+        return {"elapsed": self._clock.now() - self._since} if self._rate else {}
+
+    def load_state_dict(self, state: dict[str, float]) -> None:
+        if self._rate:
+            self._since = self._clock.now() - state.get("elapsed", 0.0)
+
+
+class _GossipGradientExchange(BucketExchange):
+    """Averages gradients with neighbours for several rounds, preserving the global mean."""
+
+    def __init__(self, ctx: Context, graph: gossip_graphs.GossipGraphName, rounds: int) -> None:
+        received = gossip_graphs.in_neighbors(graph, ctx.num_workers)
+        self._sources, self._targets = received[ctx.rank], gossip_graphs.out_neighbors(received)[ctx.rank]
+        self._group, self._num_workers, self._rounds = ctx.workers, ctx.num_workers, rounds
+
+    def start(self, flat: Tensor) -> None:
+        """Approximate an in-place all-reduce of the gradients `flat` by repeated averaging with neighbours."""
+        flat.mul_(self._num_workers)
+        weight, buffers = 1 / (len(self._sources) + 1), [torch.empty_like(flat) for _ in self._sources]
+        for _ in range(self._rounds):
+            works = [
+                w for source, buffer in zip(self._sources, buffers, strict=True) for w in self._recv(buffer, source)
+            ]
+            works += [w for target in self._targets for w in post_send(flat, target, self._group)]
+            wait_all(works)
+            flat.mul_(weight)
+            for buffer in buffers:
+                flat.add_(buffer, alpha=weight)
+
+    def _recv(self, buffer: Tensor, source: int) -> list[Any]:
+        return list(post_recv(buffer, source, self._group))
+
+
+class _StreamsHooks(GradientSyncHooks):
+    owns_step = True
+
+    def __init__(self, strategy: Streams, stream: _FixedRateDataStream, ctx: Context, loop: TrainingLoop) -> None:
+        self._strategy, self._stream, self._ctx, self._loop = strategy, stream, ctx, loop
+        self._models_differ = strategy.rounds > 0 and ctx.num_workers > 1
+        layouts = bucket_layouts(trainable_parameters(loop.model), None)
+        super().__init__(loop, layouts, self._make_gradient_exchange(), ctx.workers, overlap=False)
+        self._flat = FlatModel(loop.model, loop.optimizer)
+        self._step = 0
+        self._w = self._v = self._flat.values() if strategy.accelerated else []
+
+    def _make_gradient_exchange(self) -> BucketExchange:
+        if self._ctx.num_workers == 1:
+            return BucketExchange()
+        if not self._strategy.rounds:
+            return make_grad_reducer(self._ctx, "native", overlap=False)
+        return _GossipGradientExchange(self._ctx, self._strategy.graph, self._strategy.rounds)
+
+    def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
+        return None if self._models_differ else ctx.workers
+
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        self._step += 1
+        if not self._strategy.accelerated:
+            optimizer_step()
+            return
+        with torch.no_grad():
+            beta = (self._step + 1) / 2
+            for parameter in trainable_parameters(self._loop.model):
+                if parameter.grad is not None:
+                    parameter.grad.mul_(beta)
+            self._flat.set_parameters(self._w)
+        optimizer_step()
+        self._w = self._flat.values()
+        self._v = _lerp(self._v, self._w, 1 / beta)
+        self._flat.set_parameters(_lerp(self._v, self._w, 2 / (self._step + 2)))  # y of the next step
+
+    def step_metrics(self) -> Mapping[str, float]:
+        return {"dropped": self._stream.dropped} if self._strategy.arrival_rate else {}
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": self._step, "w": self._w, "v": self._v, "stream": self._stream.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._step = state["step"]
+        self._w, self._v = ([flat.to(self._ctx.device) for flat in state[name]] for name in ("w", "v"))
+        self._stream.load_state_dict(state["stream"])
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Set the final weights after training, averaged over the workers if their models differ.
+
+        The accelerated variant uses its running average of the weights instead of the last ones.
+        """
+        if self._strategy.accelerated:
+            self._flat.set_parameters(self._v)
+        if self._models_differ:
+            flats = self._flat.values()
+            average_with_buffers(flats, self._loop.model, self._ctx.workers)
+            self._flat.set_parameters(flats)
+
+
+def _lerp(start: Sequence[Tensor], end: Sequence[Tensor], fraction: float) -> list[Tensor]:
+    """Interpolate linearly between two lists of tensors."""
+    return [torch.lerp(first, second, fraction) for first, second in zip(start, end, strict=True)]

@@ -1,0 +1,5 @@
+"""The `dreamddp` strategy."""
+
+from geartrain.strategies.local.dreamddp.strategy import DreamDDP
+
+__all__ = ["DreamDDP"]

@@ -1,0 +1,235 @@
+"""Runs one rank's submodules forward and backward as their activations and gradients arrive from other ranks.
+
+Every forward message along an edge of a call graph is answered by exactly one backward message. A call runs forward
+when it has all its inputs, and backward when all its consumers have answered.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, fx, nn
+from torch.autograd.graph import saved_tensors_hooks
+
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
+from geartrain.strategies.model_parallel.ampnet.call_graph import (
+    SubmoduleCallGraph,
+    run_fx_node,
+    unsuitable_model_error,
+)
+from geartrain.strategies.model_parallel.ampnet.messages import DataflowMessage, MessageKind
+from geartrain.strategies.model_parallel.ampnet.placement import SubmoduleGroup, SubmodulePlacement
+
+_CallKey = tuple[int, fx.Node]  # micro-batch and call
+
+
+@dataclass(frozen=True)
+class _SavedActivations:
+    """The tensors that a submodule call saves for backward, and the submodule's update count at forward time."""
+
+    inputs: dict[fx.Node, list[Tensor]]
+    outputs: list[Tensor]
+    num_updates: int
+
+
+@dataclass(kw_only=True)
+class DataflowExecutor:
+    """One rank's message-driven forward and backward passes over the micro-batches of a step.
+
+    Args:
+        graphs: The call graph of each micro-batch, the same on all ranks.
+        send: Sends a message to another rank, which passes it to `receive`.
+        on_gradient: Called after a node accumulated a gradient, with whether it was its last of that micro-batch.
+        priority: Maps a message kind, micro-batch and ready call to a sort key. Ties go by arrival.
+
+    Attributes:
+        loss: This rank's contribution to the mean loss of the step.
+        staleness: For each gradient, the number of updates of its node between forward and backward.
+        saved, peak_saved: The calls that await backward, and their largest number.
+    """
+
+    placement: SubmodulePlacement
+    graphs: Sequence[SubmoduleCallGraph]
+    rank: int
+    device: torch.device
+    max_in_flight: int
+    send: Callable[[int, DataflowMessage], None]
+    on_gradient: Callable[[SubmoduleGroup, bool], None]
+    priority: Callable[[int, int, fx.Node], Any]
+
+    def __post_init__(self) -> None:
+        self.loss = torch.zeros((), dtype=torch.float64, device=self.device)
+        self.staleness: list[int] = []
+        self.saved: dict[_CallKey, _SavedActivations] = {}
+        self.peak_saved = 0
+        self._received: dict[_CallKey, dict[fx.Node, Any]] = defaultdict(dict)
+        self._ready: list[tuple[Any, int, int, _CallKey]] = []
+        self._arrival_order = itertools.count()
+        self._num_items = sum(graph.num_items for graph in self.graphs)
+        self._ranks = [self.placement.rank_by_fx_node(graph, index) for index, graph in enumerate(self.graphs)]
+        self._calls_left = [
+            Counter(map(self.placement.submodule_group_of, self._fx_nodes_on_this_rank(i)))
+            for i in range(len(self.graphs))
+        ]
+        self._ranks_left = [len(set(ranks.values())) for ranks in self._ranks]
+        # Ranks with calls that read only the data start the micro-batches, so they must learn when one finishes.
+        self._entry_ranks = {rank for ranks in self._ranks for call, rank in ranks.items() if not call.all_input_nodes}
+        self._unstarted = iter(range(len(self.graphs)))
+        self._start_microbatches(self.max_in_flight)
+
+    @property
+    def has_runnable_node(self) -> bool:
+        """Whether any forward or backward call on this rank has received all its inputs and can run."""
+        return bool(self._ready)
+
+    @property
+    def has_finished_step(self) -> bool:
+        """Whether this rank has run all its forward and backward calls and expects no more messages."""
+        if self.rank in self._entry_ranks:
+            return not any(self._ranks_left)
+        return not any(calls.total() for calls in self._calls_left)
+
+    def count_incoming_messages(self) -> int:
+        """Return the number of messages that other ranks send to this one in the whole step."""
+        count = 0
+        for microbatch, ranks in enumerate(self._ranks):
+            for call in self._fx_nodes_on_this_rank(microbatch):
+                count += sum(ranks[neighbor] != self.rank for neighbor in (*call.all_input_nodes, *call.users))
+            if self.rank in self._entry_ranks:
+                count += len(set(ranks.values()) - {self.rank})
+        return count
+
+    def receive(self, message: DataflowMessage) -> None:
+        """Store received activations or gradients, and queue the submodule calls whose inputs are now complete."""
+        if message.kind == MessageKind.FINISHED:
+            self._ranks_left[message.microbatch] -= 1
+            if not self._ranks_left[message.microbatch]:
+                self._start_microbatches(1)
+            return
+        calls = self.graphs[message.microbatch].calls
+        call = calls[message.target]
+        received = self._received[message.microbatch, call]
+        received[calls[message.source]] = message.payload
+        if len(received) == len(call.all_input_nodes if message.kind == MessageKind.FORWARD else call.users):
+            self._enqueue_ready_node(message.kind, message.microbatch, call)
+
+    def run_next_ready_node(self) -> None:
+        """Run the highest-priority forward or backward call whose inputs have all arrived."""
+        _, _, kind, key = heapq.heappop(self._ready)
+        run = self._forward if kind == MessageKind.FORWARD else self._backward
+        run(*key, self._received.pop(key, {}))
+
+    def _fx_nodes_on_this_rank(self, microbatch: int) -> list[fx.Node]:
+        return [call for call, rank in self._ranks[microbatch].items() if rank == self.rank]
+
+    def _start_microbatches(self, count: int) -> None:
+        for microbatch in itertools.islice(self._unstarted, count):
+            for call in self._fx_nodes_on_this_rank(microbatch):
+                if not call.all_input_nodes:
+                    self._enqueue_ready_node(MessageKind.FORWARD, microbatch, call)
+
+    def _enqueue_ready_node(self, kind: int, microbatch: int, call: fx.Node) -> None:
+        heapq.heappush(
+            self._ready, (self.priority(kind, microbatch, call), next(self._arrival_order), kind, (microbatch, call))
+        )
+
+    def _route_message(self, rank: int, message: DataflowMessage) -> None:
+        if rank == self.rank:
+            self.receive(message)
+        else:
+            self.send(rank, message)
+
+    def _send_to_adjacent_node(
+        self, kind: int, microbatch: int, source: fx.Node, target: fx.Node, payload: Any
+    ) -> None:
+        message = DataflowMessage(kind, microbatch, source.meta["index"], target.meta["index"], payload)
+        self._route_message(self._ranks[microbatch][target], message)
+
+    def _forward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
+        leaves = map_tensors(received, lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad))
+        with uncharged():  # autograd forbids in-place operators, like ReLU(inplace=True), on leaves
+            inputs = map_tensors(leaves, Tensor.clone)
+        # The hooks turn off autograd's version check, so backward uses the weights as they are by then.
+        with (
+            saved_tensors_hooks(Tensor.detach, lambda x: x),
+            self.placement.task.autocast_context(self.device),
+            torch.set_grad_enabled(call.meta["grad_enabled"]),
+        ):
+            output = run_fx_node(self.placement.model, call, inputs)
+        _reject_shared_input_mutation(call, inputs, self.graphs[microbatch].loss)
+        node = self.placement.submodule_group_of(call)
+        self.saved[microbatch, call] = _SavedActivations(
+            inputs={producer: list(tensors_in(value)) for producer, value in leaves.items()},
+            outputs=list(tensors_in(output)),
+            num_updates=node.num_updates if node else 0,
+        )
+        self.peak_saved = max(self.peak_saved, len(self.saved))
+        for consumer in call.users:
+            self._send_to_adjacent_node(MessageKind.FORWARD, microbatch, call, consumer, output)
+        if not call.users:
+            self._enqueue_ready_node(MessageKind.BACKWARD, microbatch, call)
+
+    def _backward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
+        saved, graph = self.saved.pop((microbatch, call)), self.graphs[microbatch]
+        replies = [received[consumer] for consumer in call.users]
+        if call is graph.loss:
+            weight = graph.num_items / self._num_items
+            self.loss.add_(saved.outputs[0].detach().reshape(()), alpha=weight)
+            replies.append([torch.full_like(saved.outputs[0], weight)])
+        node = self.placement.submodule_group_of(call)
+        parameters = list(node.modules.parameters()) if node else []
+        gradients = _backpropagate(saved.outputs, replies, [*tensors_in(saved.inputs), *parameters])
+        for producer, inputs in saved.inputs.items():
+            self._send_to_adjacent_node(
+                MessageKind.BACKWARD, microbatch, call, producer, list(map(gradients.get, inputs))
+            )
+        calls_left = self._calls_left[microbatch]
+        calls_left[node] -= 1
+        if node:
+            _accumulate_gradients(node, {p: gradients[p] for p in parameters if p in gradients})
+            self.staleness.append(node.num_updates - saved.num_updates)
+            self.on_gradient(node, not calls_left[node])
+        if not calls_left.total():
+            for rank in sorted(self._entry_ranks):
+                self._route_message(rank, DataflowMessage(MessageKind.FINISHED, microbatch))
+
+
+def _backpropagate(
+    outputs: Sequence[Tensor], replies: Sequence[Sequence[Tensor | None]], inputs: Sequence[Tensor]
+) -> dict[Tensor, Tensor]:
+    """Backpropagate the output gradients received from all consumers, and return the summed gradients of `inputs`."""
+    pairs: list[tuple[Tensor, Any]] = [pair for reply in replies for pair in zip(outputs, reply, strict=True)]
+    pairs = [(output, gradient) for output, gradient in pairs if gradient is not None and output.requires_grad]
+    inputs = [tensor for tensor in inputs if tensor.requires_grad]
+    if not pairs or not inputs:
+        return {}
+    roots, root_gradients = zip(*pairs, strict=True)
+    gradients = torch.autograd.grad(roots, inputs, root_gradients, allow_unused=True)
+    return {tensor: gradient for tensor, gradient in zip(inputs, gradients, strict=True) if gradient is not None}
+
+
+def _accumulate_gradients(node: SubmoduleGroup, gradients: dict[nn.Parameter, Tensor]) -> None:
+    node.num_gradients += 1
+    for parameter, gradient in gradients.items():
+        # Averaging the replicas divides their updates by their number. The product is also a copy that is safe to clip.
+        if parameter in node.gradients:
+            node.gradients[parameter].add_(gradient, alpha=len(node.ranks))
+        else:
+            node.gradients[parameter] = gradient * len(node.ranks)
+
+
+def _reject_shared_input_mutation(call: fx.Node, inputs: dict[fx.Node, Any], loss: fx.Node) -> None:
+    """Raise `StrategyError` if an operation modified in place an input that a later operation also reads."""
+    for producer, value in inputs.items():
+        is_read_later = any(consumer.meta["index"] > call.meta["index"] for consumer in producer.users)
+        # If nothing reads the result, as of `x[:, :4].mul_(2)`, the call was made to change a tensor through a view.
+        is_side_effect = not call.users and call is not loss
+        if (is_read_later or is_side_effect) and any(tensor._version for tensor in tensors_in(value)):
+            raise unsuitable_model_error(f"{call.name} changes the output of {producer.name} in place for later calls")

@@ -1,0 +1,72 @@
+"""Checks before launch that running submodules on separate ranks gives the same gradients as plain autograd."""
+
+from __future__ import annotations
+
+import torch
+
+from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.strategies.model_parallel.ampnet.call_graph import (
+    SubmoduleCallGraph,
+    trace_submodule_calls,
+    unsuitable_model_error,
+)
+from geartrain.strategies.model_parallel.ampnet.executor import DataflowExecutor
+from geartrain.strategies.model_parallel.ampnet.messages import DataflowMessage, serialize_nested_tensors
+from geartrain.strategies.model_parallel.ampnet.placement import NUM_EXAMPLE_SAMPLES, SubmodulePlacement
+from geartrain.training.strategy_api import Task
+from geartrain.training.task.rng import fork_rng
+
+_CPU = torch.device("cpu")
+
+
+def verify_gradients_match_autograd(task: Task, num_workers: int, replicas: int) -> None:
+    """Raise `StrategyError` unless splitting the submodules over `num_workers` ranks preserves the gradients."""
+    model = task.build_model(0)
+    placement = SubmodulePlacement(task, model)
+    batch = task.example_batch(NUM_EXAMPLE_SAMPLES)
+    with fork_rng(0), preserved_buffers(model):
+        trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))  # also check training mode
+    if not placement.nodes:
+        raise unsuitable_model_error("none of its submodules has parameters")
+    placement.assign_to_ranks(num_workers, replicas, _CPU)
+    model.eval()  # ranks draw dropout masks in another order
+    with fork_rng(0), preserved_buffers(model):
+        graph = trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))
+        _run_all_ranks_in_process(placement, [graph] if graph.num_items else [], num_workers)
+    with fork_rng(0):
+        task.compute_loss(model, batch).mean.backward()
+    actual = {p: gradient / len(node.ranks) for node in placement.nodes for p, gradient in node.gradients.items()}
+    expected = {name: p.grad.to_dense() for name, p in model.named_parameters() if p.grad is not None}
+    total_norm = torch.nn.utils.get_total_norm(expected.values())
+    for name, gradient in expected.items():
+        tolerance = 0.05 if task.autocast or gradient.itemsize < 4 else 1e-4
+        if (gradient - actual.get(model.get_parameter(name), 0)).norm() > tolerance * total_norm:
+            raise unsuitable_model_error(
+                f"the gradient of {name} is wrong when its submodules share only their arguments and results"
+            )
+
+
+def _run_all_ranks_in_process(
+    placement: SubmodulePlacement, graphs: list[SubmoduleCallGraph], num_workers: int
+) -> None:
+    """Accumulate all submodules' gradients by running every rank's forward and backward calls in this thread."""
+
+    def send(rank: int, message: DataflowMessage) -> None:
+        serialize_nested_tensors(message.payload, [])  # raises if it cannot be sent
+        executors[rank].receive(message)
+
+    executors = [
+        DataflowExecutor(
+            placement=placement,
+            graphs=graphs,
+            rank=rank,
+            device=_CPU,
+            max_in_flight=1,
+            send=send,
+            on_gradient=lambda node, is_last: None,
+            priority=lambda kind, microbatch, call: call.meta["index"],
+        )
+        for rank in range(num_workers)
+    ]
+    while ready := [executor for executor in executors if executor.has_runnable_node]:
+        ready[0].run_next_ready_node()

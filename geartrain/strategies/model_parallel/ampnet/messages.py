@@ -1,0 +1,119 @@
+"""Sends activations and gradients between ranks that do not know their order or shapes in advance (AMPNet)."""
+
+from __future__ import annotations
+
+import json
+import math
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.distributed.collectives.p2p import post_send, wait_all
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.strategies.model_parallel.ampnet.call_graph import unsuitable_model_error
+from geartrain.training.strategy_api import Context
+
+_HEADER_TAG, _BODY_TAG = 0, 1
+_SEQUENCE_TYPES = {"tuple": tuple, "list": list, "Size": torch.Size}
+
+
+class MessageKind(IntEnum):
+    """Whether a message holds activations, holds their gradients, or reports that a rank finished a micro-batch."""
+
+    FORWARD = 0
+    BACKWARD = 1
+    FINISHED = 2
+
+
+class DataflowMessage(NamedTuple):
+    """Activations or gradients passed between two traced calls of a micro-batch, with indices `source` and `target`."""
+
+    kind: int
+    microbatch: int
+    source: int = 0
+    target: int = 0
+    payload: Any = None
+
+
+def serialize_nested_tensors(value: Any, tensor_bytes: list[Tensor]) -> Any:
+    """Return a JSON description of a nested value, and append the bytes of its tensors to `tensor_bytes`."""
+    if value is None or isinstance(value, int | float | str):
+        return value
+    if isinstance(value, Tensor) and value.layout == torch.strided:
+        flat = value.detach().flatten().to("cpu", copy=True, memory_format=torch.contiguous_format)
+        tensor_bytes.append(flat.view(torch.uint8))
+        return ["tensor", str(value.dtype).removeprefix("torch."), value.requires_grad, *value.shape]
+    if type(value) in _SEQUENCE_TYPES.values():
+        return [type(value).__name__, *(serialize_nested_tensors(item, tensor_bytes) for item in value)]
+    if type(value) is dict:
+        return ["dict", *(serialize_nested_tensors(item, tensor_bytes) for item in value.items())]
+    raise unsuitable_model_error(f"a {type(value).__name__} would cross ranks; pass dense tensors, tuples or dicts")
+
+
+class _NestedTensorDeserializer:
+    """Rebuilds a value from the JSON description and the tensor bytes that `serialize_nested_tensors` produced."""
+
+    def __init__(self, tensor_bytes: Tensor, device: torch.device) -> None:
+        self._unread, self._device = tensor_bytes, device
+
+    def decode(self, description: Any) -> Any:
+        if not isinstance(description, list):
+            return description
+        type_name, *items = description
+        if type_name != "tensor":
+            return _SEQUENCE_TYPES.get(type_name, dict)([self.decode(item) for item in items])
+        dtype_name, requires_grad, *shape = items
+        dtype = getattr(torch, dtype_name)
+        size = math.prod(shape) * dtype.itemsize
+        data, self._unread = self._unread[:size], self._unread[size:]
+        return data.to(self._device, copy=True).view(dtype).view(shape).requires_grad_(requires_grad)
+
+
+class MessageTransport:
+    """Sends messages without blocking, and queues those that arrive in `inbox`. Create it on all workers together."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+        self._group = ctx.group(range(ctx.num_workers)) or ctx.workers
+        self._sends: list[dist.Work] = []
+        self._expected_counts = ctx.queue()
+        self.inbox = ctx.queue()
+        if ctx.num_workers > 1:
+            ctx.spawn(self._receive_forever, "ampnet-receiver", daemon=True)
+
+    @uncharged()
+    def send(self, rank: int, message: DataflowMessage) -> None:
+        """Start sending a header with the message's size, and then the message."""
+        tensor_bytes: list[Tensor] = []
+        text = json.dumps(serialize_nested_tensors(tuple(message), tensor_bytes), separators=(",", ":"))
+        body = torch.cat([torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8), *tensor_bytes])
+        self._sends += post_send(torch.tensor([len(text), len(body)]), rank, self._group, _HEADER_TAG)
+        self._sends += post_send(body, rank, self._group, _BODY_TAG)
+
+    def wait_for_sends(self) -> None:
+        """Block until all messages have been sent."""
+        wait_all(self._sends)
+        self._sends.clear()
+
+    def start_receiving(self, num_messages: int) -> None:
+        """Receive this many messages in the background. Receives cannot be cancelled, so none may be left over."""
+        if num_messages:
+            self._expected_counts.put(num_messages)
+
+    @uncharged()
+    def _receive_forever(self) -> None:
+        while True:
+            for _ in range(self._expected_counts.get()):
+                self.inbox.put(self._receive_message())
+
+    def _receive_message(self) -> DataflowMessage:
+        header = torch.empty(2, dtype=torch.int64)
+        source = self._ctx.recv_any(header, self._group, _HEADER_TAG)
+        text_size, body_size = header.tolist()
+        body = torch.empty(body_size, dtype=torch.uint8)
+        dist.recv(body, group=self._group, group_src=source, tag=_BODY_TAG)
+        description = json.loads(bytes(body[:text_size].tolist()))
+        return DataflowMessage(*_NestedTensorDeserializer(body[text_size:], self._ctx.device).decode(description))

@@ -1,0 +1,147 @@
+"""Chooses where to split a model into pipeline stages, and each stage's workers and update rate (gear training).
+
+Candidates are ranked by a quick estimate, and the best of them are timed with `MultiratePipelineCost`. Of those within
+5 % of the fastest, the one with the highest speed ratio wins, because its last gear gets more updates in almost the
+same time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import combinations, pairwise
+
+from geartrain.distributed.cost_terms import ComputeModel, Placement, Workload
+from geartrain.distributed.parallel.uneven_pipeline.cost import Ranks, WorkloadStageCostModel
+from geartrain.strategies.model_parallel.gear.cost import (
+    MultiratePipelineCost,
+    estimate_stage_memory,
+)
+from geartrain.strategies.model_parallel.gear.schedule import MultiratePipelineSchedule
+
+_SPEED_RATIOS = (2, 4, 8)
+_MIN_SHARD_SIZE = 2  # batch norm cannot train on one sample
+_STEP_TIME_TOLERANCE = 1.05
+_MAX_MODEL_SPLITS, _MAX_WORKER_SPLITS = 40, 15
+_NUM_FINALISTS = 6  # per speed ratio
+
+
+@dataclass(frozen=True)
+class MultiratePipelinePlan:
+    """The model blocks, ranks and update rate of each stage of a pipeline whose stages step at different rates."""
+
+    chunks: tuple[range, ...]
+    schedule: MultiratePipelineSchedule
+
+
+def list_model_splits(workload: Workload, num_gears: int) -> list[tuple[range, ...]]:
+    """Return candidate splits of a model's blocks, at places where a single tensor passes to the next block."""
+    cuts = [index + 1 for index, block in enumerate(workload.blocks[:-1]) if block.has_single_output]
+    return _list_contiguous_splits(len(workload.blocks), cuts, num_gears, _MAX_MODEL_SPLITS)
+
+
+def list_rank_assignments(num_workers: int, num_gears: int) -> list[tuple[Ranks, ...]]:
+    """Return candidate assignments of consecutive ranks to pipeline stages, with at least one rank each."""
+    partitions = _list_contiguous_splits(num_workers, range(1, num_workers), num_gears, _MAX_WORKER_SPLITS)
+    return [tuple(map(tuple, partition)) for partition in partitions]
+
+
+def list_stage_update_rates(ranks: Sequence[Ranks], batch: int) -> list[tuple[int, ...]]:
+    """Return candidate optimizer steps per batch for each pipeline stage: several for the last, one for the others."""
+    max_ratio = batch // (_MIN_SHARD_SIZE * max(map(len, ranks)))
+    ratios = [1, *(ratio for ratio in _SPEED_RATIOS if ratio <= max_ratio)]
+    return [(1,) * (len(ranks) - 1) + (ratio,) for ratio in ratios]
+
+
+def _list_contiguous_splits(length: int, cuts: Sequence[int], num_parts: int, limit: int) -> list[tuple[range, ...]]:
+    """Return up to `limit` ways to split `range(length)` into consecutive parts at some of `cuts`.
+
+    If there are more, only evenly spaced cuts are used. They include the last, which gives a small final part.
+    """
+    count = num_parts - 1
+    while count < len(cuts) and math.comb(count + 1, num_parts - 1) <= limit:
+        count += 1
+    spaced = [cuts[(index + 1) * len(cuts) // count - 1] for index in range(count)]
+    return [
+        tuple(range(start, stop) for start, stop in pairwise((0, *chosen, length)))
+        for chosen in combinations(spaced, num_parts - 1)
+    ]
+
+
+def choose_pipeline_plan(
+    plans: Sequence[MultiratePipelinePlan],
+    workload: Workload,
+    placement: Placement,
+    batch: int,
+    compute_model: ComputeModel,
+) -> MultiratePipelinePlan:
+    """Among the fastest pipelines that fit in memory, return the one with the highest ratio of update rates.
+
+    If none fits, return the one that comes closest.
+    """
+    if len(plans) == 1:
+        return plans[0]
+    counts = {plan.schedule.num_microbatches for plan in plans}
+    costs = {
+        n: WorkloadStageCostModel(workload, placement, batch, min(n, batch), compute_model) for n in sorted(counts)
+    }
+    excess = [_bytes_over_memory_limit(costs[plan.schedule.num_microbatches], plan) for plan in plans]
+    min_excess = min(excess)
+    feasible = [plan for plan, nbytes in zip(plans, excess, strict=True) if nbytes == min_excess]
+    step_times: dict[MultiratePipelinePlan, float] = {}
+    for count, stage_costs in costs.items():
+        step_times |= _predict_step_times_of_top_plans(
+            stage_costs, (p for p in feasible if p.schedule.num_microbatches == count)
+        )
+    limit = _STEP_TIME_TOLERANCE * min(step_times.values())
+    fastest = [plan for plan, seconds in step_times.items() if seconds <= limit]
+    return min(fastest, key=lambda plan: (-plan.schedule.num_microbatches, step_times[plan]))
+
+
+def _bytes_over_memory_limit(costs: WorkloadStageCostModel, plan: MultiratePipelinePlan) -> float:
+    """Return the largest number of bytes by which a worker exceeds its device's memory, or 0 if all fit."""
+    return max(
+        costs.excess_memory(estimate_stage_memory(costs, plan.chunks, plan.schedule, ranks), ranks)
+        for ranks in plan.schedule.ranks
+    )
+
+
+def _predict_step_times_of_top_plans(
+    costs: WorkloadStageCostModel, plans: Iterable[MultiratePipelinePlan]
+) -> dict[MultiratePipelinePlan, float]:
+    """Return the predicted step times, in seconds, of the few pipeline splits that a quick estimate ranks best."""
+    finalists = sorted(plans, key=lambda plan: _estimate_step_time(costs, plan))[:_NUM_FINALISTS]
+    return {plan: MultiratePipelineCost(costs, plan.chunks, plan.schedule).step_cost().step_time for plan in finalists}
+
+
+def _estimate_step_time(costs: WorkloadStageCostModel, plan: MultiratePipelinePlan) -> float:
+    """Estimate a step's seconds from the busiest stage or link, plus the time to fill and drain the pipeline."""
+    count, schedule = costs.num_microbatches, plan.schedule
+    fill_and_drain = longest = final_update = 0.0
+    for gear, (blocks, ranks) in enumerate(zip(plan.chunks, schedule.ranks, strict=True)):
+        if gear and (senders := schedule.ranks[gear - 1]) != ranks:
+            nbytes = costs.boundary_activation_bytes(blocks.start) * max(
+                costs.max_samples_per_replica(senders), costs.max_samples_per_replica(ranks)
+            )
+            transfer = nbytes / costs.placement.bandwidth(senders[0], ranks[0])
+            fill_and_drain += 2 * transfer
+        else:
+            transfer = 0.0
+        passes = sum(costs.forward_backward_times(blocks, ranks))
+        update = _estimate_update_time(costs, blocks, ranks) if schedule.speeds[gear] else 0.0
+        repeats = max((count - 1) * passes + (schedule.speeds[gear] - 1) * update, (count - 1) * transfer)
+        fill_and_drain += passes
+        longest, final_update = max(longest, fill_and_drain + repeats), max(final_update, update)
+    return longest + final_update
+
+
+def _estimate_update_time(costs: WorkloadStageCostModel, blocks: range, ranks: Ranks) -> float:
+    """Estimate the seconds of an optimizer step and of a ring all-reduce over `ranks`."""
+    parameters, placement = costs.count_parameters(blocks), costs.placement
+    seconds = costs.optimizer_step_time(parameters, ranks)
+    if len(ranks) > 1:
+        nbytes = parameters.numel * costs.workload.element_size / len(ranks)
+        hop = placement.route(ranks[0], ranks[-1]).latency + nbytes / placement.bandwidth(ranks[0], ranks[-1])
+        seconds += 2 * (len(ranks) - 1) * hop
+    return seconds

@@ -1,0 +1,245 @@
+"""Gear training: a pipeline whose model chunks, called gears, are updated at different rates.
+
+schedule.py        the order of passes and optimizer steps
+worker.py          executes it on `geartrain.distributed.parallel.uneven_pipeline`
+optimizer.py       one gear's gradient averaging, optimizer and weight stashing
+async_workers.py   `mode=free`, in which gears do not wait for the end of a step
+cost.py            times the schedule
+planning.py        chooses the split, the workers and the speeds
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
+from typing import Annotated, Literal
+
+import torch
+
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.distributed.parallel.uneven_pipeline.cost import Ranks, WorkloadStageCostModel
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement, split_sample_ranges
+from geartrain.distributed.parallel.uneven_pipeline.strategy import UnevenPipelineStrategy
+from geartrain.perf.workload.pipeline_chunks import block_indices_by_chunk, chunks_by_parameter, format_split_points
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.model_parallel.gear import planning
+from geartrain.strategies.model_parallel.gear.async_workers import (
+    TIED_WEIGHTS_ERROR,
+    AsyncFirstStageWorker,
+    AsyncLastStageWorker,
+)
+from geartrain.strategies.model_parallel.gear.cost import MultiratePipelineCost
+from geartrain.strategies.model_parallel.gear.schedule import MultiratePipelineSchedule
+from geartrain.strategies.model_parallel.gear.worker import MultiratePipelineWorker
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import Context, Count, Equivalence, Range, Roles, StrategyError, Task, Worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gear(UnevenPipelineStrategy):
+    """Splits the model into consecutive chunks (gears), each with its own workers, optimizer and update rate.
+
+        speeds=1-R, for the R micro-batches of a global batch:
+        first gear   forward on each micro-batch;  send its activations without waiting
+        last gear    for each micro-batch:  loss, backward, send the activations' gradient;  optimizer step
+        first gear   backward as the gradients arrive;  one optimizer step with their mean
+
+    Differs from the paper: only its abstract could be read, which says that the parts of a model are trained separately
+    at different speeds. Everything else is our design.
+
+    Args:
+        gears: number of gears, 2 to 1024. With fewer workers than gears, adjacent gears share a worker.
+        split_points: first module of each gear but the first, joined by +; none: chosen by the cost model.
+        speeds: optimizer steps of each gear per global batch, in forward order, like `1-4` or `4-1`; 0 freezes a gear;
+            none: the cost model chooses up to 8 for the last gear, and the others have 1.
+        workers: number of data-parallel workers of each gear, like `7-1`; none: chosen by the cost model.
+        mode: "meshed": all gears work on the same global batch; "free": two gears, with one worker each, do not wait
+            for the end of a step.
+        replay: extra passes of the last gear over stored activations. Meshed: over all those of a step; free: over
+            random ones, at most this many between two messages.
+        stash: a gear that updates while micro-batches are in flight keeps its old weights for their backward passes.
+            Off: meshed, it holds micro-batches back until it has updated; free, backward uses the new weights.
+        max_staleness: free: the last gear discards activations that are more than this many updates old.
+        max_in_flight: free: limit on the micro-batches in flight, and on those stored for replay; none: two steps.
+        max_scale: a gear's learning rate is multiplied by its micro-batches per update, but at most by this; 1: off.
+
+    Costs, per step and split point: the activations of the global batch forward, and their gradients back unless all
+    earlier gears are frozen. A gear with several workers all-reduces its own gradients at each of its updates. Weights
+    that are tied between gears are all-reduced and updated once per step.
+
+    Use it for a compute-heavy encoder below a head that is cheap to run but has many parameters, or that gains from
+    more updates. It accepts the same models as `pipeline`. Each gear clips its own gradient. The last gear steps on
+    smaller batches, so tune the learning rate again.
+
+    Example:
+        >>> str(Gear(split_points="hidden", speeds="1-4", replay=1))
+        'gear:split_points=hidden,speeds=1-4,replay=1'
+    """
+
+    name = "gear"
+    paper = Paper(
+        title="Gear Training: A new way to implement high-performance model-parallel training",
+        authors="Hao Dong, Shuai Li, Dongchang Xu, Yi Ren, Di Zhang",
+        year=2018,
+        venue="arXiv 1806.03925",
+        section="abstract: the model split, its parts trained separately at different speeds; all else is our choice",
+    )
+    effect = "asynchronous"
+    requirements = replace(UnevenPipelineStrategy.requirements, background_tasks=True)
+
+    gears: Annotated[int, Range(2, 1024)] = 2
+    split_points: str | None = None
+    speeds: str | None = None
+    workers: str | None = None
+    mode: Literal["meshed", "free"] = "meshed"
+    replay: int = 0
+    stash: bool = True
+    max_staleness: int = 4
+    max_in_flight: Count | None = None
+    max_scale: Count = 1
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.split_points is not None and len(self._split_point_names) != self.gears - 1:
+            raise StrategyError(
+                f"gear: split_points={self.split_points} does not give {self.gears} gears; name the first module of "
+                "each gear but the first, joined by +"
+            )
+        speeds = self._parse_per_stage_option("speeds")
+        if not any(speeds):
+            raise StrategyError(
+                f"gear: with speeds={self.speeds} nothing is ever updated; give at least one gear a nonzero speed"
+            )
+        if self.replay and not speeds[-1]:
+            raise StrategyError("gear: a frozen last gear learns nothing from replay; leave out replay")
+        if not all(self._parse_per_stage_option("workers")):
+            raise StrategyError(
+                f"gear: workers={self.workers} leaves a gear without workers; give each gear at least one"
+            )
+        if self.mode == "meshed" and (self.max_in_flight or self.max_staleness != Gear.max_staleness):
+            raise StrategyError("gear: max_in_flight and max_staleness apply only to mode=free; leave them out")
+        if self.mode == "free" and self.gears != 2:
+            raise StrategyError(f"gear: mode=free is defined for two gears, not {self.gears}; use mode=meshed")
+
+    @property
+    def _split_point_names(self) -> tuple[str, ...]:
+        return tuple(self.split_points.split("+")) if self.split_points else ()
+
+    def _parse_per_stage_option(self, option: Literal["speeds", "workers"]) -> tuple[int, ...]:
+        """Parse an option like `1-4` into one integer per pipeline stage. An unset option gives 1 for every stage."""
+        text = getattr(self, option)
+        values = ["1"] * self.gears if text is None else text.split("-")
+        if len(values) != self.gears or not all(value.isdecimal() for value in values):
+            raise StrategyError(
+                f"gear: {option}={text!r} is invalid; give an integer for each of the {self.gears} gears in forward "
+                f"order, like {'1-' * (self.gears - 1)}4, or change gears="
+            )
+        return tuple(map(int, values))
+
+    def roles(self, num_workers: int) -> Roles:
+        if self.workers and (total := sum(self._parse_per_stage_option("workers"))) != num_workers:
+            raise StrategyError(f"gear: workers={self.workers} adds up to {total}, but there are {num_workers} workers")
+        if self.mode == "free" and num_workers > 2:
+            raise StrategyError(
+                f"gear: mode=free needs exactly 2 workers, one per gear, got {num_workers}; use mode=meshed"
+            )
+        return Roles()
+
+    def _build_schedule(self, num_workers: int) -> MultiratePipelineSchedule:
+        """Return the pipeline schedule for these options.
+
+        Unset update rates and worker counts are equal for all stages.
+        """
+        self.roles(num_workers)
+        ranks: list[Ranks]
+        if self.workers:
+            bounds = accumulate(self._parse_per_stage_option("workers"), initial=0)
+            ranks = [tuple(range(start, stop)) for start, stop in pairwise(bounds)]
+        elif num_workers < self.gears:
+            ranks = [(gear * num_workers // self.gears,) for gear in range(self.gears)]
+        else:
+            ranks = [tuple(replicas) for replicas in split_sample_ranges(num_workers, self.gears)]
+        return MultiratePipelineSchedule(
+            ranks=tuple(ranks), speeds=self._parse_per_stage_option("speeds"), replay=self.replay, stash=self.stash
+        )
+
+    def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
+        return self._build_schedule(num_workers).chunk_layout(self._split_point_names)
+
+    def _list_candidate_plans(
+        self, workload: Workload, num_workers: int, batch: int
+    ) -> list[planning.MultiratePipelinePlan]:
+        """Return the candidate model splits, worker counts and per-stage update rates that the options allow."""
+        schedule = self._build_schedule(num_workers)
+        if self.split_points:
+            model_splits = [block_indices_by_chunk(workload, self._split_point_names)]
+        else:
+            self._check_splittable(workload, self.gears)
+            model_splits = planning.list_model_splits(workload, self.gears)
+        has_fixed_ranks = self.workers or num_workers < self.gears
+        worker_splits = [schedule.ranks] if has_fixed_ranks else planning.list_rank_assignments(num_workers, self.gears)
+        return [
+            planning.MultiratePipelinePlan(chunks, replace(schedule, ranks=ranks, speeds=speeds))
+            for ranks in worker_splits
+            for speeds in ([schedule.speeds] if self.speeds else planning.list_stage_update_rates(ranks, batch))
+            for chunks in model_splits
+        ]
+
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Gear:
+        if workload is None:
+            return self
+        plans = self._list_candidate_plans(workload, placement.num_workers, batch)
+        plan = planning.choose_pipeline_plan(plans, workload, placement, batch, compute_model)
+        if self.mode == "free" and any(len(gears) > 1 for gears in chunks_by_parameter(workload, plan.chunks).values()):
+            raise StrategyError(TIED_WEIGHTS_ERROR)
+        workers = "-".join(str(len(ranks)) for ranks in plan.schedule.ranks)
+        return replace(
+            self,
+            split_points=format_split_points(workload, plan.chunks),
+            speeds="-".join(map(str, plan.schedule.speeds)),
+            workers=workers if placement.num_workers >= self.gears else None,
+        )
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if self.mode == "free" and task.autocast == torch.float16:
+            raise StrategyError("gear: mode=free cannot share a float16 loss scale; use bfloat16 or mode=meshed")
+        super().check_task(task, num_workers)
+
+    @property
+    def _max_microbatches_in_flight(self) -> int:
+        return self.max_in_flight or 2 * max(self._parse_per_stage_option("speeds"))
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        schedule, layout = self._build_schedule(ctx.num_workers), self.chunk_layout(ctx.num_workers)
+        if self.mode == "meshed" or ctx.num_workers == 1:
+            return MultiratePipelineWorker(ctx, task, layout, schedule, self.max_scale)
+        if ctx.uses_meta_tensors:
+            raise StrategyError("mode=free depends on when messages arrive, so it cannot be simulated for timing only")
+        worker_class = AsyncLastStageWorker if ctx.rank else AsyncFirstStageWorker
+        return worker_class(
+            ctx, task, layout, schedule, self.max_scale, self.max_staleness, self._max_microbatches_in_flight
+        )
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        lockstep = Gear(speeds="1-1")
+        return (
+            Equivalence(lockstep, "close", DDP(), num_workers=2, needs_linear_optimizer=True, tolerance=1e-5),
+            Equivalence(
+                replace(lockstep, mode="free", max_staleness=0, max_in_flight=1), "equals", lockstep, num_workers=2
+            ),
+        )
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.resolve_options(workload, placement, batch, compute_model)
+        schedule = resolved._build_schedule(placement.num_workers)
+        costs = WorkloadStageCostModel(workload, placement, batch, min(schedule.num_microbatches, batch), compute_model)
+        model = MultiratePipelineCost(costs, block_indices_by_chunk(workload, resolved._split_point_names), schedule)
+        note = f"split at {resolved.split_points}, speeds {resolved.speeds}, workers {resolved.workers or 'shared'}"
+        if self.mode == "meshed" or placement.num_workers == 1:
+            return replace(model.step_cost(), notes=(note,))
+        caveat = "mode=free: estimated from the busiest gear and the number of micro-batches in flight"
+        return replace(model.asynchronous_step_cost(resolved._max_microbatches_in_flight), notes=(note, caveat))

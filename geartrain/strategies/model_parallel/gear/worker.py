@@ -1,0 +1,147 @@
+"""Trains a rank's pipeline stages, each with its own optimizer and number of updates per global batch."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStepExecutor
+from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
+from geartrain.distributed.parallel.uneven_pipeline.worker import StageWorker
+from geartrain.strategies.model_parallel.gear.optimizer import MultiratePipelineOptimizer
+from geartrain.strategies.model_parallel.gear.schedule import MultiratePipelineSchedule
+from geartrain.training.core.loss_scaler import LossScaler
+from geartrain.training.strategy_api import Batches, Context, StepResult, Task
+
+
+class MultiratePipelineWorker(StageWorker):
+    """Trains pipeline stages that all process the same global batch, but step their optimizers at different rates.
+
+    Weights that are tied between stages have an optimizer of their own, which steps once per global batch.
+
+    Args:
+        max_lr_scale: Cap on a stage's learning rate multiplier, which is its number of micro-batches per update.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        task: Task,
+        layout: PipelineChunkPlacement,
+        schedule: MultiratePipelineSchedule,
+        max_lr_scale: int,
+    ):
+        super().__init__(ctx, task, layout)
+        self._schedule = schedule
+        if layout.split_points:
+            speeds = "-".join(map(str, schedule.speeds))
+            workers = "-".join(str(len(ranks)) for ranks in layout.ranks)
+            self.notes += (f"split at {'+'.join(layout.split_points)}, speeds {speeds}, workers {workers}",)
+        self._scaler = LossScaler.for_task(self._stage.task)
+        self._optimizers: dict[int, MultiratePipelineOptimizer] = {}
+        self._tied_optimizers: dict[tuple[int, ...], MultiratePipelineOptimizer] = {}
+        for gears, parameters in self._stage.parameters_by_chunks().items():
+            replicas = ReplicatedParameters(ctx, parameters, layout.ranks_running_chunks(gears))
+            if ctx.rank not in replicas.ranks:
+                continue
+            speed = schedule.speeds[gears[0]] if len(gears) == 1 else 1
+            optimizer = MultiratePipelineOptimizer(
+                self._stage, replicas, min(schedule.num_microbatches / (speed or 1), max_lr_scale)
+            )
+            if len(gears) == 1:
+                self._optimizers[gears[0]] = optimizer
+            else:
+                self._tied_optimizers[gears] = optimizer
+        self._all_optimizers = [*self._optimizers.values(), *self._tied_optimizers.values()]
+
+    @property
+    def _loss_scale(self) -> float:
+        return self._scaler.scale if self._scaler else 1.0
+
+    @property
+    def _num_updates(self) -> int:
+        return max(optimizer.num_updates for optimizer in self._all_optimizers)
+
+    def step(self, batches: Batches) -> StepResult:
+        step = self._begin_step(batches, self._schedule.num_microbatches)
+        earlier_updates = self._num_updates
+        sums = self._train_on_microbatches(step)
+        self._retrain_on_cached_activations(step)
+        for optimizer in self._tied_optimizers.values():
+            optimizer.update(self._loss_scale)
+        self._update_loss_scale()
+        for optimizer in self._all_optimizers:
+            optimizer.end_step()
+        step.wait_for_sends()
+        return self._step_result(step, sums, self._num_updates - earlier_updates, self._loss_scale)
+
+    def _train_on_microbatches(self, step: PipelineStepExecutor) -> LossSums:
+        """Run this rank's passes and updates, and return the loss of the global batch."""
+        sums_by_gear = dict.fromkeys(self._optimizers, LossSums())
+        for kind, gear, microbatch in self._schedule.training_ops(self._ctx.rank, len(step.microbatches)):
+            with self._ctx.trace.span(kind):
+                if kind == "forward":
+                    self._forward(step, gear, microbatch)
+                elif kind == "backward":
+                    self._backward(step, gear, microbatch)
+                else:
+                    sums_by_gear[gear] += self._optimizers[gear].update(self._loss_scale)
+        return sums_by_gear[self._pipeline.chunks[0]]
+
+    def _forward(self, step: PipelineStepExecutor, gear: int, microbatch: int) -> None:
+        needs_stash = self._schedule.stashes_weights(gear)
+        with self._optimizers[gear].stash_weights_for_backward(microbatch) if needs_stash else nullcontext():
+            step.forward(gear, microbatch)
+
+    def _backward(self, step: PipelineStepExecutor, gear: int, microbatch: int) -> None:
+        with self._optimizers[gear].use_stashed_weights(microbatch):
+            sums = step.backward(gear, microbatch, self._loss_scale)
+        self._optimizers[gear].count_accumulated_microbatch(step, microbatch, sums)
+        for gears, optimizer in self._tied_optimizers.items():
+            # Each rank counts a micro-batch once, and only one of the tied gears contributes its loss.
+            if gear == min(self._optimizers.keys() & gears):
+                optimizer.count_accumulated_microbatch(step, microbatch, sums if gear == gears[0] else LossSums())
+
+    def _retrain_on_cached_activations(self, step: PipelineStepExecutor) -> None:
+        """Retrain the last pipeline stage on this step's activations, leaving tied weights' gradients unchanged."""
+        tied_parameters = [p for optimizer in self._tied_optimizers.values() for p in optimizer.parameters]
+        for parameter in tied_parameters:
+            parameter.requires_grad_(False)
+        for kind, gear, microbatch in self._schedule.cached_activation_training_ops(
+            self._ctx.rank, len(step.microbatches)
+        ):
+            with self._ctx.trace.span(kind):
+                if kind == "replay":
+                    self._optimizers[gear].count_accumulated_microbatch(
+                        step, microbatch, step.rerun_last_chunk(microbatch, self._loss_scale)
+                    )
+                else:
+                    self._optimizers[gear].update(self._loss_scale)
+        for parameter in tied_parameters:
+            parameter.requires_grad_(True)
+
+    def _update_loss_scale(self) -> None:
+        """Lower the float16 loss scale on all workers if any pipeline stage's gradients overflowed in this step."""
+        if self._scaler:
+            overflowed = any(optimizer.overflowed for optimizer in self._all_optimizers)
+            overflows = torch.tensor([float(overflowed)], device=self._ctx.device)
+            dist.all_reduce(overflows, group=self._ctx.workers)
+            self._scaler.update(overflowed=bool(overflows))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            **super().state_dict(),
+            "gears": [optimizer.state_dict() for optimizer in self._all_optimizers],
+            "loss_scaler": self._scaler.state_dict() if self._scaler else None,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        for optimizer, saved in zip(self._all_optimizers, state["gears"], strict=True):
+            optimizer.load_state_dict(saved)
+        if self._scaler:
+            self._scaler.load_state_dict(state["loss_scaler"])

@@ -1,0 +1,118 @@
+"""The choice of operators to replicate in a fully sharded model, by the communication time that this saves."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.perf.graph.kernel_sharding import find_matmul
+from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
+from geartrain.perf.graph.partitioned_model import partition_workload
+from geartrain.perf.module_patterns import format_module_pattern
+from geartrain.perf.workload.spec import ParameterSpec, Workload
+from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
+from geartrain.strategies.model_parallel.parallel import Parallel
+
+_MAX_CHOICES_PER_BLOCK = 48
+_MEMORY_LEVELS = 4096
+
+
+class _ReplicationChoice(NamedTuple):
+    """The submodules of a block to replicate instead of shard, and the block's resulting communication time."""
+
+    suffixes: tuple[str, ...]
+    seconds: float
+    replicated_bytes: float
+
+
+class PartiallyReplicatedLayouts:
+    """Partly replicated variants of an FSDP layout that trade memory for less communication, by increasing memory.
+
+    An operator is a linear layer or a whole block. Tied and very small blocks stay sharded.
+    """
+
+    def __init__(self, sharded: Parallel, workload: Workload, placement: Placement) -> None:
+        model = partition_workload(workload, sharded.layout(placement.num_workers), sharded.framework)
+        self._sharded, self._workload, self._placement = sharded, model.workload, placement
+        self._identical_blocks = dict[tuple[BlockLayerCosts, tuple[str, ...]], list[ModelBlock]]()
+        for block in (local.unsharded for local in model.blocks if local.units and not local.root_parameters):
+            self._identical_blocks.setdefault((block.template, tuple(self._linear_layers(block))), []).append(block)
+        self._choices = list[list[_ReplicationChoice]]()
+        for blocks in self._identical_blocks.values():
+            self._choices += [self._list_replication_choices(blocks[0])] * len(blocks)
+        self._optimum = PerLayerKnapsackSolver(
+            [[choice.seconds for choice in row] for row in self._choices],
+            [[choice.replicated_bytes for choice in row] for row in self._choices],
+            max_levels=_MEMORY_LEVELS,
+        )
+
+    def __len__(self) -> int:
+        return len(self._optimum.budgets)
+
+    def __getitem__(self, index: int) -> Parallel:
+        chosen = (
+            row[option] for row, option in zip(self._choices, self._optimum.best_option_per_layer(index), strict=True)
+        )
+        modules = list[str]()
+        for blocks in self._identical_blocks.values():
+            # Replicate the last blocks, whose all-reduces the rest of backward can hide.
+            choices = sorted((next(chosen) for _ in blocks), key=lambda choice: choice.replicated_bytes)
+            for block, choice in zip(blocks, choices, strict=True):
+                modules += [block.name + suffix for suffix in choice.suffixes]
+        return replace(self._sharded, overrides=f"{format_module_pattern(modules)}:shard=off" if modules else None)
+
+    def _linear_layers(self, block: ModelBlock) -> dict[str, list[ParameterSpec]]:
+        """Return the parameters of each linear layer inside `block`, by the suffix of its name."""
+        owners = analyze_structure(self._workload).layer_by_parameter
+        layers = dict[str, list[ParameterSpec]]()
+        for parameter in block.parameters:
+            module, owner = parameter.name.rpartition(".")[0], owners.get(parameter.name)
+            if (
+                owner
+                and owner.layer.name == module
+                and module.startswith(f"{block.name}.")
+                and find_matmul(owner.layer)
+            ):
+                layers.setdefault(module.removeprefix(block.name), []).append(parameter)
+        return layers
+
+    def _list_replication_choices(self, block: ModelBlock) -> list[_ReplicationChoice]:
+        """Return ways to replicate a sharded block's linear layers, one per total size, and one for the whole block."""
+        layers = self._linear_layers(block)
+        subset_by_bytes: dict[float, tuple[str, ...]] = {0: ()}
+        for suffix, parameters in layers.items():
+            extendable = (
+                sorted(subset_by_bytes) if len(subset_by_bytes) < _MAX_CHOICES_PER_BLOCK else [max(subset_by_bytes)]
+            )
+            larger = {size + self._state_bytes(parameters): (*subset_by_bytes[size], suffix) for size in extendable}
+            subset_by_bytes = larger | subset_by_bytes
+        layers[""] = list(block.parameters)
+        subset_by_bytes[self._state_bytes(layers[""])] = ("",)
+        return [
+            _ReplicationChoice(subset, self._communication_seconds(block, [layers[key] for key in subset]), nbytes)
+            for nbytes, subset in subset_by_bytes.items()
+        ]
+
+    def _state_bytes(self, parameters: list[ParameterSpec]) -> float:
+        training_state = _trainable_numel(parameters) * (1 + self._workload.optimizer_state)
+        return self._workload.element_size * (sum(parameter.numel for parameter in parameters) + training_state)
+
+    def _communication_seconds(self, block: ModelBlock, replicated: list[list[ParameterSpec]]) -> float:
+        """Return the total time of a model block's collectives in one step, ignoring overlap with compute."""
+        sharded = [parameter for parameter in block.parameters if not any(parameter in group for group in replicated)]
+        gather = self._collective_seconds("all_gather", sum(parameter.numel for parameter in sharded))
+        reduce = self._collective_seconds("reduce_scatter", _trainable_numel(sharded))
+        all_reduces = sum(self._collective_seconds("all_reduce", _trainable_numel(group)) for group in replicated)
+        return (self._sharded.num_microbatches or 1) * (2 * gather + reduce) + all_reduces
+
+    def _collective_seconds(self, kind: str, numel: int) -> float:
+        gradient_size = 2 if self._sharded.reduce_dtype in ("bf16", "fp16") else self._workload.element_size
+        size = self._workload.compute_element_size if kind == "all_gather" else gradient_size
+        padded = numel + -numel % self._placement.num_workers
+        return native_collective_cost(self._placement, kind, padded * size, size)[0] if numel else 0.0
+
+
+def _trainable_numel(parameters: list[ParameterSpec]) -> int:
+    return sum(parameter.numel for parameter in parameters if parameter.index >= 0)

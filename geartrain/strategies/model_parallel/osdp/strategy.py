@@ -1,0 +1,84 @@
+"""OSDP: replicates as many operators of a fully sharded model as memory allows."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from geartrain.perf.layout import ActivationCheckpoint
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_microbatches
+from geartrain.strategies.model_parallel.osdp.partial_replication import (
+    PartiallyReplicatedLayouts,
+)
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy_options import Count
+
+_DEFAULT_WEIGHT_SLICES = 4
+
+
+@dataclass(frozen=True, kw_only=True)
+class OSDP(LayoutSearch):
+    """Chooses for each operator whether to replicate or to shard it, to be fastest within a memory limit.
+
+        replicated      one all-reduce per step                                     all its state on each rank
+        sharded         two all-gathers and a reduce-scatter per micro-batch        1/N of its state
+        for each micro-batch size: minimize communication time within the limit     dynamic program
+
+    Differs from the paper: the step graph decides what fits and ranks the plans, with overlap. The global batch stays
+    as given; `search_batch_size` varies it. All slices of an operator are sharded.
+
+    Args:
+        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
+        num_microbatches: micro-batches per step; none: search.
+        param_dtype: dtype in which parameters are gathered and used; none: their own.
+        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
+        framework: the training framework whose kernels the search assumes.
+        weight_slices: operator splitting: sharded linear layers gather their weight in this many slices; none: 4
+            where nothing fits otherwise.
+        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
+
+    Costs, per worker and step: (2 + q)(N - 1)/N times the model's size, if a fraction q of it is sharded.
+
+    Use it if `ddp` does not fit, and `fsdp` waits for the network with memory to spare. Compare it with `zero2`.
+
+    Example:
+        >>> str(OSDP(memory_limit=8 * 2**30))
+        'osdp:memory_limit=8GiB'
+    """
+
+    name = "osdp"
+    paper = Paper(
+        title="OSDP: Optimal Sharded Data Parallel for Distributed Deep Learning",
+        authors="Youhe Jiang, Fangcheng Fu, Xupeng Miao, Xiaonan Nie, Bin Cui",
+        year=2023,
+        venue="IJCAI 2023, arXiv 2209.13258",
+        section="abstract and code",
+    )
+
+    weight_slices: Count | None = None
+    activation_checkpoint: ActivationCheckpoint = "none"
+
+    def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
+        base = self.base_layout(activation_checkpoint=self.activation_checkpoint)
+        for count in self.candidate_microbatch_counts(evaluator.batch // evaluator.placement.num_workers):
+            replicated = with_microbatches(base, count)
+            sharded = replace(replicated, dp_shard=0, weight_slices=self.weight_slices or 1)
+            if evaluator.fits_in_memory(replicated):
+                evaluator.evaluate(sharded)  # its smaller optimizer step can outweigh the all-gathers
+                return
+            if not evaluator.fits_in_memory(sharded):
+                sharded = replace(sharded, weight_slices=self.weight_slices or _DEFAULT_WEIGHT_SLICES)
+            if evaluator.fits_in_memory(sharded):
+                _search_max_replication_that_fits(sharded, evaluator)
+
+    def equivalences(self) -> Sequence[Equivalence]:
+        return (Equivalence(OSDP(), "close", DDP()),)
+
+
+def _search_max_replication_that_fits(sharded: Parallel, evaluator: LayoutEvaluator) -> None:
+    plans = PartiallyReplicatedLayouts(sharded, evaluator.workload, evaluator.placement)
+    bisect_left(plans, True, key=lambda plan: not evaluator.fits_in_memory(plan))

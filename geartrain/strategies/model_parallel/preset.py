@@ -1,0 +1,84 @@
+"""`ParallelPreset`, the base class of strategies that are short forms of `Parallel`."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import dataclass, fields
+from typing import Any
+
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.step_cost import Cost
+from geartrain.perf.workload.spec import Workload
+from geartrain.strategies.model_parallel.parallel import DELAYED_UPDATE_ATTRIBUTES, Parallel
+from geartrain.training.core.context import Context
+from geartrain.training.core.strategy import Roles, Strategy
+from geartrain.training.core.worker import Service, Worker
+from geartrain.training.task.definition import Task
+
+_SINGLE_WORKER_OPTIONS = (
+    "num_microbatches",
+    "activation_checkpoint",
+    "cpu_offload",
+    "activation_offload",
+    "nvme_path",
+    "delayed_update",
+    "prefetch",
+    "reshard_after_forward",
+    "param_dtype",
+    "framework",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParallelPreset(Strategy):
+    """Base class for shorthands, such as FSDP, that expand to a `Parallel` strategy with the same-named options."""
+
+    on_resize = "parts"
+    attach_unsupported_reason = Parallel.attach_unsupported_reason
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if getattr(self, "delayed_update", False):
+            vars(self).update(DELAYED_UPDATE_ATTRIBUTES)
+
+    @abstractmethod
+    def parallel_options(self, num_workers: int) -> dict[str, Any]:
+        """Return the options of `Parallel` that this preset fixes or derives from its own."""
+
+    def parallel(self, num_workers: int) -> Parallel:
+        """Return the general `Parallel` strategy that this preset is a shorthand for.
+
+        With one worker, the sharding options are dropped, so that the run can serve as a baseline for scaling.
+        """
+        expansions: dict[int, Parallel] = vars(self).setdefault("_expansions", {})  # `data_shard` asks for every rank
+        if num_workers not in expansions:
+            options = {field.name: getattr(self, field.name) for field in fields(Parallel) if hasattr(self, field.name)}
+            options |= self.parallel_options(num_workers)
+            kept = {key: value for key, value in options.items() if num_workers > 1 or key in _SINGLE_WORKER_OPTIONS}
+            expansions[num_workers] = Parallel(**kept)
+        return expansions[num_workers]
+
+    def roles(self, num_workers: int) -> Roles:
+        return self.parallel(num_workers).roles(num_workers)
+
+    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
+        return self.parallel(num_workers).data_shard(rank, num_workers)
+
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> ParallelPreset:
+        self.parallel(placement.num_workers).resolve_options(workload, placement, batch, compute_model)  # validates
+        return self
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        self.parallel(num_workers).check_task(task, num_workers)
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        return self.parallel(ctx.num_workers).bind(ctx, task)
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.resolve_options(workload, placement, batch, compute_model)
+        return resolved.parallel(placement.num_workers).cost(workload, placement, batch, compute_model)

@@ -1,0 +1,366 @@
+"""SPP: plans a pipeline with replicated stages, a bandwidth-aware device order and list scheduling.
+
+    order = RDO(devices)                                        recursive minimum cuts   min_cut_device_order.py
+    for N = 1 .. min(devices, blocks):                          unless `pp` is given
+        plan_N = PRM(N, order)     least M C + A                dynamic programming      partitioner.py
+        T_N    = PE(plan_N)        furthest action first        event loop               list_scheduling.py
+    plan  = the plan_N of least T_N + update
+
+    step of M micro-batches, F and B in PE's order:             one interpreter          executor.py
+        F(n, m)  stage n runs micro-batch m forward on the output of stage n - 1
+        B(n, m)  gradients go back, those of parameters add up: g_n <- g_n + weight * d(loss)/dw_n
+        when its last B is done:  g_n <- sum of g_n over the stage's replicas
+        w_n <- w_n - lr * g_n                                   the task's optimizer
+
+The modules are in `geartrain.distributed.parallel.uneven_pipeline`. The gradient is that of the mean loss over the full
+batch, as in a single process, up to summation order.
+
+Differs from the paper: only its abstract was read; the algorithms are recalled and completed by our own choices. The
+model is split as in `pipeline`. A replica's time is estimated for its own samples (the largest share counts), links are
+full duplex, and the messages of replicas share links. GPipe, 1F1B and interleaved schedules run from the same tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.distributed.parallel.uneven_pipeline.cost import WorkloadStageCostModel
+from geartrain.distributed.parallel.uneven_pipeline.device_order import min_cut_order
+from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
+    MicrobatchTimes,
+    build_greedy_list_schedule,
+)
+from geartrain.distributed.parallel.uneven_pipeline.partitioner import partition_stages
+from geartrain.distributed.parallel.uneven_pipeline.stage_plan import (
+    PipelineChunkPlacement,
+    StageAssignment,
+    StagePlan,
+    parse_stage_plan,
+    split_sample_ranges,
+)
+from geartrain.distributed.parallel.uneven_pipeline.strategy import UnevenPipelineStrategy
+from geartrain.distributed.parallel.uneven_pipeline.synchronous_cost import SynchronousPipelineCost
+from geartrain.distributed.parallel.uneven_pipeline.worker import SynchronousStageWorker
+from geartrain.perf.graph.pipeline_partition import balance_chunks
+from geartrain.perf.graph.pipeline_schedules import (
+    PipelineScheduleTable,
+    gpipe_schedule,
+    interleaved_1f1b_schedule,
+    one_f_one_b_schedule,
+    parse_schedule,
+)
+from geartrain.perf.workload.pipeline_chunks import format_split_points, with_sequential_blocks
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    Context,
+    Count,
+    Equivalence,
+    Roles,
+    StrategyError,
+    Task,
+    Worker,
+)
+
+SPPSchedule = Literal["list", "gpipe", "1f1b", "interleaved"]
+DeviceOrder = Literal["min_cut", "given"]
+
+_MAX_BOUNDARY_SHIFT = 3  # blocks
+
+
+@dataclass(frozen=True, kw_only=True)
+class SPP(UnevenPipelineStrategy):
+    """A pipeline of stages, planned for the model and the cluster.
+
+        order        the devices by recursive minimum cuts, so that adjacent ones have fast links
+        partition    the model and the devices into N stages by dynamic programming, for each N
+        schedule     the micro-batches of each partition, and keep the fastest
+
+    Args:
+        pp: number of stages; none: the fastest number.
+        num_microbatches: number M of micro-batches that the global batch is split into.
+        schedule: order of the forward and backward passes. "list": the paper's list scheduling; "gpipe": all forward,
+            then all backward; "1f1b": one forward, one backward; "interleaved": 1F1B with several model chunks per
+            stage.
+        virtual_stages: model chunks per stage; 2 or more with "interleaved", otherwise 1.
+        replicate: several workers may share a stage.
+        allow_idle: workers may have no stage, if that is faster.
+        device_order: "min_cut": by recursive minimum cuts, as in the paper; "given": by rank.
+        plan: blocks and workers of each stage, as `blocks@workers`: "2@0/1@1+2"; none: chosen automatically.
+        order: with schedule=list, each stage's order of forward (F) and backward (B) passes, as in "F2BFB/FBFB"; none:
+            chosen automatically.
+        split_points: the modules at which `plan` splits the model, joined by +; filled in automatically.
+
+    Costs, per micro-batch of b samples and stage boundary: the activations of b samples forward, and their gradients
+    plus the loss per message back, in one message per pair of replicas with samples in common. Per step, a replicated
+    stage makes a native all-reduce of its gradients and the loss, and each idle worker receives the loss.
+
+        T = max over stages of (end of the last backward + all-reduce + update)
+        T = (M + N - 1) (forward + backward of a micro-batch)        with N identical stages
+
+    Use it if gradients are large, activations at some split points are small, and the network is too slow for
+    all-reduces or has unequal links. Do not use it if backward can hide the all-reduces: a pipeline is idle for a
+    fraction (N - 1)/(M + N - 1) of the time. It accepts the same models as `pipeline`. Batch-norm statistics cover only
+    a replica's samples, unless the task sets `sync_batch_norm`.
+
+    Example:
+        >>> str(SPP(pp=2, schedule="1f1b"))
+        'spp:pp=2,schedule=1f1b'
+    """
+
+    name = "spp"
+    paper = Paper(
+        title="Efficient Pipeline Planning for Expedited Distributed DNN Training",
+        authors="Ziyue Luo, Xiaodong Yi, Guoping Long, Shiqing Fan, Chuan Wu, Jun Yang, Wei Lin",
+        year=2022,
+        venue="INFOCOM 2022, arXiv 2204.10562",
+        section="abstract; the algorithms are from memory, their bound was checked numerically",
+    )
+    search_space = {
+        "pp": ("2", "4", "8"),
+        "num_microbatches": ("4", "8", "16", "32"),
+        "schedule": ("list", "1f1b", "gpipe"),
+    }
+
+    pp: Count | None = None
+    num_microbatches: Count = 4
+    schedule: SPPSchedule = "list"
+    virtual_stages: Count = 1
+    replicate: bool = True
+    allow_idle: bool = True
+    device_order: DeviceOrder = "min_cut"
+    plan: str | None = None
+    order: str | None = None
+    split_points: str | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if (self.virtual_stages > 1) != (self.schedule == "interleaved"):
+            raise StrategyError(
+                f"spp: virtual_stages={self.virtual_stages} with schedule={self.schedule}: "
+                "an interleaved schedule has 2 or more chunks per stage, the others have one"
+            )
+        if self.schedule == "interleaved" and self.pp == 1:
+            raise StrategyError("spp: one stage has nothing to interleave; give pp=2 or more, or another schedule")
+        if self.order is not None and self.schedule != "list":
+            raise StrategyError(f"spp: schedule={self.schedule} defines its own order; leave out order={self.order}")
+        if self.order is not None:
+            self._check_order_matches_stage_count(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
+        if self.plan is not None:
+            self._check_stage_plan(parse_stage_plan(self.plan))
+        elif self.split_points:
+            raise StrategyError("spp: split_points follows from the plan; give plan instead, like plan=2@0/1@1+2")
+
+    def _check_stage_plan(self, plan: StagePlan) -> None:
+        stages, chunks = len(plan.stages), len(plan.stages[0].blocks_per_chunk)
+        if self.pp not in (None, stages) or chunks != self.virtual_stages:
+            raise StrategyError(
+                f"spp: plan={plan} has {stages} stage(s) of {chunks} chunk(s), "
+                "which does not match pp or virtual_stages"
+            )
+        if not self.replicate and any(len(stage.ranks) > 1 for stage in plan.stages):
+            raise StrategyError(f"spp: plan={plan} has replicated stages, but replicate=false")
+
+    def _check_order_matches_stage_count(self, ordered: int) -> None:
+        planned = self.pp if self.plan is None else len(parse_stage_plan(self.plan).stages)
+        if planned not in (None, ordered):
+            raise StrategyError(
+                f"spp: order={self.order} covers {ordered} stage(s), but there are {planned}; give one order per stage"
+            )
+
+    def roles(self, num_workers: int) -> Roles:
+        if self.pp is not None and self.pp > num_workers:
+            raise StrategyError(f"{self.pp} stages need at least one worker each, got {num_workers}; use fewer stages")
+        if self.schedule == "interleaved" and num_workers == 1:
+            raise StrategyError("an interleaved pipeline needs 2 workers or more; with one use another schedule")
+        return Roles()
+
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> SPP:
+        if workload is None:
+            return self
+        costs = self._cost_model(workload, placement, batch, compute_model)
+        plan = parse_stage_plan(self.plan) if self.plan else self._search_stage_plan(costs)
+        _check_plan_matches_model_and_cluster(plan, costs.num_blocks, placement.num_workers)
+        self._check_microbatch_size(plan, batch)
+        split_points = format_split_points(costs.workload, plan.chunks) or None
+        if self.split_points not in (None, split_points):
+            raise StrategyError(
+                f"spp: plan={plan} splits at {split_points}; leave out split_points={self.split_points}"
+            )
+        resolved = replace(self, plan=str(plan), split_points=split_points)
+        if self.schedule != "list":
+            return resolved
+        table = self._build_pipeline_schedule(len(plan.stages), SynchronousPipelineCost(costs, plan).times)
+        return replace(resolved, order=table.run_length_notation)
+
+    def _cost_model(
+        self, workload: Workload, place: Placement, batch: int, model: ComputeModel
+    ) -> WorkloadStageCostModel:
+        self._check_splittable(workload, 2)
+        if batch < self.num_microbatches:
+            raise StrategyError(
+                f"a batch of {batch} cannot be split into {self.num_microbatches} micro-batches; "
+                "use fewer micro-batches or a larger batch"
+            )
+        return WorkloadStageCostModel(with_sequential_blocks(workload), place, batch, self.num_microbatches, model)
+
+    def _check_microbatch_size(self, plan: StagePlan, batch: int) -> None:
+        max_replicas, min_samples = max(len(stage.ranks) for stage in plan.stages), batch // self.num_microbatches
+        if max_replicas > min_samples:
+            raise StrategyError(
+                f"spp: plan={plan} splits a micro-batch among {max_replicas} workers, but the smallest of the "
+                f"{self.num_microbatches} micro-batches in a batch of {batch} has {min_samples} sample(s); "
+                "use fewer micro-batches or workers"
+            )
+
+    def _search_stage_plan(self, costs: WorkloadStageCostModel) -> StagePlan:
+        """Partition the model for each number of stages, and return the plan with the shortest step."""
+        devices, num_blocks = costs.num_devices, costs.num_blocks
+        order: Sequence[int] = range(devices)
+        if self.device_order == "min_cut":
+            order = min_cut_order(_bandwidth_matrix(costs.placement))
+        requested = self._requested_num_stages
+        counts = (
+            [requested]
+            if requested
+            else range(1 + (self.virtual_stages > 1), min(devices, num_blocks // self.virtual_stages) + 1)
+        )
+        plans, reasons = list[tuple[float, StagePlan]](), list[str]()
+        for count in counts:
+            try:
+                plan, _ = partition_stages(
+                    costs, order, count, self.num_microbatches, replicate=self.replicate, allow_idle=self.allow_idle
+                )
+                plan = self._interleave_stage_plan(plan, costs) if self.virtual_stages > 1 else plan
+                plans.append((self._plan_cost(costs, plan).step_time, plan))
+            except StrategyError as reason:  # another number of stages may still work
+                reasons.append(str(reason))
+        if not plans:
+            raise StrategyError(f"spp finds no plan. {reasons[-1] if reasons else 'The model has too few blocks.'}")
+        pipelines = [candidate for candidate in plans if len(candidate[1].stages) > 1]
+        if pipelines and self.virtual_stages == 1:
+            plans.append(self._refine_split_points(costs, *min(pipelines, key=lambda candidate: candidate[0])))
+        return min(plans, key=lambda candidate: candidate[0])[1]
+
+    def _refine_split_points(
+        self, costs: WorkloadStageCostModel, seconds: float, plan: StagePlan
+    ) -> tuple[float, StagePlan]:
+        """Move each stage boundary to the nearby block with the shortest step, and return the step time and the plan.
+
+        The partitioner's objective omits the time to fill and drain the pipeline, which matters with few micro-batches.
+        """
+        for boundary in range(1, len(plan.stages)):
+            for candidate in _plans_with_shifted_split_point(plan, boundary):
+                fits = all(
+                    costs.stage_fits(blocks, candidate.ranks_of_chunk(i)) for i, blocks in enumerate(candidate.chunks)
+                )
+                if fits and (step_time := self._plan_cost(costs, candidate).step_time) < seconds:
+                    seconds, plan = step_time, candidate
+        return seconds, plan
+
+    def _interleave_stage_plan(self, plan: StagePlan, costs: WorkloadStageCostModel) -> StagePlan:
+        """Return a pipeline plan with the same workers and several balanced model chunks per stage."""
+        stages = len(plan.stages)
+        work = [
+            sum(costs.compute_times(range(block, block + 1), plan.stages[0].ranks)) for block in range(costs.num_blocks)
+        ]
+        sizes = balance_chunks(work, stages * self.virtual_stages)
+        return StagePlan(
+            tuple(
+                StageAssignment(blocks_per_chunk=sizes[n::stages], ranks=stage.ranks)
+                for n, stage in enumerate(plan.stages)
+            )
+        )
+
+    def _plan_cost(self, costs: WorkloadStageCostModel, plan: StagePlan) -> Cost:
+        model = SynchronousPipelineCost(costs, plan)
+        return model.step_cost(self._build_pipeline_schedule(len(plan.stages), model.times))
+
+    def _build_pipeline_schedule(self, stages: int, times: MicrobatchTimes | None = None) -> PipelineScheduleTable:
+        """Return each stage's order of forward and backward passes. Without `times`, list scheduling becomes 1F1B."""
+        match self.schedule:
+            case "gpipe":
+                return gpipe_schedule(stages, self.num_microbatches)
+            case "1f1b":
+                return one_f_one_b_schedule(stages, self.num_microbatches)
+            case "interleaved":
+                return interleaved_1f1b_schedule(stages, self.virtual_stages, self.num_microbatches)
+        if self.order is not None:
+            return parse_schedule(self.order, self.num_microbatches)
+        if times is None:
+            return one_f_one_b_schedule(stages, self.num_microbatches)
+        return build_greedy_list_schedule(times, self.num_microbatches).schedule_table
+
+    def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
+        if self.plan is None:  # the model cannot be traced, so there are no costs to plan with
+            num_stages = self._requested_num_stages or min(2, num_workers)
+            stages = split_sample_ranges(num_workers if self.replicate else num_stages, num_stages)
+            return PipelineChunkPlacement((), tuple(map(tuple, stages)) * self.virtual_stages)
+        layout = parse_stage_plan(self.plan).chunk_layout(self.split_points)
+        if len(layout.split_points) + 1 != len(layout.ranks):
+            raise StrategyError(
+                f"spp: plan={self.plan} counts the blocks of a traced model, but this one was not traced.\n"
+                "  also give split_points, or leave out the plan"
+            )
+        return layout
+
+    @property
+    def _requested_num_stages(self) -> int | None:
+        return self.pp if self.order is None else len(self.order.split("/"))
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        self.roles(ctx.num_workers)
+        layout = self.chunk_layout(ctx.num_workers)
+        return SynchronousStageWorker(
+            ctx, task, layout, self._build_pipeline_schedule(len(layout.ranks) // self.virtual_stages)
+        )
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        single_stage = SPP(pp=1, num_microbatches=1, allow_idle=False)
+        return (
+            Equivalence(single_stage, "equals", DDP(bucket_size=None, overlap=False)),
+            Equivalence(single_stage, "equals", Single(), num_workers=1),
+            Equivalence(SPP(), "close", Single(), num_workers=1, needs_linear_optimizer=True, tolerance=1e-5),
+            Equivalence(SPP(pp=2), "close", DDP(), num_workers=2, needs_linear_optimizer=True, tolerance=1e-5),
+        )
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        resolved = self.resolve_options(workload, placement, batch, compute_model)
+        costs = self._cost_model(workload, placement, batch, compute_model)
+        assert resolved.plan is not None, "it was planned"
+        note = f"plan {resolved.plan} (blocks@workers of each stage), {self.num_microbatches} micro-batch(es)"
+        return replace(resolved._plan_cost(costs, parse_stage_plan(resolved.plan)), notes=(note,))
+
+
+def _plans_with_shifted_split_point(plan: StagePlan, boundary: int) -> Iterator[StagePlan]:
+    """Yield the plans in which the stage with index `boundary` starts a few blocks earlier or later."""
+    before, after = plan.stages[boundary - 1 : boundary + 1]
+    for shift in range(-_MAX_BOUNDARY_SHIFT, _MAX_BOUNDARY_SHIFT + 1):
+        if shift and -before.blocks_per_chunk[0] < shift < after.blocks_per_chunk[0]:
+            stages = list(plan.stages)
+            stages[boundary - 1] = replace(before, blocks_per_chunk=(before.blocks_per_chunk[0] + shift,))
+            stages[boundary] = replace(after, blocks_per_chunk=(after.blocks_per_chunk[0] - shift,))
+            yield StagePlan(tuple(stages))
+
+
+def _check_plan_matches_model_and_cluster(plan: StagePlan, num_blocks: int, num_workers: int) -> None:
+    if plan.num_blocks != num_blocks or max(max(stage.ranks) for stage in plan.stages) >= num_workers:
+        raise StrategyError(
+            f"spp: plan={plan} is for a model of {plan.num_blocks} block(s), but this one has {num_blocks}, "
+            f"with {num_workers} worker(s).\n"
+            "  leave out plan to have one computed"
+        )
+
+
+def _bandwidth_matrix(place: Placement) -> list[list[float]]:
+    """Return the bandwidth between each pair of workers in bytes per second, in the slower direction."""
+    workers = range(place.num_workers)
+    return [[min(place.bandwidth(a, b), place.bandwidth(b, a)) if a != b else 0.0 for b in workers] for a in workers]

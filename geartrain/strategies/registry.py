@@ -1,0 +1,266 @@
+"""Registry of strategies, and parsers for strategy strings and TOML files.
+
+A built-in strategy needs one line in this module; everything else is read from its class. Other packages register
+strategies through entry points, see `geartrain.common.plugins`.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import functools
+import itertools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from pydantic import PositiveInt
+from typing_extensions import TypedDict
+
+from geartrain.common.errors import StrategyError, UnknownNameError
+from geartrain.common.input_files import read_toml, record_input_file, validate_data
+from geartrain.common.plugins import PluginRegistry
+from geartrain.common.usercode.loader import load_user_class
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_options
+from geartrain.training.core.strategy_parser import build_strategy, split_name_and_options, split_strategy_list
+
+FRAMEWORK_CONFIG_SUFFIXES = (".json", ".yaml", ".yml")
+
+
+@dataclass(frozen=True)
+class StrategyEntry:
+    """A registered strategy.
+
+    Attributes:
+        kind: The strategy class, which declares its name and paper.
+        summary: One-line description for listings.
+    """
+
+    kind: type[Strategy]
+    summary: str
+
+
+def load_entry(module_name: str, summary: str) -> StrategyEntry:
+    """Import a submodule and return a registry entry for the strategy class that it defines, or for `module:Class`."""
+    module_name, _, class_name = module_name.partition(":")
+    module = import_module(f"geartrain.strategies.{module_name}")
+    if class_name:
+        return StrategyEntry(getattr(module, class_name), summary)
+    for member in vars(module).values():
+        if not isinstance(member, type) or not issubclass(member, Strategy) or "name" not in vars(member):
+            continue
+        # The module may also import the strategies that it builds on.
+        if member.__module__ in (module.__name__, f"{module.__name__}.strategy"):
+            return StrategyEntry(member, summary)
+    raise StrategyError(f"{module.__name__} defines no subclass of Strategy with a name")
+
+
+_STRATEGY_SUMMARIES = {
+    "data_parallel.single": "one process, no communication",
+    "data_parallel.ddp": "data parallel: all-reduce of gradient buckets during backward",
+    "model_parallel.fsdp": (
+        "fully sharded data parallel: parameters, gradients and optimizer state split over the workers"
+    ),
+    "model_parallel.tensor_parallel": "linear layers sharded over the workers of a tensor-parallel group",
+    "model_parallel.pipeline": (
+        "pipeline parallel: each worker has a stage of the model (GPipe, 1F1B, interleaved, zero bubble)"
+    ),
+    "model_parallel.hsdp": "hybrid sharding: fsdp within each node, replicas across nodes",
+    "model_parallel.zero:ZeRO1": "data parallel with sharded optimizer state",
+    "model_parallel.zero:ZeRO2": "data parallel with sharded gradients and optimizer state",
+    "model_parallel.zero:ZeRO3": "data parallel with sharded parameters, gradients and optimizer state (fsdp)",
+    "model_parallel.megatron": "Megatron-LM's layout: tensor, sequence and pipeline parallel with a sharded optimizer",
+    "model_parallel.parallel": "any combination of data, sharded, tensor, pipeline, context and expert parallelism",
+    "model_parallel.one_weird_trick": "data-parallel convolutions, with the final linear layers sharded",
+    "model_parallel.osdp": ("replicates or shards each operator, to be fastest within a memory limit"),
+    "model_parallel.paro": (
+        "shards parameters, gradients and optimizer state each within nodes, globally or not at all"
+    ),
+    "model_parallel.galvatron": "searches data, sharded, tensor and pipeline parallelism, with a plan for each layer",
+    "model_parallel.dt_fm": "places pipeline stages and replicas on a network with unequal links",
+    "servers.parameter_server": "workers push gradients to servers and pull parameters",
+    "servers.pbox": ("parameter servers in each rack: workers push to those of their rack, racks exchange only sums"),
+    "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
+    "data_parallel.abs_sgd": (
+        "fast workers compute more samples while the previous gradients are summed; applied one round late"
+    ),
+    "data_parallel.adascale": "all-reduce, with a learning rate scaled by how much the larger batch really helps",
+    "data_parallel.dear": (
+        "all-reduce in two halves: reduce-scatter during backward, all-gather during the next forward"
+    ),
+    "data_parallel.bytescheduler": "all-reduce in small partitions, first layers first, overlapping the next forward",
+    "local.local_sgd": "workers train alone and average their models every few steps (FedAvg, post-local SGD)",
+    "local.cocod_sgd": "local SGD that averages models in the background of the next period",
+    "data_parallel.pipe_sgd": "all-reduce of gradients in the background of the next step, applied one step late",
+    "local.dasgd": ("local SGD that averages in the background and applies the average some steps later"),
+    "local.daso": (
+        "gradients are averaged inside each machine, models between machines every few steps in the background"
+    ),
+    "local.dreamddp": "local SGD that averages some layers in each step, overlapping with backward",
+    "local.diloco": "many local steps, then an outer Nesterov step on the averaged change",
+    "local.kaldi_ng_sgd": "local SGD with natural-gradient steps, averaging models every few minutes",
+    "decentralized.dpsgd": "synchronous gossip: each step, workers average models with their neighbours in a graph",
+    "decentralized.gossipfl": (
+        "sparse gossip: each step, pairs of workers with a fast link average a part of their models"
+    ),
+    "decentralized.adpsgd": "asynchronous gossip: pairs of workers average their models in the background",
+    "decentralized.streams": (
+        "streaming data that arrives faster than it can be processed; gradients averaged by all-reduce or gossip"
+    ),
+    "decentralized.pc_asgd": ("non-blocking gossip: stale models of neighbours are predicted or dropped"),
+    "servers.async_sgd": "asynchronous parameter server: gradients are applied as they arrive",
+    "servers.dpsgd_hybrid": (
+        "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server"
+    ),
+    "servers.apam": "asynchronous parameter server with AMSGrad",
+    "data_parallel.mg_wfbp": ("all-reduce during backward, with bucket sizes computed from the network's latency"),
+    "model_parallel.gear": "a model split into parts that are updated at different rates",
+    "model_parallel.ampnet": "asynchronous messages between submodules, for sequences, trees and graphs",
+    "model_parallel.inter_op": "independent operators run at the same time, on CUDA streams or threads",
+    "submodel.msfusion": ("workers of unequal capacity each train a sliding slice of every layer, without a server"),
+    "submodel.msann": "multigrid training: each step updates and all-reduces one resolution of the weights",
+    "compressed.compressed": "all-reduce of compressed gradients: any codec with any exchange that fits it",
+    "compressed.top_k": "sends only the largest gradient values, the rest later (error feedback)",
+    "compressed.sasg": "top-k that skips the upload while a worker's gradient has hardly changed",
+    "compressed.gtop_k": "sends only the largest values of the summed gradient, merged pairwise in a tree",
+    "compressed.powersgd": "low-rank compression: sends each gradient matrix as two thin factors",
+    "compressed.qsgd": "quantization: rounds gradient values at random to a few levels",
+    "compressed.terngrad": "quantization to three values: -s, 0 or s",
+    "compressed.sign_sgd": "one bit per gradient value, with error feedback or majority vote",
+    "sparse.distgnn": "graph neural networks: full-batch training on a partitioned graph",
+    "sparse.neighbor_sampling": "graph neural networks: data-parallel mini-batches of sampled neighborhoods",
+    "sparse.symsgd": "sparse linear models: parallel SGD, corrected to follow sequential SGD",
+    "sparse.hybridsgd": "sparse linear models: s-step SGD, FedAvg and the 2D grids between them",
+    "sparse.manycore_snn": "spiking networks: workers split the neurons and exchange only spike indices",
+    "sparse.table_wise": "recommendation models: each embedding table lives on one worker",
+    "servers.switchml": "in-network aggregation: the switch sums gradients packet by packet",
+    "model_parallel.stanza": "a few workers train the dense layers of a CNN for all the others",
+    "model_parallel.spp": "pipeline parallel with replicated stages, planned for the cluster",
+}
+
+STRATEGY_REGISTRY = PluginRegistry(
+    {member.kind.name: member for member in itertools.starmap(load_entry, _STRATEGY_SUMMARIES.items())},
+    "geartrain.strategies",
+    Strategy,
+    lambda strategy_class: StrategyEntry(
+        strategy_class, (strategy_class.__doc__ or "").strip().partition("\n")[0].rstrip(".")
+    ),
+)
+"""All runnable strategies by name, including those of installed plugins."""
+
+
+def general_strategies() -> dict[str, StrategyEntry]:
+    """Return the registered strategies that are not limited to one kind of task, such as graphs."""
+    return {name: entry for name, entry in STRATEGY_REGISTRY.items() if entry.kind.task_kind is None}
+
+
+class _PlanFile(TypedDict, total=False):
+    """Schema of the plan.toml file that `geartrain plan` writes. Strategy options are validated separately."""
+
+    strategy: dict[str, Any]
+    task: str
+    workload: str
+    cluster: str
+    ranks: PositiveInt
+    batch: PositiveInt
+    batch_split: str
+    gpu: str
+    framework: str
+
+
+def parse(text: str) -> Strategy:
+    """Parse a strategy from `name:key=value,...` or `path/to/file.py:ClassName:key=value,...`.
+
+    The name may also be the path of a TOML file. The file holds the table that `from_table` reads, either at the top
+    level or under `[strategy]`, as `geartrain plan` writes it. Options after the path override those in the file.
+    A JSON or YAML file is read as a DeepSpeed or Accelerate config.
+
+    Raises:
+        UnknownNameError: If the strategy or an option does not exist.
+        StrategyError: If a value or the file is invalid.
+
+    Example:
+        >>> parse("ddp:overlap=false,bucket_size=none")
+        DDP(overlap=False, bucket_size=None, exchange='native', num_microbatches=1)
+    """
+    path, separator, rest = text.strip().partition(".py:")
+    if separator:
+        return _load_user_strategy(Path(path + ".py"), rest)
+    name, options = split_name_and_options(text)
+    if name.endswith(FRAMEWORK_CONFIG_SUFFIXES):
+        from geartrain.strategies.model_parallel.framework_config import (
+            strategy_from_framework_config,  # slow to import
+        )
+
+        return strategy_from_framework_config(Path(name), options)
+    return (
+        _strategy_from_toml_file(Path(name), options)
+        if name.endswith(".toml")
+        else build_strategy(_lookup_strategy_class(name), options)
+    )
+
+
+def parse_list(text: str) -> list[Strategy]:
+    """Parse a comma-separated list of strategies.
+
+    A bare `key=value` item is an option of the strategy to its left.
+
+    Example:
+        >>> [str(strategy) for strategy in parse_list("single,peer_to_peer:kind=broadcast,sends=all_at_once")]
+        ['single', 'peer_to_peer:kind=broadcast,sends=all_at_once']
+    """
+    return [parse(item) for item in split_strategy_list(text)]
+
+
+def from_table(table: Mapping[str, Any]) -> Strategy:
+    """Build a strategy from a TOML table that holds its `name` and its options.
+
+    Sizes are strings with a unit, and None is written "none".
+    """
+    options = dict(table)
+    name = options.pop("name", None)
+    if not isinstance(name, str):
+        raise StrategyError(f'a strategy table needs a name, like name = "ddp"; got the keys {sorted(table)}')
+    return build_strategy(_lookup_strategy_class(name), options)
+
+
+def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy:
+    table = read_toml(path, "strategy file", StrategyError)
+    record_input_file(path)
+    if "strategy" in table:
+        validate_data(_PlanFile, table, repr(str(path)), "plan", StrategyError)
+    try:
+        if "strategy" in table:
+            for key in sorted(table.keys() - _PlanFile.__optional_keys__):
+                raise UnknownNameError("top-level key of a plan file", key, _PlanFile.__optional_keys__ - {"strategy"})
+            table = table["strategy"]
+        return from_table({**table, **options})
+    except (StrategyError, UnknownNameError) as error:
+        raise StrategyError(f"{path} describes no strategy: {error}") from error
+
+
+def _lookup_strategy_class(name: str) -> type[Strategy]:
+    if name not in STRATEGY_REGISTRY:
+        raise UnknownNameError("strategy", name, STRATEGY_REGISTRY)
+    return STRATEGY_REGISTRY[name].kind
+
+
+def _load_user_strategy(path: Path, text: str) -> Strategy:
+    class_name, options = split_name_and_options(text)
+    strategy_class = load_user_class(path, class_name, Strategy, "strategy", StrategyError)
+    if strategy_class.name in STRATEGY_REGISTRY:
+        raise StrategyError(
+            f"{class_name} in {str(path)!r} has the name {strategy_class.name!r}, "
+            "which a built-in strategy already uses; rename it"
+        )
+    # Other processes have not imported the file, so unpickling must load the class from it again.
+    copyreg.pickle(strategy_class, functools.partial(_pickle_strategy_as_string, f"{path.resolve()}:{class_name}"))
+    return build_strategy(strategy_class, options)
+
+
+def _pickle_strategy_as_string(source: str, strategy: Strategy) -> tuple[Callable[[str], Strategy], tuple[str]]:
+    """Reduce a user-defined strategy to its string form for pickling."""
+    options = ",".join(f"{key}={value}" for key, value in format_options(strategy).items())
+    return parse, (f"{source}:{options}" if options else source,)

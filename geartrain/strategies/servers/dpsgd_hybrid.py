@@ -1,0 +1,261 @@
+"""Hybrid DPSGD: lock-free shared-memory training within machines, an async server between them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.averaging.node_groups import group_ranks_by_node
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
+from geartrain.distributed.servers.asynchronous import (
+    AsyncServerClient,
+    AsyncServerConfig,
+    AsyncServerService,
+    build_flat_model,
+    single_server_roles,
+)
+from geartrain.distributed.servers.asynchronous_cost import GradientPushInterval, async_server_step_cost
+from geartrain.strategies.data_parallel.single import Single
+from geartrain.training.core.buckets import GradientBuckets, clear_unused_gradients, flatten_parameters
+from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.strategy import Paper
+from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.strategy_api import (
+    Batches,
+    Context,
+    Count,
+    NoOpHooks,
+    Requirements,
+    Roles,
+    Service,
+    Stateful,
+    StepHooks,
+    StepResult,
+    Strategy,
+    Task,
+    TrainingLoop,
+    Worker,
+)
+
+_SERVER_CONFIG = AsyncServerConfig(grads_per_update=1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DPSGDHybrid(Strategy):
+    """Workers of a machine train one model in shared memory; machines sync with a server asynchronously.
+
+        machine m:    u <- v;  u0 <- u
+                      every worker, `period` times, without locks (HOGWILD!):
+                          g <- gradient at the current u;    u <- u - lr * p * g      with the task's optimizer
+                      push u - u0
+        server:       on a push of any machine:   v <- v + (u - u0);   reply v
+
+    p is the worker's share of the global batch, so all workers together make about the progress of one step of
+    `ddp`.
+
+    Differs from the paper: only its abstract and introduction were read. All workers take the same number of steps
+    instead of sharing a step counter, and the server applies one delta at a time. PyTorch has no atomic addition, so on
+    real machines concurrent writes to one value can lose an update. A simulation loses none.
+
+    Args:
+        period: steps of each worker between two exchanges with the server, 1 or more.
+
+    Costs, for M bytes of parameters: every `period` steps each machine sends M and receives M; the server sends and
+    receives M for each machine. A machine keeps two copies of the model, and each worker keeps its own gradients.
+
+        round = max(period * t_c + 2 M / B, P M / B),    t_c a step, P machines
+
+    Use it for CPU training with several workers per machine and a slow network. Avoid Adam: it normalizes away the
+    weight p, so W workers move W times too far. Longer periods send less, but their deltas are more stale.
+
+    Example:
+        >>> str(DPSGDHybrid(period=8))
+        'dpsgd_hybrid:period=8'
+    """
+
+    name = "dpsgd_hybrid"
+    paper = Paper(
+        title="Scaling up Stochastic Gradient Descent for Non-convex Optimisation",
+        authors="Saad Mohamad, Hamad Alamri, Abdelhamid Bouchachia",
+        year=2022,
+        venue="Machine Learning, arXiv 2210.02882",
+        section="abstract and introduction; the server's rule is our choice; HOGWILD! is arXiv 1106.5730",
+    )
+    effect = "asynchronous"
+    needs_dense_gradients = True
+    requirements = Requirements(background_tasks=True)
+    attach_unsupported_reason = (
+        "the workers of a machine update one model in shared memory, also during your forward and backward passes"
+    )
+
+    period: Count = 4
+
+    @property
+    def steps_per_period(self) -> int:
+        return self.period
+
+    @property
+    def profiling_steps(self) -> int:
+        return self.period  # the first pushes arrive together; later ones are staggered
+
+    def roles(self, num_workers: int) -> Roles:
+        return single_server_roles() if num_workers > 1 else Roles()
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        return NoOpHooks()  # only a single worker can attach: more need a server
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        if ctx.num_workers == 1:
+            return super().bind(ctx, task)
+        groups = [ctx.group(workers) for workers in group_ranks_by_node(ctx.nodes[: ctx.num_workers])]
+        machine = next((group for group in groups if group is not None), None)
+        if machine is not None:
+            return _HogwildWorker(self, ctx, task, machine)
+        _, _, flat = build_flat_model(ctx, task)
+        return AsyncServerService(_SERVER_CONFIG, ctx, flat, _DeltaSumServerOptimizer(flat))
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        """Estimate a step, assuming identical machines and no memory contention between their workers."""
+        if placement.num_workers == 1:
+            return Single().cost(workload, placement, batch, compute_model)
+        update_seconds = cost_terms.reduce_time(
+            placement, placement.num_workers, workload.num_parameters, workload, compute_model
+        )
+        push_round = GradientPushInterval(
+            pushing_ranks=[workers[0] for workers in group_ranks_by_node(placement.nodes[: placement.num_workers])],
+            steps=self.period,
+            local_update_time=cost_terms.slowest_worker_compute(workload, placement, batch, compute_model).update,
+            prepare_time=cost_terms.memory_bound_op_time(placement, 5, 2, workload, compute_model),
+        )
+        server_cost = async_server_step_cost(
+            _SERVER_CONFIG,
+            update_seconds,
+            workload,
+            placement,
+            batch,
+            compute_model,
+            state_bytes=0,
+            interval=push_round,
+        )
+        samples = max(cost_terms.local_batch_sizes(placement, batch))
+        memory = cost_terms.worker_memory(workload, samples, gradients="moved", pulled=workload.gradient_bytes)
+        return replace(server_cost, memory=memory)
+
+
+class _DeltaSumServerOptimizer(Stateful):
+    """Server update rule that adds each received delta to the model."""
+
+    def __init__(self, flat: Tensor) -> None:
+        self._flat, self.gradient = flat, torch.zeros_like(flat)
+
+    def apply(self, staleness: Sequence[int]) -> None:
+        self._flat.add_(self.gradient)
+
+    def advance_lr_schedule(self) -> None:
+        """Do nothing, because the workers rather than the server advance the learning rate schedule."""
+
+
+class _HogwildWorker(Stateful, Worker):
+    """Trains a model in a machine's shared memory without locks (Hogwild).
+
+    The first worker of each machine also synchronizes that model with the parameter server.
+    """
+
+    saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
+
+    def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, machine: dist.ProcessGroup) -> None:
+        self._ctx, self._machine, self._period = ctx, machine, strategy.period
+        self.model, layout, flat = build_flat_model(ctx, task)
+        # Processes share only host memory, so a GPU trains a replica and adds its updates to the shared model.
+        self._gpu_replica = flat if flat.is_cuda else None
+        if flat.is_cuda:
+            flat = flat.cpu()
+            self._shared = ctx.tensor_shared_within_node(flat).copy_(flat)
+        else:
+            self._shared = flatten_parameters(layout, out=ctx.tensor_shared_within_node(flat))
+        self._is_leader, self._pulled = machine.rank() == 0, flat  # the weights last pulled from the server
+        self._backward = TaskBackward(task, self.model)
+        self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
+        self._optimizer = OptimizerStep(task, self.model)
+        self._server = AsyncServerClient(ctx, self._shared)
+        self._steps, self._started = 0, False
+
+    def step(self, batches: Batches) -> StepResult:
+        if not self._started:
+            self._node_barrier()  # wait until all have initialized the shared memory
+            self._started = True
+        batch = batches.take().to(self._ctx.device)
+        loss = self._backward.backward_into_buckets(self._buckets, batch)
+        self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
+        clear_unused_gradients(self._buckets.locally_unused)
+        self._update_shared_model()
+        self._ctx.clock.sleep(0.0)
+        self._steps += 1
+        if self._steps % self._period == 0:
+            self._sync_with_server()
+        self._refresh_gpu_replica()
+        return StepResult(
+            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
+        )
+
+    def _update_shared_model(self) -> None:
+        if self._gpu_replica is None:
+            self._optimizer.step()
+            return
+        before = self._gpu_replica.clone()
+        self._optimizer.step()
+        self._shared.add_((self._gpu_replica - before).cpu())
+
+    def _refresh_gpu_replica(self) -> None:
+        if self._gpu_replica is not None:
+            self._gpu_replica.copy_(self._shared)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        if self._gpu_replica is not None:
+            self._shared.copy_(self._gpu_replica)
+
+    def _node_barrier(self) -> None:
+        """Wait for all workers of this machine, so that none is writing to the shared model."""
+        if self._machine.size() > 1:
+            dist.barrier(group=self._machine)
+
+    @torch.no_grad()
+    def _sync_with_server(self) -> None:
+        self._node_barrier()
+        if self._is_leader:
+            self._server.push(self._shared - self._pulled)
+            self._pulled.copy_(self._shared)
+        self._node_barrier()
+
+    def pause(self) -> None:
+        self._node_barrier()
+        self._refresh_gpu_replica()
+        self._server.pause()
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Pull the server's final model and add all machines' unpushed changes."""
+        self._node_barrier()
+        unpushed = self._shared - self._pulled if self._is_leader else torch.zeros_like(self._shared)
+        self._node_barrier()
+        self._server.finish()
+        dist.all_reduce(unpushed, group=self._ctx.workers)  # every machine has pulled the final model by now
+        if self._is_leader:
+            self._shared.add_(unpushed)
+            self._pulled.copy_(self._shared)
+        self._node_barrier()
+        self._refresh_gpu_replica()
+
+    def close(self) -> None:
+        self._buckets.close()
+        self._backward.close()
+        self._server.close()

@@ -1,0 +1,352 @@
+"""SwitchML: the switch sums gradients in flight, so a worker sends and receives each value once.
+
+    worker i:  for each bucket, in chunks of k values, with at most s chunks in flight:
+                   q_i = round(f_c * weight_i * g_i)  as 32-bit integers            f_c a factor of the chunk
+                   send packet (i, sequence, q_i);  on the result:  g <- (sum_i q_i) / f_c
+                   no result in time: send the same packet again
+    switch:    slot = sequence mod s,  version = (sequence div s) mod 2
+                   add to pool[version][slot], once for each worker;  all n are there: send the sum to all workers
+    w <- w - lr * g                    on every worker, with the task's optimizer
+
+The `protocol` subpackage has the switch (two pools, so that any packet may be lost), the worker's sliding window, and
+quantization (block floating point, with exponents sent one window ahead).
+
+With a power of two as the factor it is `ddp`, up to the rounding to multiples of 1 / f.
+Differs from the paper:
+    - The switch is a program placed at the switch. It has no limit on operations, and it unicasts each result.
+    - A factor of block floating point is rounded down to a power of two, so that integers stay exact.
+    - The switch tracks each worker's newest packet per slot. Otherwise a duplicate delayed by two phases, which
+      does not happen within one rack, would be added to the wrong sum.
+    - The retransmission timeout adapts to measured round trips, and doubles when it expires.
+    - Non-finite values are signalled by the exponent and become NaN on all workers.
+    - One switch at the core; several racks are not aggregated rack by rack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Annotated
+
+import torch
+import torch.distributed as dist
+
+from geartrain.distributed import cost_terms
+from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
+from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
+from geartrain.distributed.gradient_exchange.grad_reduce import BlockingCollectiveGradReducer
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.cluster.spec import Matrix
+from geartrain.perf.memory import GradientStorage
+from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
+from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
+from geartrain.strategies.servers.switchml.protocol.sliding_window import num_header_only_packets
+from geartrain.strategies.servers.switchml.protocol.transport import (
+    ProtocolConfig,
+    SwitchAllReduce,
+    dequantize_cost,
+    quantize_cost,
+    run_switch,
+)
+from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.strategy import Paper
+from geartrain.training.strategy_api import (
+    BucketExchange,
+    Context,
+    Count,
+    Equivalence,
+    GradientSyncHooks,
+    Positive,
+    Range,
+    Requirements,
+    Roles,
+    Service,
+    ServicePlacement,
+    Size,
+    StepHooks,
+    Strategy,
+    StrategyError,
+    Task,
+    TaskWorker,
+    TrainingLoop,
+    Worker,
+)
+
+DEFAULT_PAYLOAD_BYTES = 1024
+"""Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""
+_DEFAULT_MTU = 9000  # for links without an MTU in the cluster file, as in the emulated engine
+_IP_UDP_HEADER_BYTES = 28
+_MAX_PAYLOAD_BYTES = 65_488  # bytes of integers in one UDP packet
+_SHUTDOWN_TAG = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwitchML(Strategy):
+    """Gradients are summed in the switch.
+
+        g <- (sum_i round(f weight_i g_i)) / f,   |error| <= n / (2 f),   w <- w - lr * g
+
+    Here g_i is the gradient of worker i, weight_i its fraction of the global batch, f the quantization scale, and n the
+    number of workers.
+
+    Args:
+        payload: bytes of integers per packet, a multiple of 4; none: the cluster's MTU minus 44 bytes of headers, or
+            1024, as in the paper, if the MTU is unknown. The switch of the paper supports 256 and 1024.
+        slots: largest number of packets in flight per worker; the switch keeps two pools of this size. In the paper it
+            is the bandwidth-delay product / packet size, rounded up to a power of two: 128 at 10 Gbit/s, 512 at 100
+            Gbit/s. Fewer are used if the receive buffers are too small for n windows.
+        scale: one scaling factor for all chunks; none: block floating point. A gradient above (2^31 - n) / (n scale)
+            aborts the run. A power of two causes no rounding of its own.
+        timeout: seconds without a result before a packet is sent again; 0.01 in the authors' code, 0.001 in the paper.
+            On a busy host, a short timeout floods the network.
+        packet_loss: probability that a packet is lost, in each direction; drawn from the seed.
+        burst: number of packets that are sent together, at most an eighth of a bucket. The simulated engine treats them
+            as one message: 1 gives the times of single packets, but simulating megabytes then takes much longer.
+        bucket_size, overlap: as for `ddp`.
+
+    Costs, per worker and bucket of L values in P = ceil(4 L / payload) packets: P (16 + payload) bytes and, with block
+    floating point, min(slots, P) preceding packets of 16 bytes; the switch sends n times as much. A worker's traffic is
+    independent of n, and these counts are exact without packet loss.
+
+        T >= RTT + P b / B; see `geartrain.strategies.servers.switchml.cost`.   Ring: 2 (n - 1)/n 4 L/B
+
+    Here RTT is the round-trip time to the switch, b the packet size, and B the link bandwidth.
+
+    Use it if the switch can sum, buckets are large and the network is the bottleneck: it is up to twice as fast as a
+    ring. Do not use it if the gradients of one chunk differ by a factor of more than 2^30 / n, because the small ones
+    are lost, or if you need full float64 precision. It needs a star or two-level cluster.
+
+    Example:
+        >>> str(SwitchML(slots=512, payload=1024))
+        'switchml:payload=1KiB,slots=512'
+    """
+
+    name = "switchml"
+    paper = Paper(
+        title="Scaling Distributed Machine Learning with In-Network Aggregation",
+        authors="Amedeo Sapio, Marco Canini, Chen-Yu Ho, Jacob Nelson, Panos Kalnis, Changhoon "
+        "Kim, Arvind Krishnamurthy, "
+        "Masoud Moshref, Dan R. K. Ports, Peter Richtarik",
+        year=2021,
+        venue="NSDI 2021, arXiv 1903.06701",
+        section="abstract, introduction and the authors' code; algorithms 1 to 4 and the "
+        "evaluation are from memory, the "
+        "analytical models are derived",
+    )
+    needs_dense_gradients = True
+    requirements = Requirements(background_tasks=True, aggregating_switch=True)
+    attach_unsupported_reason = (
+        "a switch, or a process that replaces it, sums the gradients, but with attach every rank runs your script"
+    )
+    on_resize = "equal"
+
+    payload: Annotated[Size, Range(4, _MAX_PAYLOAD_BYTES)] | None = None
+    slots: Count = 128
+    scale: Positive | None = None
+    timeout: Positive = 0.01
+    packet_loss: Annotated[float, Range(0, 0.5)] = 0.0
+    burst: Count = 16
+    bucket_size: Size | None = 25 * 2**20
+    overlap: bool = True
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.payload is not None and self.payload % 4:
+            raise StrategyError(
+                f"switchml: payload={self.payload} must be a multiple of 4 bytes, the size of a 32-bit integer"
+            )
+
+    def roles(self, num_workers: int) -> Roles:
+        return Roles((ServicePlacement("switch", "switch"),) if num_workers > 1 else ())
+
+    def resolve_options(
+        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Strategy:
+        mtu = _mtu(placement)
+        if self.payload is not None or mtu is None:
+            return self
+        return replace(
+            self, payload=min(_MAX_PAYLOAD_BYTES, max(4, (mtu - _IP_UDP_HEADER_BYTES - HEADER_BYTES) // 4 * 4))
+        )
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        return TaskWorker(ctx, task, self.attach) if ctx.role == "worker" else _SwitchService(self, ctx)
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        layouts = bucket_layouts(trainable_parameters(loop.model), self.bucket_size)
+        exchange = SwitchExchange(self, ctx, layouts) if ctx.num_workers > 1 else BucketExchange()
+        return _SwitchHooks(loop, layouts, exchange, ctx.workers, overlap=self.overlap)
+
+    def equivalences(self) -> tuple[Equivalence, ...]:
+        return (
+            Equivalence(SwitchML(scale=2.0**20), "close", DDP(), tolerance=1e-3),
+            Equivalence(SwitchML(), "close", DDP(), tolerance=1e-3),
+            Equivalence(SwitchML(packet_loss=0.05, slots=4), "close", DDP(), tolerance=1e-3),
+        )
+
+    @property
+    def protocol_config(self) -> ProtocolConfig:
+        """The protocol parameters shared by the workers and the switch."""
+        return ProtocolConfig(
+            slots=self.slots,
+            values_per_packet=(self.payload or DEFAULT_PAYLOAD_BYTES) // 4,
+            scale=self.scale,
+            timeout=self.timeout,
+            packet_loss=self.packet_loss,
+            burst=self.burst,
+        )
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
+        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        traffic = [self._traffic(numel, placement.num_workers) for numel in numels]
+        path = self._path_to_switch(placement)
+        network_times = [self._network_time(numel, path) for numel in numels]
+        codecs = [self._quantization_time(numel, workload, placement, compute_model) for numel in numels]
+        seconds = [network_time + codec for network_time, codec in zip(network_times, codecs, strict=True)]
+        exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
+        sent = sum(traffic, Traffic())
+        switch_traffic = Traffic(
+            nbytes=placement.num_workers * sent.nbytes, messages=placement.num_workers * sent.messages
+        )
+        return Cost(
+            compute=compute.forward_backward + compute.update_after(exposed),
+            exposed_communication=exposed,
+            hidden_communication=sum(seconds) - exposed,
+            sent=(*[sent] * placement.num_workers, *[switch_traffic] * len(placement.services)),
+            memory=self._worker_memory(workload, compute.max_local_batch_size, max(numels, default=0)),
+            notes=self._cost_notes(placement),
+        )
+
+    def _worker_memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
+        """Return a worker's memory in bytes by category, including a gradient bucket copy padded to whole packets."""
+        copied = numel * workload.element_size if numel % self.protocol_config.values_per_packet else 0
+        gradients: GradientStorage = "kept" if self.overlap else "moved"
+        return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=copied)
+
+    def _cost_notes(self, place: Placement) -> tuple[str, ...]:
+        payload, mtu = self.protocol_config.values_per_packet * 4, _mtu(place)
+        pools = 2 * self.slots * (payload + place.num_workers / 8)
+        notes = [
+            f"the switch stores {pools:.0f} bytes of slot pools and bitmaps; "
+            "quantization runs before and after the transfer"
+        ]
+        if mtu is not None:
+            notes.append(f"packets carry {payload} bytes of integers; the mtu of the links is {mtu} bytes")
+        if self.packet_loss:
+            notes.append("excludes packet loss and retransmission")
+        return tuple(notes)
+
+    def _packet_counts(self, numel: int) -> tuple[int, int]:
+        """Return how many data packets and exponent-only packets a worker sends for `numel` gradient values."""
+        chunks = -(-numel // self.protocol_config.values_per_packet)
+        return chunks, num_header_only_packets(chunks, self.slots, exponents_ahead=self.scale is None)
+
+    def _traffic(self, numel: int, num_workers: int) -> Traffic:
+        if num_workers == 1:
+            return Traffic()
+        full, header_only = self._packet_counts(numel)
+        return Traffic(
+            nbytes=full * self.protocol_config.packet_size + header_only * HEADER_BYTES, messages=full + header_only
+        )
+
+    def _path_to_switch(self, place: Placement) -> SwitchPath | None:
+        """Return the round-trip time and bandwidth to the switch when all workers send; None for one worker."""
+        workers = range(place.num_workers)
+        if place.num_workers == 1:
+            return None
+        switch, config = place.num_workers, self.protocol_config
+        up = cost_terms.transfer_time(place, [(worker, switch, config.packet_size) for worker in workers])
+        down = cost_terms.transfer_time(place, [(switch, worker, config.packet_size) for worker in workers])
+        up_latency = max(place.route(worker, switch).latency for worker in workers)
+        down_latency = max(place.route(switch, worker).latency for worker in workers)
+        bandwidth = config.packet_size / max(up - up_latency, down - down_latency)
+        return SwitchPath(round_trip=up_latency + down_latency, bandwidth=bandwidth)
+
+    def _network_time(self, numel: int, path: SwitchPath | None) -> float:
+        if path is None or not numel:
+            return 0.0
+        config = self.protocol_config
+        return aggregation_time(
+            path,
+            num_packets=self._packet_counts(numel)[0],
+            packet_bytes=config.packet_size,
+            slots=self.slots,
+            burst=self.burst,
+            exponents_ahead=self.scale is None,
+        )
+
+    def _quantization_time(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
+        """Return the slowest worker's seconds for quantizing a bucket and dequantizing its sum."""
+        if place.num_workers == 1:
+            return 0.0
+        works = [make(numel, workload.element_size, workload.dtype) for make in (quantize_cost, dequantize_cost)]
+        return sum(cost_terms.slowest_op_time(work, place, model) for work in works)
+
+
+def _mtu(place: Placement) -> int | None:
+    """Return the MTU of the links to the switch in bytes, or None if the topology has no switch."""
+    topology = place.cluster.topology
+    return None if isinstance(topology, Matrix) else topology.link.mtu or _DEFAULT_MTU
+
+
+class _SwitchHooks(GradientSyncHooks):
+    """Gradient hooks for in-switch aggregation, which separately detect the parameters that no worker used.
+
+    Other strategies mark a missing gradient with -0.0, but that marker is lost in the conversion to integers.
+    """
+
+    def after_backward(self) -> None:
+        used = [parameter.grad is not None for parameter in self._parameters]
+        super().after_backward()
+        with uncharged():
+            nonzero = [p.grad.any() for p in self._parameters if p.grad is not None and p.numel() and not p.is_meta]
+            # All workers hold the same sums, so they agree on whether the extra all-reduce is needed.
+            may_be_unused = bool(nonzero) and not torch.stack(nonzero).all()
+        if may_be_unused:
+            self._clear_unused_grads(used)
+
+
+class SwitchExchange(BlockingCollectiveGradReducer):
+    """Sums gradient buckets through the switch, one at a time and in the order they are started.
+
+    It has no state to checkpoint: on resume, the workers and the switch restart their sequence numbers.
+    """
+
+    def __init__(self, strategy: SwitchML, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
+        self._ctx, self._control = ctx, _control_group(ctx)
+        self._sum = SwitchAllReduce(ctx, strategy.protocol_config, ctx.num_workers)
+        super().__init__(ctx, self._sum, ctx.workers, "aggregation" if strategy.overlap else "")
+
+    def close(self) -> None:
+        """Tell the switch that this worker has finished."""
+        super().close()
+        end = torch.zeros(1, device=self._ctx.device)
+        wait_all(post_send(end, self._ctx.num_workers, self._control, _SHUTDOWN_TAG))
+        self._sum.close()
+
+
+class _SwitchService(Service):
+    def __init__(self, strategy: SwitchML, ctx: Context) -> None:
+        self._ctx, self._config = ctx, strategy.protocol_config
+        self._control = _control_group(ctx)
+
+    def run(self) -> None:
+        """Serve packets in a daemon task until every worker has reported that it is finished."""
+        ctx = self._ctx
+        ctx.spawn(lambda: run_switch(ctx, self._config), "serve", daemon=True)
+        ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
+        wait_all(
+            [work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _SHUTDOWN_TAG)]
+        )
+
+
+def _control_group(ctx: Context) -> dist.ProcessGroup:
+    """Create the process group on which workers tell the switch process that they have finished training."""
+    group = ctx.group(range(ctx.world_size))
+    assert group is not None, "every rank is in it"
+    return group

@@ -1,0 +1,84 @@
+"""Model-parallel training of a spiking network, in which ranks exchange spike indices instead of weights."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from geartrain.models.tasks.spiking.network import SpikingNetwork
+from geartrain.models.tasks.spiking.task import SPIKING_TASKS
+from geartrain.strategies.sparse.manycore_snn.worker import NeuronShardWorker
+from geartrain.training.core.shardability import OptimizerScope
+from geartrain.training.strategy_api import (
+    Context,
+    Paper,
+    Proportion,
+    Requirements,
+    Strategy,
+    StrategyError,
+    Task,
+    Worker,
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ManycoreSNN(Strategy):
+    """Each worker holds some neurons of every spiking layer, with their weights and optimizer state.
+
+        forward:   all-gather the indices of the active neurons; add up the weights of those that spiked
+        backward:  all-reduce one gradient per index; weight gradients stay on their worker
+
+    A neuron is active while its potential is above the task's `grad_threshold`. Differs from the paper: the spikes of
+    all time steps travel together, once per layer, and are not padded to a fixed size.
+
+    Args:
+        max_activity: the fraction of a layer that may be active per sample and time step, at least one neuron. Beyond
+            it, neurons without a spike are dropped first, then spikes. Evaluation drops nothing.
+
+    Costs, per layer: 4 bytes to every other worker for each active neuron, sample and time step, and an all-reduce of
+    as many gradients. The logits are all-reduced once.
+
+    Use it for a spiking task with wide layers and few spikes. With small layers or long sequences, `ddp` sends less.
+
+    Example:
+        >>> str(ManycoreSNN(max_activity=0.05))
+        'manycore_snn:max_activity=0.05'
+    """
+
+    name = "manycore_snn"
+    paper = Paper(
+        title="Harnessing Manycore Processors with Distributed Memory for Accelerated Training of Sparse and "
+        "Recurrent Models",
+        authors="Jan Finkbeiner et al.",
+        year=2024,
+        venue="arXiv 2311.04386",
+        section="the introduction and the authors' code",
+    )
+    task_kind = SPIKING_TASKS
+    requirements = Requirements(data_dependent=True)
+    on_resize = "parts"
+    matches_single_process = False  # sparse sums round differently
+    attach_unsupported_reason = "it splits the neurons of a SpikingTask"
+
+    max_activity: Proportion = 1.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.max_activity < 1:
+            vars(self)["effect"] = "lossy"
+
+    @property
+    def optimizer_split_granularity(self) -> OptimizerScope:
+        return "element"
+
+    def check_task(self, task: Task, num_workers: int) -> None:
+        if task.autocast:
+            raise StrategyError("manycore_snn does not support autocast; leave it out, or use ddp")
+        if type(task.build_model(0)) is not SpikingNetwork:
+            raise StrategyError("manycore_snn can split only the network that SpikingTask builds; use ddp")
+        super().check_task(task, num_workers)
+
+    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
+        return 0, 1
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        return NeuronShardWorker(ctx, task, self.max_activity)

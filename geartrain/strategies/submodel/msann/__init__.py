@@ -1,0 +1,5 @@
+"""The `msann` strategy."""
+
+from geartrain.strategies.submodel.msann.strategy import MsANN
+
+__all__ = ["MsANN"]

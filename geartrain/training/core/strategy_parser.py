@@ -1,0 +1,87 @@
+"""Parses strategies from `name:key=value,key=value` strings and from TOML tables.
+
+A value is a number, `true`, `false`, `none`, one of the option's choices, or a size with a unit (`25MiB`). A size
+without a unit is an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING
+from typing import Any, TypeVar
+
+from geartrain.common.errors import StrategyError, UnitError, UnknownNameError
+from geartrain.common.option_strings import parse_float, parse_int, parse_key_values
+from geartrain.common.units import parse_size
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_option_value, format_options
+from geartrain.training.core.strategy_options import OptionType, invalid_option_error, option_fields, option_types
+
+_StrategyT = TypeVar("_StrategyT", bound=Strategy)
+_VALUE_PARSERS: dict[type, Callable[[str], Any]] = {int: parse_int, float: parse_float, Strategy: str}
+
+
+def split_strategy_list(text: str) -> list[str]:
+    """Split a comma-separated list of strategies. A bare `key=value` belongs to the preceding strategy."""
+    items: list[str] = []
+    for token in (token.strip() for token in text.split(",")):
+        if not token:
+            raise StrategyError(f"{text!r} has an empty item; write strategies as name:key=value,key=value,name,...")
+        if "=" not in token or ":" in token.partition("=")[0]:
+            items.append(token)
+        elif not items:
+            raise StrategyError(f"{text!r} begins with an option; put the name of a strategy before {token!r}")
+        else:
+            items[-1] += ("," if ":" in items[-1] else ":") + token
+    return items
+
+
+def split_name_and_options(text: str) -> tuple[str, dict[str, str]]:
+    """Split a strategy string into its name and a dict of unparsed options."""
+    name, _, rest = text.strip().partition(":")
+    return name.strip(), parse_key_values(rest, text, StrategyError)
+
+
+def build_strategy(strategy_cls: type[_StrategyT], options: Mapping[str, Any]) -> _StrategyT:
+    """Construct a strategy from options given as strings or, as in a TOML table, as typed values."""
+    types_by_name = option_types(strategy_cls)
+    values = {}
+    for key, raw_value in options.items():
+        if key not in types_by_name:
+            raise UnknownNameError(f"option of strategy {strategy_cls.name!r}", key, types_by_name)
+        values[key] = _parse_option_value(strategy_cls.name, key, raw_value, types_by_name[key])
+    return strategy_cls(**values)
+
+
+def with_options(strategy: _StrategyT, options: Mapping[str, Any]) -> _StrategyT:
+    """Return a copy of `strategy` with `options` changed."""
+    return build_strategy(type(strategy), {**format_options(strategy), **options})
+
+
+def describe_options(strategy_cls: type[Strategy]) -> dict[str, str]:
+    """Return a description of each option's valid values and default, by option name."""
+    types_by_name = option_types(strategy_cls)
+    return {
+        field.name: f"{types_by_name[field.name]} ({format_option_value(field.default, types_by_name[field.name])})"
+        for field in option_fields(strategy_cls)
+        if field.default is not MISSING
+    }
+
+
+def _parse_option_value(name: str, key: str, raw_value: Any, option_type: OptionType) -> Any:
+    """Convert a string or TOML value to the option's type. Raises `StrategyError` if that fails."""
+    text = str(raw_value).lower() if isinstance(raw_value, bool) else str(raw_value).strip()
+    if text == "none" and option_type.optional:
+        return None
+    try:
+        if option_type.is_size:
+            return parse_size(raw_value)
+        if option_type.choices:
+            return {str(choice): choice for choice in option_type.choices}[text]
+        if option_type.type is bool:
+            return {"true": True, "false": False}[text.lower()]
+        return _VALUE_PARSERS.get(option_type.type, option_type.type)(text)
+    except UnitError as error:
+        raise StrategyError(f"{name}: {key}={raw_value!r} does not fit. {error}") from error
+    except (KeyError, ValueError) as error:
+        raise invalid_option_error(name, key, raw_value, option_type) from error

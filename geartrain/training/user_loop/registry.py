@@ -1,0 +1,81 @@
+"""Registry of the training loops in this process that have a strategy attached."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from geartrain.training.core.hooks import StepHooks
+from geartrain.training.user_loop.wrappers import is_parallel_wrapper, wrapped_after_attach_error
+
+
+class AttachedLoop(Protocol):
+    """A training loop with a strategy attached."""
+
+    step_hooks: StepHooks
+
+    def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Called before an optimizer other than the attached one updates this loop's parameters."""
+        ...
+
+
+class AttachedLoopRegistry:
+    """Maps optimizers, parameters and contexts, by identity, to the loop they belong to.
+
+    The open `attach` blocks keep these objects alive. While any loop is registered, PyTorch's global optimizer and
+    module hooks detect other optimizers and wrappers that touch its parameters, including those created inside the
+    block.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._loops: dict[int, AttachedLoop] = {}
+        self._hooks: list[Any] = []
+
+    def __contains__(self, obj: object) -> bool:
+        return id(obj) in self._loops
+
+    def find_loop(self, obj: object) -> AttachedLoop | None:
+        """Return the loop that an optimizer, parameter or context belongs to, or None."""
+        return self._loops.get(id(obj))
+
+    def register(self, loop: AttachedLoop, objects: Iterable[object]) -> None:
+        """Register `loop` as the owner of `objects` when its `attach` block is entered."""
+        with self._lock:
+            if not self._hooks:
+                self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
+                self._hooks.append(register_module_module_registration_hook(self._on_submodule_registered))
+            self._loops.update((id(obj), loop) for obj in objects)
+
+    def unregister(self, loop: AttachedLoop) -> None:
+        """Remove `loop` when its `attach` block exits."""
+        with self._lock:
+            self._loops = {key: other for key, other in self._loops.items() if other is not loop}
+            if not self._loops:
+                while self._hooks:
+                    self._hooks.pop().remove()
+
+    def _on_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if optimizer in self:
+            return  # an attached optimizer has its own hooks
+        parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        for loop in {id(loop): loop for loop in map(self.find_loop, parameters) if loop is not None}.values():
+            loop.on_other_optimizer_step(optimizer)
+
+    def _on_submodule_registered(self, module: nn.Module, name: str, submodule: nn.Module | None) -> None:
+        if (
+            submodule is not None
+            and is_parallel_wrapper(module)
+            and any(parameter in self for parameter in submodule.parameters())
+        ):
+            raise wrapped_after_attach_error(module)
+
+
+ATTACHED_LOOPS = AttachedLoopRegistry()
+"""Process-wide registry of the training loops with an attached strategy. Simulated ranks, as threads, share it."""

@@ -1,0 +1,60 @@
+"""Compares strategies in third-party training loops with each library's DDP, on two processes."""
+
+import importlib.util
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(1200)]
+HERE = Path(__file__).parent
+CASES = {
+    "lightning_trainer": ["ddp", "ddp accumulate=4"],
+    "fabric_loop": ["ddp", "ddp accumulate=2"],
+    "hf_trainer": ["ddp", "ddp accumulate=4 bf16=1"],
+    "accelerate_loop": ["ddp", "ddp accumulate=4"],
+}
+LIBRARIES = dict.fromkeys(CASES, "lightning") | {"hf_trainer": "transformers", "accelerate_loop": "accelerate"}
+
+
+@pytest.mark.parametrize("script", CASES)
+def test_a_library_trains_with_strategies(script, tmp_path):
+    """`ddp` matches DDP bitwise, other strategies converge, and resumed runs match uninterrupted ones."""
+    if importlib.util.find_spec(LIBRARIES[script]) is None:
+        pytest.skip(f"{LIBRARIES[script]} is not installed; the extra 'libraries' has it")
+    own = CASES[script]
+    equal = [case.replace("ddp", "ddp") for case in own]
+    methods = ["diloco:period=3", "powersgd"]
+    resumed = [f"{method} resume=1" for method in methods]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        str(HERE / f"{script}.py"),
+    ]
+    done = subprocess.run(
+        [*command, str(tmp_path), *own, *equal, *methods, *resumed], capture_output=True, text=True, timeout=1100
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    # The ranks share stdout, so a record may follow an unfinished line of the other rank.
+    records = map(json.loads, re.findall(r'\{"case".*', done.stdout))
+    found = {(record["case"], record["rank"]): record for record in records}
+    assert len(found) == 2 * len([*own, *equal, *methods, *resumed])
+
+    def same(case, other):
+        return all(
+            found[case, rank][key] == found[other, rank][key] for rank in (0, 1) for key in ("losses", "weights")
+        )
+
+    assert all(same(case, other) for case, other in zip(own, equal, strict=True))
+    assert all(same(case, other) for case, other in zip(methods, resumed, strict=True))
+    for method in methods:
+        losses = found[method, 0]["losses"]
+        assert losses[-1] < 0.9 * losses[0] and not same(method, own[0])
+        assert found[method, 0]["weights"] == found[method, 1]["weights"]

@@ -1,0 +1,148 @@
+"""Tests `predict --runs` and `validate --runs` on small hand-written tables."""
+
+import csv
+import json
+
+import pytest
+
+import geartrain as gt
+from geartrain.cli.main import main
+from geartrain.perf.cluster import typical_cluster
+from geartrain.planning.run_tables.predictions import RowPrediction, predict_row
+from geartrain.planning.run_tables.scores import accuracy_by_data_source, rows_with_reliable_measurements
+
+ROW = {
+    "id": "a",
+    "framework": "torchtitan",
+    "model": "gpt2",
+    "device": "h100-sxm5",
+    "gpus": "8",
+    "zero": "3",
+    "micro_batch": "16",
+    "global_batch": "256",
+}
+
+
+@pytest.fixture
+def run_cli(tmp_path, capsys):
+    def call(command, rows, *flags):
+        with open(tmp_path / "runs.csv", "w", newline="", encoding="utf-8-sig") as file:
+            writer = csv.DictWriter(file, list({column: None for row in rows for column in row}))
+            writer.writeheader()
+            writer.writerows(rows)
+        with pytest.raises(SystemExit) as caught:
+            main([command, "--runs", str(tmp_path / "runs.csv"), *flags])
+        return caught.value.code, *capsys.readouterr()
+
+    return call
+
+
+def test_row_gets_the_same_answer_as_an_ordinary_prediction(run_cli):
+    code, out, err = run_cli("predict", [ROW], "--json")
+    expected = gt.Run(
+        workload="gpt2",
+        cluster=typical_cluster("h100", 8),
+        strategy="fsdp:num_microbatches=2",
+        workers=8,
+        batch=256,
+        framework="torchtitan",
+    ).predict()
+    assert code == 0 and "recompute is empty" in err
+    assert json.loads(out) == [
+        {"id": "a", "step_time": expected.step_time, "peak_memory": expected.memory[0].reserved, "fits": True}
+    ]
+
+
+def test_measurements_and_spelling_do_not_change_a_prediction(run_cli):
+    measured = ROW | {"source": "x", "step_s": "junk", "oom": "yes", "memory_kind": "allocated"}
+    respelled = ROW | {"framework": "TorchTitan", "device": "H100", "gpus": " 8.0", "attention": "SDPA", "tp": "n/a"}
+    first, *others = json.loads(run_cli("predict", [ROW, measured, respelled], "--json")[1])
+    assert others == [first, first]
+
+
+@pytest.mark.parametrize(
+    ("cells", "message"),
+    [
+        ({"gpus": "many"}, "column gpus"),
+        ({"global_batch": ""}, "required"),
+        ({"device": "abacus"}, "abacus"),
+        ({"dp": "3"}, "but gpus is 8"),
+        ({"model": "evil.py:model"}, "built-in model"),
+        ({"precision": "fp3"}, "fp3"),
+    ],
+)
+def test_bad_row_gets_an_error_and_the_others_an_answer(run_cli, cells, message):
+    code, out, _ = run_cli("predict", [ROW | cells, ROW], "--json")
+    bad, good = json.loads(out)
+    assert code == 1 and set(bad) == {"id", "error"} and message in bad["error"] and good["fits"]
+
+
+@pytest.mark.parametrize(("name", "profile"), [("Megatron-LM 23.04", "megatron"), ("in-house", "torchtitan")])
+def test_unknown_framework_borrows_a_profile_and_says_so(name, profile):
+    prediction = predict_row(ROW | {"framework": name})
+    assert prediction.step_time == predict_row(ROW | {"framework": profile}).step_time
+    assert any(name in text and profile in text for text in prediction.assumptions)
+
+
+def test_recomputing_some_blocks_lies_between_none_and_all():
+    none, some, full = (predict_row(ROW | {"recompute": mode}) for mode in ("none", "some_blocks", "full"))
+    assert some.step_time == pytest.approx((none.step_time + full.step_time) / 2, rel=0.02)
+    assert none.allocated > some.allocated > full.allocated
+
+
+def test_unknown_recomputation_is_the_least_that_fits():
+    row = ROW | {"attention": "explicit", "micro_batch": "56", "global_batch": "448"}
+    unknown, none, full = (predict_row(row | cell) for cell in ({}, {"recompute": "none"}, {"recompute": "full"}))
+    assert unknown.fits and not none.fits and unknown.allocated > full.allocated
+
+
+def test_invalid_requests_exit_with_2(run_cli):
+    assert run_cli("predict", [ROW], "--batch", "8")[0] == 2
+    assert run_cli("predict", [{"model": "gpt2"}])[0] == 2
+    assert run_cli("validate", [ROW])[0] == 2
+
+
+@pytest.mark.parametrize(("slowdown", "exit_code"), [(1.05, 0), (2, 1)])
+def test_validate_fails_if_a_target_is_missed(run_cli, slowdown, exit_code):
+    code, out, _ = run_cli("validate", [ROW | {"step_s": slowdown * predict_row(ROW).step_time}])
+    assert code == exit_code and ("MISSED" in out) == bool(exit_code)
+
+
+def test_scores_match_a_hand_calculation():
+    cells = [
+        {"step_s": "1", "tp": "4", "memory_gib": "10", "memory_kind": "allocated"},
+        {"step_s": "2", "tp": "2", "memory_gib": "10", "memory_kind": "reserved"},
+        {"step_s": "4", "tp": "1", "mfu": "0.2"},
+        {"step_s": "5", "pp": "8", "memory_gib": "1", "memory_kind": "one_rank"},
+        {"oom": "yes"},
+        {"step_s": "99", "grade": "C"},
+    ]
+    rows = rows_with_reliable_measurements([ROW | {"group": "g"} | row for row in cells])
+    predictions = [
+        RowPrediction(id="a", step_time=seconds, fits=fits, allocated=11 * 2**30, reserved=13 * 2**30)
+        for seconds, fits in [(1, False), (2.2, True), (2.8, True), (2.5, True), (1, False)]
+    ]
+    score = accuracy_by_data_source(rows, predictions)["all"]
+    assert (score.bias, score.median_error, score.baseline_median_error) == pytest.approx((-0.15, 0.2, 0.5))
+    assert (score.regret, score.rule_of_thumb_regret) == pytest.approx((1, 3))
+    assert (score.ran_and_fit, score.oom_detected, score.memory_error) == pytest.approx((0.75, 1, 0.2))
+
+
+@pytest.mark.parametrize(("framework", "zero"), [("megatron", "1"), ("deepspeed", "3"), ("torchtitan", "3")])
+def test_more_ranks_than_experts_need_less_memory(framework, zero):
+    row = ROW | {"model": "mixtral-8x7b", "seq": "128", "framework": framework, "zero": zero, "recompute": "full"}
+    few, many = (predict_row(row | {"gpus": gpus, "global_batch": gpus}) for gpus in ("8", "64"))
+    # Master weights and Adam's moments take 12 bytes for each of the 46.7 billion parameters.
+    assert few.allocated - many.allocated > 0.99 * 12 * 46.7e9 * (1 / 8 - 1 / 64)
+
+
+def test_unknown_microbatch_is_the_largest_that_fits():
+    row = ROW | {"global_batch": "4096", "recompute": "none"}
+    unknown = predict_row({column: cell for column, cell in row.items() if column != "micro_batch"})
+    assert unknown.fits and unknown.allocated > 35e9
+
+
+def test_network_and_memory_columns_take_effect():
+    row = ROW | {"gpus": "16", "recompute": "none"}
+    assert predict_row(row | {"network": "Ethernet"}).step_time > 1.1 * predict_row(row).step_time
+    assert not predict_row(row | {"device_gib": "10"}).fits

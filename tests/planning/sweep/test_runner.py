@@ -1,0 +1,135 @@
+"""Test sweeps on a model that is simple enough to derive its crossover points by hand."""
+
+from dataclasses import replace
+
+import pytest
+
+from geartrain.common.units import format_bandwidth
+from geartrain.perf.compute.models import ConstantCompute
+from geartrain.planning.sweep.axis import parse_sweep_axis
+from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL
+from geartrain.planning.sweep.runner import run_sweep
+from geartrain.planning.sweep.summary import summarize_sweep
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.what_if import get_cluster_value
+from tests.run.predict.toy_setup import FLOPS, MEBI, cluster, make_spec, workload
+
+SIZE = 16 * MEBI
+COMPUTE = 8 * 4 * 3e9 / FLOPS
+PLAIN = "ddp:overlap=false,bucket_size=none"
+
+
+def sweep_small_model(*vary, strategies=(PLAIN,), weak_scaling=True, **more):
+    return run_sweep(
+        [make_spec(name, **more) for name in strategies],
+        [parse_sweep_axis(text) for text in vary],
+        weak_scaling=weak_scaling,
+    )
+
+
+def test_each_point_matches_the_ring_formula():
+    """On a ring of 4 ranks, step time = C + 1.5 S / r for compute time C, gradient size S and bandwidth r."""
+    grid = sweep_small_model("links.bandwidth=1Gbit/s,10Gbit/s")
+    times = [point.predictions[0].step_time for point in grid.points]
+    assert times == pytest.approx([COMPUTE + 1.5 * SIZE / 1.25e8, COMPUTE + 1.5 * SIZE / 1.25e9])
+    assert [dict(point.coords) for point in grid.points] == [{"links.bandwidth": 1.25e8}, {"links.bandwidth": 1.25e9}]
+
+
+def test_weak_and_strong_scaling_set_the_batch_size():
+    weak_scaling = [point.predictions[0].spec for point in sweep_small_model("ranks=2..8").points]
+    assert [(item.ranks, item.batch) for item in weak_scaling] == [(2, 16), (4, 32), (8, 64)]
+    strong = [point.predictions[0].spec for point in sweep_small_model("ranks=2..8", weak_scaling=False).points]
+    assert [(item.ranks, item.batch) for item in strong] == [(2, 32), (4, 32), (8, 32)]
+    both = [point.predictions[0].spec for point in sweep_small_model("batch_per_worker=1,2", "ranks=2,4").points]
+    assert [(item.ranks, item.batch) for item in both] == [(2, 2), (4, 4), (2, 4), (4, 8)]
+
+
+def test_break_even_bandwidth_with_one_node():
+    """Four nodes break even with one when 4 / (C + 1.5 S / r) = 1 / C, so r = S / (2 C)."""
+    crossovers = sweep_small_model("links.bandwidth=10Mbit/s..100Gbit/s:9").crossovers
+    assert [(item.faster_below, item.faster_above) for item in crossovers] == [(SINGLE_NODE_LABEL, PLAIN)]
+    assert crossovers[0].value == pytest.approx(SIZE / (2 * COMPUTE), rel=1e-3)
+
+
+def test_crossover_between_two_strategies():
+    """A period of 2 saves 0.75 S / r of communication, so the crossover is where its extra compute equals that."""
+    names = ("local_sgd:period=2", PLAIN)
+    grid = sweep_small_model(
+        "links.bandwidth=1Mbit/s..1000Gbit/s:9", strategies=names, cluster=cluster(memory_bandwidth=1e9)
+    )
+    local, plain = (item.compute for item in grid.points[0].predictions)
+    assert local > plain
+    (crossover,) = [item for item in grid.crossovers if SINGLE_NODE_LABEL not in (item.faster_below, item.faster_above)]
+    assert (crossover.faster_below, crossover.faster_above) == names
+    assert crossover.value == pytest.approx(0.75 * SIZE / (local - plain), rel=1e-3)
+    sentences = [line for line in summarize_sweep(grid) if line.startswith("fastest")]
+    assert sentences == [
+        f"fastest: {names[0]} up to links.bandwidth {format_bandwidth(crossover.value)}, {grid.strategies[1]} beyond."
+    ]
+
+
+def test_integer_crossover_is_the_first_faster_value():
+    """One worker beats four at small batch sizes b, because C grows with b and 1.5 S / r does not."""
+    grid = sweep_small_model("batch_per_worker=1..1024", cluster=cluster(rate=1e8))
+    (crossover,) = grid.crossovers
+    assert (crossover.faster_below, crossover.faster_above) == (SINGLE_NODE_LABEL, PLAIN)
+    # 4 b / (c b + W) > b / c  <=>  3 c b > W
+    comm_time, sample_time = 1.5 * SIZE / 1e8, COMPUTE / 8
+    assert crossover.value == int(comm_time / (3 * sample_time)) + 1
+
+
+def test_invalid_points_record_errors():
+    grid = sweep_small_model("batch=2,64", "ranks=2,4", strategies=(PLAIN, "single"))
+    assert len(grid.points) == 4
+    errors = [[isinstance(item, str) for item in point.predictions] for point in grid.points]
+    assert errors == [[False, True], [True, True], [False, True], [False, True]]
+    assert [point.fastest_strategy_index for point in grid.points] == [0, None, 0, 0]
+    assert any(line.startswith("At ranks 2: ") for line in summarize_sweep(grid))
+
+
+def test_fastest_strategy_wins_if_none_fits():
+    heavy = workload(activation=1e9)
+    grid = sweep_small_model(
+        "device.memory=1GiB,64GiB", strategies=("local_sgd:period=64", PLAIN), workload=heavy, cluster=cluster(rate=1e7)
+    )
+    assert [point.fastest_strategy_index for point in grid.points] == [0, 0]
+    assert not grid.points[0].predictions[0].fits
+
+
+@pytest.mark.parametrize(
+    ("vary", "strategies", "more", "message"),
+    [
+        ("links.bandwidth=1Gbit/s,2Gbit/s", ("single",), {"ranks": 1}, "all ranks are on one node"),
+        ("links.bandwidth=1Tbit/s,2Tbit/s", ("pipe_sgd",), {}, "all communication is hidden behind compute"),
+        (
+            "device.memory_bandwidth=1TB/s,2TB/s",
+            (PLAIN,),
+            {"compute_model": ConstantCompute(1e-3)},
+            "not from the device",
+        ),
+        ("strategy.period=2,4", ("local_sgd", PLAIN), {}, "it has no such option"),
+        ("device.memory=1GiB,2GiB", (PLAIN,), {}, "it only decides whether a run fits"),
+    ],
+)
+def test_parameter_without_effect_warns(vary, strategies, more, message):
+    warnings = sweep_small_model(vary, strategies=strategies, **more).warnings
+    assert any("had no effect on" in line and message in line for line in warnings), warnings
+
+
+def test_plateau_warns():
+    (line,) = sweep_small_model("links.bandwidth=1Gbit/s..1000000Gbit/s:13").warnings
+    assert line.startswith("above links.bandwidth ") and "100% of the step is compute there" in line
+
+
+def test_change_in_the_wrong_direction_warns():
+    """A step time that grows with the bandwidth produces a warning that names the phase."""
+
+    def faulty_predict(spec):
+        item, more = predict(spec), get_cluster_value(spec.cluster, "links.bandwidth") / 1e7
+        return replace(item, step_time=item.step_time + more, wait=more)
+
+    grid = run_sweep(
+        [make_spec(PLAIN)], [parse_sweep_axis("links.bandwidth=1Gbit/s,2Gbit/s")], predict_fn=faulty_predict
+    )
+    (line,) = [line for line in grid.warnings if "which is unexpected" in line]
+    assert "links.bandwidth from 1 Gbit/s to 2 Gbit/s" in line and "its wait grows" in line

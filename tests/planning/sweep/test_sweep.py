@@ -1,0 +1,65 @@
+"""Tests of `geartrain.sweep` called with Python values."""
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, UnitError
+from geartrain.perf.cluster import load_cluster
+from geartrain.report.result import Paragraph, as_text
+
+ALEXNET = {"workload": "alexnet", "cluster": "ethernet-10g"}
+
+
+@pytest.fixture(scope="module")
+def found():
+    return gt.sweep(
+        {"links.bandwidth": ["1Gbit/s", "10Gbit/s"], "workers": [2, 4]}, **ALEXNET, strategies=["dear", "single"]
+    )
+
+
+def test_sweep_points_match_predict(found):
+    assert [dict(point.coords) for point in found.grid.points] == [
+        {"links.bandwidth": rate, "ranks": workers} for rate in (1.25e8, 1.25e9) for workers in (2, 4)
+    ]
+    alone = gt.Run(**ALEXNET, strategy="dear", workers=4).predict()
+    assert found.grid.points[-1].predictions[0].step_time == alone.step_time
+
+
+def test_report_shows_winners_and_failures(found):
+    text = repr(found)
+    assert (
+        text.startswith("At ranks 2: fastest")
+        and "alexnet on ethernet-10g, analytical model" in text
+        and "single: single trains in one process" in text
+    )
+    assert [(one["workers"], one["strategy"], one["wins"]) for one in found.records()][:2] == [
+        (2, "dear", True),
+        (4, "dear", True),
+    ]
+
+
+def test_flags_become_argument_names_except_in_code():
+    shown = [Paragraph("give --batch-per-worker"), Paragraph("geartrain compare --batch 8", "code")]
+    assert as_text(shown) == "give batch_per_worker=...\ngeartrain compare --batch 8"
+
+
+def test_save_and_report(found, tmp_path):
+    names = {path.name for path in found.save(tmp_path / "out").iterdir()}
+    assert names == {"curves.svg", "map.svg", "index.html", "sweep.csv", "sweep.json"}
+    assert "Fastest strategy" in found.report(tmp_path / "page.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("vary", "more", "error", "message"),
+    [
+        (5, {}, ConfigurationError, "vary is 5, of type int; give what varies and its values"),
+        ({"links.bandwidth": [1, 2]}, {}, UnitError, "takes a rate with its unit"),
+        ({"batch": [8, 16]}, {"batch": 8}, ConfigurationError, "leave out batch and batch_per_worker"),
+        ({"workers": [2, 4]}, {"cluster": [load_cluster("ethernet-1g")]}, ConfigurationError, "cluster is ["),
+        ({"strategy.periods": [2, 4]}, {}, ConfigurationError, "has an option 'periods'"),
+    ],
+)
+def test_invalid_arguments_raise(vary, more, error, message):
+    with pytest.raises(error) as caught:
+        gt.sweep(vary, **{**ALEXNET, **more})
+    assert message in str(caught.value)

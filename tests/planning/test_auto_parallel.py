@@ -1,0 +1,49 @@
+"""`plan` runs the layout searches, and reports what they gain over the best uniform layout."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+import geartrain as gt
+from geartrain.planning.auto_parallel_summary import (
+    describe_auto_parallel_layout,
+    describe_gain_over_uniform_layout,
+    describe_link_use,
+)
+from geartrain.planning.export import ModelAndClusterNames, as_command
+from geartrain.planning.search import plan
+from geartrain.planning.types import PlanRequest
+from tests.strategies.model_parallel.layout_searches import linked_by, small_llama
+
+
+def test_plan_reorders_ranks_and_its_printed_strategy_trains():
+    """The fast links form the chain 1 - 3 - 0 - 2, so that all adjacent ranks have slow ones."""
+    recipe, workload = small_llama()
+    fast = [{1, 3}, {3, 0}, {0, 2}]
+    cluster = linked_by([[1e10 if {i, j} in fast else 1e6 for j in range(4)] for i in range(4)]).cluster
+    result = plan(PlanRequest(workload=workload, cluster=cluster, ranks=4, batch=8, layouts_only=True, gpu="test"))
+    best = result.best
+    assert best.found_by == "dt_fm" and best.best_uniform == result.runners_up[0]
+    assert describe_gain_over_uniform_layout(best).startswith(
+        f"{best.best_uniform.step_time / best.step_time - 1:.1%} more throughput"
+    )
+    assert "stages pass activations at 80 Gbit/s" in describe_link_use(best)
+    assert "ranks reordered to avoid slow links" in describe_auto_parallel_layout(best)
+    assert {"osdp", "paro", "galvatron"} <= {note.partition(":")[0] for note in result.notes}
+    words = shlex.split(as_command(result, ModelAndClusterNames(kind="task", model_name="llama", cluster="test")))
+    recipe.check(words[words.index("--strategies") + 1], 4)
+
+
+def test_plan_defaults_to_the_size_of_a_fixed_cluster():
+    cluster = linked_by([[1e9] * 2] * 2).cluster
+    result = gt.plan(workload=small_llama()[1], cluster=cluster, batch=2, framework="transformers")
+    assert result.job.plan.request.ranks == 2
+
+
+@pytest.mark.slow
+def test_default_plan_for_two_sites_does_not_gather_parameters_for_each_microbatch():
+    cluster = Path(__file__).parents[2] / "examples/clusters/two-sites.toml"
+    best = gt.plan(workload="llama2-7b", cluster=cluster).job.plan.best
+    assert best.strategy.pp > 1 and best.strategy.pipeline_rounds > 1
+    assert best.analytical.exposed_communication < best.step_time / 3

@@ -1,0 +1,35 @@
+"""`geartrain.plan`: the plan is a run that can be predicted, changed and trained."""
+
+import json
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from tests.planning import builders
+
+
+@pytest.fixture(scope="module")
+def found():
+    return gt.plan(workload="alexnet", cluster="ethernet-10g", workers=4, batch=128)
+
+
+def test_plan_converts_to_run(found):
+    best = found.plan.best
+    assert (found.run.workers, found.run.batch, found.run.strategy) == (best.ranks, 128, best.strategy)
+    assert found.run.predict().step_time == best.analytical.step_time
+
+
+def test_plan_report_explains_choice(found, tmp_path):
+    text = found.details()
+    assert text.startswith("alexnet on ethernet-10g with ") and "How it was chosen" in text and "lemma" not in text
+    assert len(found.records()) == 1 + len(found.plan.runners_up)
+    told = json.loads((found.save(tmp_path) / "plan.json").read_text())
+    assert told["strategy"] == str(found.run.strategy)
+
+
+def test_invalid_or_infeasible_request_raises():
+    with pytest.raises(ConfigurationError, match="efficiency=2 is out of range"):
+        gt.plan(workload="alexnet", min_efficiency=2)
+    with pytest.raises(InsufficientMemoryError):
+        gt.plan(workload="alexnet", cluster=builders.cluster(memory="64 MiB"), workers=2, batch=200)

@@ -1,0 +1,184 @@
+"""`geartrain.plan` for rented GPUs: time, cost, the choice of hardware, and the files that it writes."""
+
+import json
+import re
+import runpy
+import shlex
+from importlib import import_module
+from types import SimpleNamespace
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.perf.cluster import typical_cluster
+from geartrain.planning.gpu_prices import load_list_prices
+from geartrain.planning.rental_cost import choose_cheapest_job
+from geartrain.planning.timeline import step_timeline_figure
+from tests.cli.test_plan import run
+
+LLAMA = "llama3-8b:num_layers=8,seq_len=4096"
+
+
+@pytest.fixture(scope="module")
+def result():
+    return gt.plan(workload=LLAMA, gpu="h100", workers=2, batch=8, tokens="10B", price=2.5)
+
+
+def test_summary_fits_one_screen(result):
+    lines = str(result).splitlines()
+    assert len(lines) <= 22 and max(map(len, lines)) <= 80
+    assert {"Layout", "Batch", "Memory", "Speed", "Time", "Cost", "Assumes", "Accuracy"} <= {
+        line[:9].strip() for line in lines
+    }
+
+
+def test_time_and_cost_follow_from_the_step_time(result):
+    answer = result.as_json()
+    hours = 10e9 / (8 * 4096) * result.run.predict().step_time / 3600
+    assert answer["total_time"] == pytest.approx(3600 * hours, rel=1e-4)
+    assert answer["cost"] == pytest.approx(2 * 2.5 * hours, rel=1e-4)
+    assert answer["cost_range"][0] < answer["cost"] < answer["cost_range"][1]
+
+
+def test_language_model_is_planned_in_bf16_and_says_so():
+    plan = gt.plan(workload="llama2-7b:num_layers=2", cluster="dgx-h100", workers=1, batch=2)
+    usual = gt.Run(
+        workload="llama2-7b:num_layers=2,dtype=bf16_mixed,attention=fused", cluster="dgx-h100", workers=1, batch=2
+    )
+    assert plan.run.predict().step_time <= usual.predict().step_time
+    assert "bf16 mixed precision, fused attention" in str(plan)
+
+
+def test_megatron_alternative_uses_its_own_kernels(result):
+    emitted = gt.plan(workload=LLAMA, gpu="h100", workers=2, batch=8, emit="megatron")
+    assert emitted.run.to_spec().framework_profile.name == "megatron"
+    assert result.with_megatron.throughput == emitted.job.throughput > result.job.throughput
+
+
+def test_saved_files_reproduce_the_plan(result, tmp_path, capsys):
+    folder, step_time = result.save(tmp_path), result.plan.best.step_time
+    assert runpy.run_path(str(folder / "plan.py"))["run"].predict().step_time == step_time
+    _, output = run([*shlex.split((folder / "plan.sh").read_text())[1:], "--json"], capsys)
+    assert json.loads(output.out)["predictions"][0]["step_time"] == step_time
+    page = (folder / "plan.html").read_text()
+    assert all(text in page for text in ("CUDA context", 'class="timeline"', "Alternatives", "bf16 mixed precision"))
+
+
+def test_timeline_of_a_pipeline_starts_with_the_bubble(result):
+    pipeline = next(item for item in (result.plan.best, *result.plan.runners_up) if item.layout and item.layout.pp == 2)
+    data = step_timeline_figure(pipeline).timeline.data
+    first, second = (row["bands"][0] for row in data["rows"])
+    assert data["kinds"][first[0][2]] == "compute"
+    assert "wait" in [data["kinds"][interval[2]] for interval in second[:2]]
+    assert max(sum(interval[1] for interval in row) for row in (first, second)) == pytest.approx(
+        pipeline.step_time * 1e9
+    )
+
+
+@pytest.mark.parametrize(("a100_price", "cheapest"), [(0.5, "a100"), (3, "h100")])
+def test_prices_decide_the_gpu(a100_price, cheapest):
+    plan = gt.plan(
+        workload=LLAMA, gpu="h100,a100,rtx-3090", workers=1, price={"h100": 3, "a100": a100_price, "3090": 9}
+    )
+    assert str(plan).startswith(f"Cheapest is 1 x {cheapest}")
+
+
+def test_rows_that_look_better_than_the_choice_are_explained():
+    options = {"workload": LLAMA, "workers": 1, "batch": 1, "tokens": "1B", "framework": "transformers"}
+    deadline = 1.2 * gt.plan(**options, gpu="h100").job.seconds
+    plan = gt.plan(**options, gpu="h100,a100,mi300x", price={"h100": 9, "a100": 1}, max_time=deadline)
+    assert plan.job.hardware == "1 x h100-sxm5"
+    assert plan.skipped == {
+        "too slow for --max-time": ["1 x a100-sxm4-80gb"],
+        "no list price; give --price": ["1 x mi300x"],
+    }
+
+
+@pytest.mark.parametrize(("tight_cost", "chosen"), [(50, "tight"), (95, "roomy")])
+def test_tight_plan_wins_only_by_a_margin(tight_cost, chosen):
+    jobs = [
+        SimpleNamespace(hardware="tight", cost=tight_cost, seconds=1, is_memory_tight=True),
+        SimpleNamespace(hardware="roomy", cost=100, seconds=2, is_memory_tight=False),
+    ]
+    assert choose_cheapest_job(jobs, None).hardware == chosen
+
+
+def test_survey_of_all_gpus_does_not_join_pcie_servers(monkeypatch):
+    prices = {gpu: load_list_prices()[gpu] for gpu in ("rtx-3090", "b200-sxm")}
+    monkeypatch.setattr(import_module("geartrain.planning.plan"), "load_list_prices", lambda: prices)
+    plan = gt.plan(workload="llama3-70b:num_layers=16,seq_len=512", framework="transformers", batch=8)
+    assert plan.plan.request.gpu == "b200-sxm" and "more than one server" in plan.infeasible["rtx-3090"]
+
+
+def test_max_time_adds_gpus():
+    options = {"workload": LLAMA, "gpu": "h100", "tokens": "1B", "framework": "transformers"}
+    relaxed = gt.plan(**options).job
+    hurried = gt.plan(**options, max_time=relaxed.seconds / 3).job
+    assert hurried.plan.best.ranks > relaxed.plan.best.ranks and hurried.seconds <= relaxed.seconds / 3
+    with pytest.raises(ConfigurationError, match="no plan finishes within max_time"):
+        gt.plan(**options, workers=1, max_time="1 min")
+
+
+def test_suggested_device_count_fits():
+    options = {"workload": "llama3-8b", "gpu": "a100-40gb", "framework": "transformers"}
+    with pytest.raises(InsufficientMemoryError, match="GiB too much") as caught:
+        gt.plan(**options, workers=1)
+    enough = int(re.search(r"(\d+) devices would be enough", str(caught.value))[1])
+    best = gt.plan(**options, workers=enough).plan.best
+    assert best.analytical.fits and not best.layout.cpu_offload and enough <= 16
+
+
+def test_one_rented_gpu_cannot_offload_to_the_whole_host():
+    with pytest.raises(InsufficientMemoryError):
+        gt.plan(workload="llama3-70b:num_layers=24", gpu="h100", workers=1, batch=1, framework="deepspeed")
+
+
+@pytest.mark.extended
+def test_one_command_finds_gpus_and_writes_a_lora_config(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    command = "plan --workload llama3-8b:tuning=lora,seq_len=2048 --tokens 50M --emit accelerate --json"
+    code, output = run(command.split(), capsys)
+    answer = json.loads(output.out)
+    costs = [job["cost"] for job in answer["compared"] if job["verdict"] == "fits"]
+    assert code == 0 and len(costs) > 10 and answer["cost"] <= 1.02 * min(costs)
+    assert (tmp_path / "plan-accelerate" / "lora_config.json").is_file()
+
+
+def test_emitted_deepspeed_config_is_read_back_as_the_same_run(tmp_path):
+    plan = gt.plan(workload=LLAMA, gpu="h100", workers=4, batch=32, emit="deepspeed")
+    (tmp_path / "ds.json").write_text(plan.config_files["deepspeed.json"])
+    checkpointing = plan.plan.best.layout.activation_checkpoint
+    (step,) = gt.predict(
+        workload=LLAMA, gpu="h100", strategies=f"{tmp_path}/ds.json:activation_checkpoint={checkpointing}"
+    )
+    assert (step.spec.ranks, step.spec.batch) == (4, 32)
+    assert step.step_time == pytest.approx(plan.plan.best.step_time)
+
+
+def test_emitted_train_command_trains(tmp_path, capsys):
+    script = gt.plan(task="digits", gpu="h100", workers=2, emit="geartrain").config_files["train.sh"]
+    words = shlex.split(script[script.index("\ngeartrain train") :].replace("\\\n", ""))[1:-1]
+    assert run([*words, "--steps=2", f"--out={tmp_path}", "--engine=simulated", "--cluster=dgx-h100"], capsys)[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"emit": "accelerate", "workload": f"{LLAMA},optimizer=sgd"}, "trains with AdamW"),
+        ({"emit": "torchtitan"}, "torchtitan does not define"),
+        ({"emit": "megatron", "workload": f"{LLAMA},tuning=lora"}, "cannot write tuning=lora"),
+        ({"emit": "accelerate", "framework": "transformers:compile=true"}, "writes files for transformers"),
+        ({"emit": "deepspeed", "batch": 3}, "no supported layout splits a batch of 3"),
+    ],
+)
+def test_what_the_target_cannot_express_is_rejected(options, message):
+    with pytest.raises(ConfigurationError, match=message):
+        gt.plan(**{"workload": LLAMA, "gpu": "h100", "workers": 2, **options})
+
+
+def test_small_cluster_needs_no_worker_count():
+    servers = typical_cluster("h100", 2, gpus_per_node=2)
+    workstation = servers.model_copy(update={"nodes": (servers.nodes[0].model_copy(update={"count": 1}),)})
+    plan = gt.plan(workload=LLAMA, cluster=workstation, framework="deepspeed", tokens="1B", max_time="7d")
+    assert plan.run.workers == 2

@@ -1,0 +1,150 @@
+"""Build small synthetic run folders whose times are known exactly."""
+
+import json
+
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
+from geartrain.perf.trace.run_files import RunFolder
+from geartrain.perf.trace.step_times import busiest_rank_bytes, mean_step_statistics
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+
+COMPUTE, TRANSFER = 0.004, 0.002
+
+
+def make_rank_log(rank, num_ranks, steps, *, delay=0.0, role="worker", background=False, scale=1.0):
+    """Return a log whose steps are compute and then an all-reduce, which the last rank joins `delay` seconds late."""
+    log, length = RankLog(rank, role), COMPUTE + delay + scale * TRANSFER
+    for step in range(steps):
+        begin = step * length
+        posted = begin + COMPUTE + (delay if rank == num_ranks - 1 else 0.0)
+        end = begin + length
+        key = ("workers", step)
+        log.ops.append(CommOp(key, "all_reduce", 1000 * (rank + 1), 2, posted, "", tuple(range(num_ranks)), 4000, end))
+        log.blocked.append(BlockedInterval(posted, end, key, ""))
+        if background:
+            log.blocked.append(BlockedInterval(begin, begin + COMPUTE, None, "averaging", "queue"))
+            log.spans.append(Span(begin, begin + COMPUTE / 2, "mix <b>models</b>", "averaging"))
+        log.steps.append(StepLogEntry(step, begin, end, {"loss": 2.0 / (step + 1), "samples": 8}))
+    log.end = steps * length
+    return log
+
+
+def make_record(num_ranks, steps=4, *, delay=0.001, background=False, scale=1.0, server=False):
+    logs = [
+        make_rank_log(rank, num_ranks, steps, delay=delay, background=background, scale=scale)
+        for rank in range(num_ranks)
+    ]
+    if server:
+        logs[-1].role = "server"
+    links = {f"node-{rank}.up": 1000.0 * (rank + 1) for rank in range(num_ranks)}
+    results = [None] * num_ranks
+    return RunRecord(engine="simulated", logs=logs, results=results, wall=0.1, virtual=True, link_bytes=links)
+
+
+def write_run(folder, record, *, strategy="ddp", cluster="ethernet-1g", analytical_step_time=None, **summary):
+    """Write a run folder in the format of `geartrain compare`."""
+    parts = compute_run_time_breakdown(record)
+    mean = mean_step_statistics(parts)
+    workers = sum(log.role == "worker" for log in record.logs)
+    config = {"strategy": strategy, "subject": "digits", "cluster": {"name": cluster}, "batch": 8 * workers, "seed": 0}
+    defaults = {
+        "strategy": strategy,
+        "engine": record.engine,
+        "cluster": cluster,
+        "ranks": workers,
+        "steps": len(record.logs[0].steps),
+        "step_time": mean.step_time,
+        "compute": mean.compute,
+        "exposed_communication": mean.exposed_communication,
+        "wait": mean.wait,
+        "bytes_sent_per_rank": mean.bytes_sent,
+        "busiest_rank_sends": busiest_rank_bytes(record, parts),
+        "messages_per_rank": mean.messages,
+        "final_loss": 0.5,
+        "metric": 0.25,
+        "metrics": {"accuracy": 0.25},
+        "analytical_step_time": analytical_step_time,
+        "error": None,
+    }
+    estimate = None if analytical_step_time is None else {"compute": COMPUTE, "sent": [], "notes": []}
+    RunFolder(folder).write(record, parts, config=config, summary={**defaults, **summary}, cost=estimate)
+    return folder
+
+
+def write_grid(folder, *, strategies=("ddp", "peer_to_peer"), ranks=(2, 4), failed=()):
+    """Write a comparison in which the n-th strategy communicates n times as long. `failed` strategies get no files."""
+    cells = []
+    for workers in ranks:
+        for i, strategy in enumerate(strategies):
+            record = make_record(workers, scale=i + 1.0)
+            write_run(
+                folder / f"{strategy}--{workers}".replace("/", "-"),
+                record,
+                strategy=strategy,
+                analytical_step_time=0.007,
+            )
+            cells.append({"strategy": strategy, "engine": "simulated", "cluster": "ethernet-1g", "ranks": workers})
+        for strategy in failed:
+            cells.append({"strategy": strategy, "engine": "simulated", "cluster": "ethernet-1g", "ranks": workers})
+    (folder / "compare.json").write_text(json.dumps(cells))
+    return folder
+
+
+def make_validation_entry(name, strategy, simulated, measured, *, untrusted_reason=None, folders=None):
+    """Return an entry of validation.json in which communication takes a quarter of each step."""
+
+    def mean(seconds):
+        parts = {"compute": 0.75 * seconds, "exposed_communication": 0.25 * seconds, "wait": 0.0}
+        return {"steps": 3, "step_time": seconds, **parts, "hidden_communication": 0.0, "bytes_sent": 1, "messages": 1}
+
+    return {
+        "grid": name,
+        "engine": "emulated",
+        "task": "digits",
+        "strategy": strategy,
+        "cluster": "star-1g",
+        "workers": 4,
+        "simulated": mean(simulated) if simulated else None,
+        "measured": mean(measured) if measured else None,
+        "trustworthy": untrusted_reason is None,
+        "why_not": untrusted_reason,
+        "folders": folders,
+        "failed": None if measured else "rank 1 was killed",
+    }
+
+
+def make_section(title, columns, rows, *, notes=(), missed=0, **details):
+    return {
+        "title": title,
+        "columns": list(columns),
+        "rows": [list(row) for row in rows],
+        "notes": list(notes),
+        "missed": missed,
+        "details": details,
+    }
+
+
+def write_validation(folder, cells=None):
+    """Write a validation with an accurate, an inaccurate, a host-bound and a failed entry."""
+    for engine, scale in (("simulated", 1.0), ("emulated", 1.2)):
+        record = make_record(3, scale=scale)
+        record.engine, record.virtual = engine, engine == "simulated"
+        write_run(folder / "runs" / engine, record, cluster="star-1g")
+    folders = {"simulated": "runs/simulated", "measured": "runs/emulated"}
+    defaults = [
+        make_validation_entry("alike", "ddp", 0.100, 0.104, folders=folders),
+        make_validation_entry("alike", "peer_to_peer", 1.300, 1.000),
+        make_validation_entry("alike", "parameter_server", 0.010, 0.030, untrusted_reason="host-bound: host busy 95%"),
+        make_validation_entry("alike", "single", 0.010, None),
+    ]
+    runs = make_section(
+        "Simulated against emulated",
+        ("strategy", "measured [s]", "step error [%]", "trustworthy"),
+        [["ddp", 0.104, -0.04, "yes"], ["single", None, None, "failed"]],
+        notes=["a sentence", "alike: worst error: 0.3   MISSED"],
+        missed=1,
+        cells=defaults if cells is None else cells,
+    )
+    network = make_section("The network alone", ("check", "error", "holds"), [["fair", 1e-12, True]])
+    content = {"format": 1, "missed": 1, "sections": {"network": network, "emulated": runs}}
+    (folder / "validation.json").write_text(json.dumps(content))
+    return folder

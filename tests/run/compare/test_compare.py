@@ -1,0 +1,137 @@
+"""Tests of `geartrain.compare`, including its agreement with `predict`."""
+
+import json
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError
+
+WORKLOAD_CASES = [
+    {"workload": "resnet50", "cluster": "ethernet-10g", "strategies": "ddp", "workers": 2},
+    {"workload": "alexnet", "cluster": "ethernet-10g", "strategies": "dear", "workers": 3},
+    {"workload": "alexnet", "cluster": "ethernet-25g", "strategies": "parameter_server:servers=2", "workers": 4},
+    {"workload": "alexnet", "cluster": "ethernet-10g", "strategies": "peer_to_peer", "workers": 4, "batch": 64},
+    {"workload": "alexnet", "cluster": "dgx-a100", "strategies": "ddp", "workers": 8},
+    {"workload": "alexnet", "cluster": "ethernet-1g", "strategies": gt.DaSGD(period=4, delay=0), "workers": 2},
+    {
+        "workload": "alexnet",
+        "cluster": "ethernet-1g",
+        "strategies": "ddp",
+        "workers": 2,
+        "compute": "roofline:efficiency=0.5",
+    },
+    {"workload": "alexnet", "cluster": "ethernet-1g", "strategies": "single", "workers": 1},
+]
+TASK_CASES = [
+    {"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", "workers": 2},
+    {"task": "digits", "cluster": "ethernet-10g", "strategies": "ddp:exchange=ring", "workers": 3, "batch": 50},
+]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("question", "close"), [*((one, 1e-8) for one in WORKLOAD_CASES), *((one, 1e-3) for one in TASK_CASES)]
+)
+@pytest.mark.parametrize("compute", [None, "roofline"])
+def test_predict_and_compare_give_the_same_step_time(question, close, compute):
+    """For a task, `compare` runs every op, while `predict` knows only those of the traced step."""
+    question = {"compute": compute, **question}
+    close = close if compute else max(close, 1e-4)  # a formula may misplace the launch of one kernel
+    predicted = gt.predict(**question)[0]
+    compared = gt.compare(**question, steps=5 if "task" in question else None)
+    (result,) = compared.results
+    assert result.mean.step_time == pytest.approx(predicted.step_time, rel=close)
+    assert compared.records()[0]["batch"] == predicted.spec.batch
+    assert result.mean.bytes_sent == predicted.bytes_per_rank
+
+
+@pytest.mark.parametrize("batch", [8, 128], ids=["small steps", "large steps"])
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp", "dear", "powersgd", "spp", "parallel:framework=nanotron"])
+def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch):
+    question = {
+        "workload": "resnet18",
+        "cluster": "ethernet-100g",
+        "strategies": strategy,
+        "workers": 2,
+        "batch": batch,
+    }
+    (compared,) = gt.compare(**question).results
+    predicted, simulated = (gt.predict(**question, simulate=simulate)[0] for simulate in (False, True))
+    assert compared.analytical_step_time == pytest.approx(predicted.step_time)
+    assert compared.mean.bytes_sent == simulated.bytes_per_rank
+    assert compared.mean.step_time == pytest.approx(simulated.step_time, rel=0.01)
+    assert simulated.step_time == pytest.approx(predicted.step_time, rel=0.02)
+
+
+def test_learning_curve_excludes_gathering_weights_for_evaluation():
+    question = {"task": "digits", "cluster": "ethernet-1g", "strategies": "fsdp", "workers": 2, "steps": 4}
+    (plain,), (evaluated,) = gt.compare(**question).results, gt.compare(**question, evaluate_every=1).results
+    assert evaluated.loss_curve[-1].time == pytest.approx(plain.loss_curve[-1].time, rel=1e-3)
+
+
+@pytest.fixture(scope="module")
+def found():
+    return gt.compare(
+        workload="alexnet", cluster="ethernet-10g", strategies=["ddp", gt.DeAR()], workers=[2, 4], steps=2
+    )
+
+
+def test_default_batch_scales_with_workers(found):
+    assert [(one["strategy"], one["workers"], one["batch"]) for one in found.records()] == [
+        ("ddp", 2, 64),
+        ("dear", 2, 64),
+        ("ddp", 4, 128),
+        ("dear", 4, 128),
+    ]
+    assert "2 steps of 32 samples for each worker" in repr(found)
+
+
+def test_repr_includes_verdict(found):
+    assert repr(found).startswith("All strategies take about ") and "4 workers)" in found.verdict
+    assert found._repr_html_().count("<tr>") == 1 + 4
+
+
+def test_save_and_report_work_without_output_folder(found, tmp_path):
+    records = json.loads((found.save(tmp_path) / "comparison.json").read_text())
+    assert [one["step_time"] for one in records] == [one["step_time"] for one in found.records()]
+    assert "Comparison: alexnet" in found.report(tmp_path / "page.html").read_text()
+
+
+def test_resume_reuses_finished_runs(tmp_path):
+    asked = {"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", "workers": 2, "steps": 3}
+    first = gt.compare(**asked, out=tmp_path)
+    second = gt.compare(**asked, out=tmp_path, resume=True)
+    assert second.results[0].from_cache and second.results[0].mean == first.results[0].mean
+    assert "<h2>Run details</h2>" in second.report(tmp_path / "page.html", overwrite=True).read_text()
+    with pytest.raises(ConfigurationError, match="has another configuration"):
+        gt.compare(**{**asked, "workers": 3}, out=tmp_path, resume=True)
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"workers": [2, 0]}, "workers=0: a run needs at least 1 worker"),
+        ({"workers": []}, "workers is empty"),
+        ({"strategies": ["dear", gt.DeAR()]}, "twice; leave one of them"),
+        ({"batch": 3, "workers": 4}, "give a batch of 4 or more, or fewer workers"),
+        ({"checkpoint_every": 5}, "checkpoint_every needs a folder to write to"),
+        ({"timeout": "5 s"}, "timeout is for real time"),
+        ({"resume": True}, "resume continues the comparison in `out`"),
+    ],
+)
+def test_invalid_arguments_raise(given, message):
+    with pytest.raises(ConfigurationError) as caught:
+        gt.compare(**{"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", **given})
+    assert message in str(caught.value)
+
+
+def test_progress_callback_receives_updates():
+    told = []
+    question = {"workload": "alexnet", "cluster": "ethernet-10g", "workers": 2}
+    gt.compare(**question, strategies=["ddp", "dear"], steps=2, jobs=1, progress=told.append)
+    assert [(update.done, update.total) for update in told] == [(0, 3), (1, 3), (1, 3), (2, 3), (2, 3), (3, 3)]
+    assert told[-1].text.startswith("dear on ethernet-10g with 2 worker(s)")
+    told.clear()
+    gt.sweep(**question, strategies="ddp", vary="ranks=2,4", progress=told.append)
+    assert told[-1].done == told[-1].total == 2

@@ -1,0 +1,152 @@
+"""Tests for resuming a comparison: which runs are loaded, rerun or rejected."""
+
+import json
+
+import pytest
+
+from geartrain.common.errors import ConfigurationError, DeadlockError
+from geartrain.run.compare.output_folder import diff_configs
+from geartrain.run.compare.runner import run_grid
+from geartrain.run.compare.single_run import load_saved_result, run_comparison_cell
+from tests.run.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
+
+
+def resume_grid(out, *, engine=None, **values):
+    engine = engine or FakeEngine()
+    return run_grid(grid(engine=engine, out=out, resume=True, **values), RecordingProgress()), engine
+
+
+def test_finished_runs_are_read_and_give_the_same_results(tmp_path):
+    first = run_grid(grid(out=tmp_path, clusters=("ethernet-1g", "ethernet-10g")), RecordingProgress())
+    before = (tmp_path / "compare.json").read_bytes()
+    second, engine = resume_grid(tmp_path, clusters=("ethernet-1g", "ethernet-10g"))
+    assert engine.calls == []
+    assert (tmp_path / "compare.json").read_bytes() == before
+    assert [result.mean for result in second.results] == [result.mean for result in first.results]
+    assert [result.max_bytes_sent for result in second.results] == [result.max_bytes_sent for result in first.results]
+    assert [result.analytical_cost for result in second.results] == [result.analytical_cost for result in first.results]
+    assert second.baselines == first.baselines and all(result.from_cache for result in second.results)
+
+
+def test_runs_that_failed_or_were_stopped_run_again(tmp_path):
+    def trouble(main, workers, run):
+        if main.strategy.time == 1.0 and main.evaluate:
+            raise DeadlockError("no rank can continue")
+        if main.strategy.time == 2.0:
+            run.interrupted = "interrupted from the keyboard"
+
+    first = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress())
+    assert first.interrupted and [result.error is None for result in first.results] == [False, False]
+    second, engine = resume_grid(tmp_path)
+    assert [call[0] for call in engine.calls] == ["fake:time=1,nbytes=1000", "fake:time=2,nbytes=4000"]
+    assert [result.error for result in second.results] == [None, None]
+
+
+def test_starting_a_run_clears_its_completion_record(tmp_path):
+    def trouble(main, workers, run):
+        if main.evaluate:
+            raise KeyboardInterrupt
+
+    run_grid(grid(out=tmp_path), RecordingProgress())
+    one = grid(engine=FakeEngine(trouble), out=tmp_path)
+    with pytest.raises(KeyboardInterrupt):
+        run_comparison_cell(one, one.cells[0])
+    assert load_saved_result(one, one.cells[0]) is None and load_saved_result(one, one.cells[1]) is not None
+
+
+def test_a_run_of_another_configuration_is_not_read(tmp_path):
+    run_grid(grid(out=tmp_path), RecordingProgress())
+    other = grid(out=tmp_path, batch=32)
+    assert load_saved_result(other, other.cells[0]) is None
+    assert load_saved_result(grid(), other.cells[0]) is None
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ({"steps": 3}, "has 4 steps, so it cannot resume with 3"),
+        ({"seed": 1}, "seed: there 0, here 1"),
+        ({"ranks": (4,)}, "only here: fake-time-1-nbytes-1000--ethernet-1g--4"),
+        ({"strategies": (FakeTimedStrategy(comm=0.5),)}, r"strategy_fields.comm: there 0.25, here 0.5"),
+        ({"options": {"compute": "roofline"}}, 'compute: there null, here "roofline"'),
+    ],
+)
+def test_resume_with_different_grid_raises_with_diff(values, words, tmp_path):
+    run_grid(grid(out=tmp_path), RecordingProgress())
+    with pytest.raises(ConfigurationError, match=words):
+        resume_grid(tmp_path, **values)
+
+
+def test_resume_with_changed_cluster_raises(tmp_path):
+    one = grid(out=tmp_path)
+    run_grid(one, RecordingProgress())
+    cluster = one.clusters[0]
+    wire = cluster.topology.link.model_copy(update={"bandwidth": 2 * cluster.topology.link.bandwidth})
+    changed = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"link": wire})})
+    with pytest.raises(ConfigurationError, match=r'topology\.link\.bandwidth: there "1 Gbit/s", here "2 Gbit/s"'):
+        resume_grid(tmp_path, clusters=(changed,))
+
+
+def test_resume_with_changed_files_names_them(tmp_path):
+    run_grid(grid(out=tmp_path, files={"task.py": "a1", "times.json": "b2"}), RecordingProgress())
+    with pytest.raises(ConfigurationError, match=r"other versions of the files times\.json\n  restore them"):
+        resume_grid(tmp_path, files={"task.py": "a1", "times.json": "c3"})
+    second, engine = resume_grid(tmp_path, files={"task.py": "a1", "times.json": "b2"})
+    assert engine.calls == [] and all(result.from_cache for result in second.results)
+
+
+def changed(path, old, new):
+    text = path.read_text()
+    assert old in text
+    path.write_text(text.replace(old, new, 1))
+
+
+def test_modified_record_is_rerun(tmp_path):
+    run_grid(grid(out=tmp_path), RecordingProgress())
+    changed(
+        tmp_path / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json", '"final_loss": -0.5', '"final_loss": -0.1'
+    )
+    second, engine = resume_grid(tmp_path)
+    assert [call[0] for call in engine.calls] == ["fake:time=1,nbytes=1000"]
+    assert "is damaged" in second.results[0].notes[0] and second.results[0].final_loss == -0.5
+
+
+@pytest.mark.parametrize("name", ["grid.json", "baselines.json"])
+def test_corrupt_grid_file_raises(name, tmp_path):
+    run_grid(grid(out=tmp_path), RecordingProgress())
+    changed(tmp_path / name, "1", "2")
+    with pytest.raises(ConfigurationError, match=rf"{name}' is damaged"):
+        resume_grid(tmp_path)
+
+
+def test_resume_without_grid_file_raises(tmp_path):
+    with pytest.raises(ConfigurationError, match=r"has no grid\.json"):
+        resume_grid(tmp_path)
+
+
+def test_differences_name_the_path():
+    assert diff_configs({"a": {"b": 1, "c": [2]}, "d": 0}, {"a": {"b": 1, "c": [3]}}) == [
+        "a.c: there [2], here [3]",
+        "d: there 0, here null",
+    ]
+
+
+def test_config_includes_targets_and_checkpoints(tmp_path):
+    run_grid(grid(out=tmp_path, checkpoint_every=2), RecordingProgress())
+    kept = json.loads((tmp_path / "grid.json").read_text())
+    assert all(cell["checkpoint_every"] == 2 and cell["targets"] is None for cell in kept["cells"].values())
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ({"checkpoint_every": 5}, "--checkpoint-every needs a folder"),
+        ({"checkpoint_every": -1}, "give 1 step or more"),
+        ({"meta": True, "checkpoint_every": 5}, "simulated for timing only"),
+        ({"jobs": 0}, "give at least 1"),
+        ({"jobs": 2, "engine_name": "real"}, "--jobs is for simulated runs"),
+    ],
+)
+def test_invalid_checkpoint_or_jobs_options_raise(values, words):
+    with pytest.raises(ConfigurationError, match=words):
+        run_grid(grid(**values), RecordingProgress())

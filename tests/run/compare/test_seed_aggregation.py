@@ -1,0 +1,127 @@
+"""Seeds, the learning-rate search, figures, whole periods and the choice of a winner."""
+
+import json
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+
+import geartrain as gt
+from geartrain.cli.main import main
+from geartrain.common.errors import ConfigurationError
+from geartrain.run.compare.builder import parse_seeds
+from geartrain.run.compare.learning_curves import write_plot
+from geartrain.run.compare.runner import run_grid
+from tests.run.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
+from tests.training.task.parts import INPUTS, LABELS, make_task
+
+
+def compare(lr=0.01, **options):
+    inputs = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+    task = gt.Task(
+        model=lambda: torch.nn.Linear(4, 1),
+        train_data=torch.utils.data.TensorDataset(inputs, inputs.sum(1, keepdim=True)),
+        loss=lambda model, batch: (model(batch[0]) - batch[1]).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=lr),
+        lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(optimizer, lr, total_steps=100),
+    )
+    defaults = {"strategies": "ddp", "cluster": "ethernet-1g", "workers": 2, "batch": 8, "steps": 6, "jobs": 1}
+    return gt.compare(task=task, **defaults | options)
+
+
+SEARCH = {"seeds": [1, 2], "lr_scales": [1, 10, 1e20]}
+
+
+@pytest.fixture(scope="module")
+def search(tmp_path_factory):
+    return compare(**SEARCH, out=tmp_path_factory.mktemp("search"))
+
+
+def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search):
+    losses = [compare(lr=0.1, seeds=[seed]).results[0].final_loss for seed in (1, 2)]
+    selected = [row for row in search.records() if row["selected"]]
+    assert [(row["lr_scale"], row["seed"]) for row in selected] == [(10, 1), (10, 2)]
+    assert selected[0]["final_loss_mean"] == pytest.approx(np.mean(losses))
+    assert f"+/- {np.std(losses, ddof=1):.2f}" in repr(search)
+    assert search.results[-1].error and not search.failed
+
+
+def test_band_is_one_standard_deviation_and_survives_resume(search):
+    losses = [run.final_loss for run in search.best_lr_seed_groups[0].runs]
+    resumed = compare(**SEARCH, out=search.grid.out, resume=True)
+    assert resumed.results[0].from_cache
+    for comparison in (search, resumed):
+        datasets = comparison.plot(x="step").to_dict()["datasets"].values()
+        band = next(rows for rows in datasets if "y2" in rows[0])
+        assert band[-1]["y2"] == pytest.approx(np.mean(losses) + np.std(losses, ddof=1))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("name", "magic"), [("a.pdf", b"%PDF"), ("a.png", b"\x89PNG"), ("a.svg", b"<svg")])
+def test_plot_is_saved_in_each_format(search, tmp_path, name, magic):
+    search.plot().save(tmp_path / name)
+    write_plot(search.plot(), tmp_path / "new" / name)
+    assert (tmp_path / name).read_bytes()[:4] == (tmp_path / "new" / name).read_bytes()[:4] == magic
+
+
+@pytest.mark.extended
+def test_command_line_repeats_runs_and_plots(tmp_path, capsys):
+    command = "compare --task digits --strategies ddp --ranks 2 --cluster ethernet-1g --steps 3 --jobs 1 --json"
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main([*command.split(), "--seeds", "3,4", "--lr-scales", "2", "--plot", str(tmp_path / "a.svg")])
+    rows = json.loads(capsys.readouterr().out)
+    assert [row["seed"] for row in rows] == [3, 4] and rows[0]["final_loss_std"] > 0
+    assert "2 seeds" in (tmp_path / "a.svg").read_text()
+
+
+@pytest.mark.parametrize(
+    "options", [{"seeds": 0}, {"seeds": []}, {"seeds": [1, 1]}, {"seeds": [-1]}, {"lr_scales": [0]}], ids=str
+)
+def test_invalid_lists_raise(options):
+    with pytest.raises(ConfigurationError, match=next(iter(options))):
+        compare(**options)
+
+
+def test_seeds_are_a_count_or_a_list():
+    assert [parse_seeds(given) for given in (3, "2", "4,7", "7,", [7])] == [(0, 1, 2), (0, 1), (4, 7), (7,), (7,)]
+
+
+@pytest.mark.parametrize(("period", "steps"), [(60, None), (4, 8)])
+def test_periodic_strategy_is_timed_over_whole_periods(period, steps):
+    result = compare(strategies=f"diloco:period={period}", steps=steps).results[0]
+    assert result.mean.bytes_sent == pytest.approx(result.analytical_cost.sent[0].nbytes)
+
+
+def test_run_shorter_than_its_period_is_not_ranked():
+    comparison = compare(strategies=["ddp", "diloco:period=100"])
+    assert "diloco" not in comparison.verdict and "101 steps or more" in repr(comparison)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FakeLossyStrategy(FakeTimedStrategy):
+    effect = "lossy"
+
+
+@pytest.mark.parametrize(
+    ("lossy", "exact", "expected"),
+    [
+        ((None, None), (None, None), "No winner is declared"),
+        ((9, 10), (4, 5), "time=2,nbytes=1000 wins: it reaches the target in 4.50 +/- 0.71 s"),
+        ((1, None), (4, 5), "time=2,nbytes=1000 wins"),
+        ((2, 5), (4, 5), "too close to call"),
+    ],
+)
+def test_time_to_target_decides_among_strategies_that_change_learning(lossy, exact, expected):
+    def reach(trainer, workers, run):
+        run.results[0]["time_to_target"] = (lossy if trainer.strategy.effect == "lossy" else exact)[trainer.seed]
+
+    strategies = (FakeLossyStrategy(), FakeTimedStrategy(time=2.0))
+    verdict = run_grid(grid(engine=FakeEngine(reach), strategies=strategies, seeds=(0, 1)), RecordingProgress()).verdict
+    assert expected in verdict and ("wins" in verdict) == ("wins" in expected)
+
+
+def test_target_that_the_untrained_model_meets_is_rejected():
+    task = make_task(eval_data=[(INPUTS[0], LABELS[0])], metrics=lambda model, batch: {"distance": 5.0})
+    with pytest.raises(ConfigurationError, match=r"already meets(.|\n)*lower_is_better=\['distance'\]"):
+        gt.compare(task=task, strategies="ddp", workers=1, target_metric=0.2)

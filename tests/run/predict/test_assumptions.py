@@ -1,0 +1,68 @@
+"""A prediction states what it assumes and how far off it may be, and how to fit in memory."""
+
+from dataclasses import replace
+
+import pytest
+
+import geartrain as gt
+from geartrain.models.workloads import get_workload
+
+LLAMA = "llama3-8b:num_layers=8,seq_len=4096"
+
+
+def predict(**options):
+    return gt.predict(**{"workload": LLAMA, "gpu": "h100", "workers": 2, "batch": 2, **options})
+
+
+@pytest.mark.parametrize("workers", [2, [1, 2]])
+def test_all_formats_state_assumptions_and_caveats(workers):
+    workload = replace(get_workload(LLAMA), unmodeled_ops=("custom.scan",))
+    result = predict(workload=workload, gpu="rtx-3090", workers=workers, framework="torchtitan")
+    for text in (" ".join(str(result).split()), result.to_html()):
+        assert "bf16 mixed precision, fused attention, sequence length 4096, AdamW, torchtitan" in text
+        assert all(part in text for part in ("times the prediction", "borrows", "no cost formula for custom.scan"))
+    answer = result.as_json()["predictions"][0]
+    assert (answer["assumptions"]["precision"], answer["verdict"]) == ("bf16_mixed", "does not fit")
+    assert answer["step_time_range"][1] == answer["step_time"] * answer["accuracy"]["high"]
+
+
+def test_unvalidated_compute_model_claims_no_error_range():
+    step = predict(compute="constant:1 us", workers=1)[0]
+    assert step.step_time_range is None and "not validated" in str(step)
+    assert step.mfu is None  # these kernels would exceed the device's peak
+
+
+@pytest.mark.parametrize(("gpu", "needs_more_devices"), [("h100", False), ("rtx-4090", True)])
+def test_remedy_fits_and_keeps_the_batch(gpu, needs_more_devices):
+    step = predict(gpu=gpu, batch=64)[0]
+    remedy = step.remedy
+    assert not step.fits and remedy.batch == 64 and (remedy.ranks > 2) == needs_more_devices
+    changed = predict(gpu=gpu, batch=64, strategies=remedy.strategy, workers=remedy.ranks)[0]
+    assert (changed.verdict, changed.step_time) == ("fits", remedy.step_time)
+
+
+def test_sharded_optimizer_does_not_give_superlinear_efficiency():
+    assert predict(strategies="zero1", workers=8, batch=8, framework="nemo")[0].efficiency < 1
+
+
+def test_mfu_counts_half_of_causal_attention():
+    step, seq_len = predict(workers=1, batch=1)[0], 4096
+    weights = step.spec.workload.num_parameters - 128_256 * 4096  # the embedding is a lookup
+    flop = seq_len * (6 * weights + 6 * 8 * 4096 * seq_len)  # Megatron-LM's formula
+    assert step.mfu == pytest.approx(flop / step.step_time / 989e12, rel=0.02)
+
+
+def test_default_batch_suits_long_sequences():
+    assert predict(batch=None, strategies="fsdp")[0].fits
+    assert predict(batch=None, strategies="fsdp:num_microbatches=4")[0].spec.batch == 8
+
+
+def test_one_full_gpu_has_full_efficiency_and_draws_its_own_power():
+    step = predict(gpu="rtx-4090", workers=1)[0]
+    assert (step.efficiency, step.energy / step.step_time) == pytest.approx((1, 450))
+
+
+def test_moe_prediction_warns_of_its_larger_error():
+    result = predict(workload="mixtral-8x7b:num_layers=1,seq_len=128,tuning=qlora", workers=1)
+    dense_range, unquantized = result.as_json()["predictions"][0]["caveats"]
+    assert "dense models" in dense_range and "nor quantized" in unquantized

@@ -1,0 +1,81 @@
+"""Tests of parallel layouts through `predict` and `plan`."""
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import StrategyError
+from geartrain.models.workloads import get_workload
+from geartrain.papers.validation.case_config import STUDIES_DIR
+from geartrain.papers.validation.predicted_metrics import peak_memory, step_time
+from geartrain.papers.validation.published_results import load_published_results
+from geartrain.perf.cluster import load_cluster
+from geartrain.planning.search import plan
+from geartrain.planning.types import PlanRequest
+
+LLAMA = "llama-7b:seq_len=128,num_layers=2,dtype=bf16_mixed,attention=fused"
+ONE_STAGE = "pipeline:pp=1,num_microbatches=1"
+
+
+def predict(strategy, simulate=False, **options):
+    run = gt.Run(**{"workload": LLAMA, "cluster": "dgx-h100", "workers": 8, "batch": 8, **options}, strategy=strategy)
+    return run.predict(simulate=simulate)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("ddp", ONE_STAGE, "parallel"),
+        ("tensor_parallel:tp=2", f"{ONE_STAGE},tp=2", "parallel:tp=2"),
+        ("fsdp", f"{ONE_STAGE},fsdp=true", "zero3", "hsdp"),
+        ("fsdp:tp=4,sequence_parallel=true", "parallel:dp_shard=2,tp=4,sequence_parallel=true"),
+        ("zero1", "megatron:framework=eager"),
+    ],
+)
+def test_equal_layouts_get_equal_answers(names):
+    answers = {(step.step_time, step.bytes_per_rank, step.memory[0].total) for step in map(predict, names)}
+    assert len(answers) == 1
+
+
+def test_megatron_profile_matches_measured_b200_steps():
+    figures = load_published_results(STUDIES_DIR / "llm-on-b200.toml").figure
+    assert len(figures) == 16
+    for figure in figures:
+        quantity, tolerance = (
+            (peak_memory, 0.02) if figure.predict.endswith(":peak_memory") else (step_time, figure.tolerance)
+        )
+        assert quantity(**figure.args) == pytest.approx(figure.published, rel=tolerance), figure.name
+
+
+def test_param_dtype_is_predicted_as_mixed_precision():
+    cast = predict("fsdp:param_dtype=bf16", workload=LLAMA.replace("bf16_mixed", "fp32"), batch=512)
+    mixed = predict("fsdp", batch=512)
+    assert cast.bytes_per_rank == mixed.bytes_per_rank
+    assert cast.mfu == pytest.approx(mixed.mfu, rel=0.2)  # norms that compute in fp32 are halved too
+
+
+def test_tp_that_does_not_divide_the_heads_suggests_valid_layouts():
+    with pytest.raises(StrategyError, match=r"tp=3 does not divide the 32 key/value heads.*\n.*dp_shard=3,tp=2"):
+        predict("megatron:tp=3", workers=6)
+
+
+def test_diloco_over_fsdp_shards_its_state_and_shares_the_link_between_nodes():
+    options = {"cluster": "v100x8-25g", "workload": "llama-7b:seq_len=128,num_layers=2"}
+    replica, size = predict("fsdp", **options), get_workload(options["workload"]).gradient_bytes
+    step, simulated = (
+        predict("parallel:dp_shard=8,replicate=diloco:period=2", flag, workers=16, batch=16, **options)
+        for flag in (False, True)
+    )
+    assert step.memory[0].total - replica.memory[0].total == pytest.approx(3 * size / 8)
+    assert step.bytes_per_rank == pytest.approx(replica.bytes_per_rank + size / 8 / 2)
+    assert step.step_time > replica.step_time + size / (25e9 / 8) / 2
+    assert step.step_time == pytest.approx(simulated.step_time, rel=0.02)
+
+
+@pytest.mark.extended
+def test_plan_considers_tensor_parallelism_and_diloco_over_shards():
+    workload = get_workload("llama2-70b:seq_len=128,num_layers=2,attention=fused,dtype=fp32")
+    result = plan(PlanRequest(workload=workload, cluster=load_cluster("p3dn"), ranks=16, batch=32, num_simulated=0))
+    assert any(item.layout and item.layout.tp > 1 for item in (result.best, *result.runners_up))
+    assert "parallel:dp_shard=8,replicate=diloco" in {
+        str(item.strategy) for item in (*result.faster_inexact_candidates, *result.slower_inexact_candidates)
+    }

@@ -1,0 +1,58 @@
+"""Tests of what a GPU holds besides tensors, and of whether a run is said to fit."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import geartrain as gt
+
+
+def predict_memory(workload, batch, workers=1, cluster="dgx-h100", **settings):
+    return gt.Run(workload=workload, cluster=cluster, workers=workers, batch=batch, **settings).predict().memory[0]
+
+
+@pytest.mark.parametrize(("fraction", "verdict"), [(0.7, "fits"), (0.88, "tight"), (0.99, "does not fit")])
+def test_tensors_cannot_fill_the_whole_gpu(fraction, verdict):
+    small = predict_memory("resnet18", 1000)
+    memory = predict_memory("resnet18", round(1000 * fraction * small.limit / small.total))
+    assert memory.total < memory.limit and memory.total < memory.reserved
+    assert (memory.verdict, memory.fits) == (verdict, fraction < 0.99)
+
+
+def test_nccl_buffers_grow_with_the_mesh_and_cpus_have_no_overhead():
+    one, sharded, mesh = (
+        predict_memory("gpt2:num_layers=2", 4, workers, strategy=strategy).overhead.get("NCCL buffers", 0)
+        for workers, strategy in [(1, "single"), (4, "fsdp"), (4, "parallel:dp_shard=2,tp=2")]
+    )
+    assert one == 0 < 2 * sharded == mesh
+    assert not predict_memory("resnet18", 4, cluster="local").overhead
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+def test_checkpointed_block_keeps_what_pytorch_keeps(strategy):
+    saved = []
+    block = nn.Sequential(nn.RMSNorm(64), nn.Linear(64, 64)).bfloat16()
+    with torch.autograd.graph.saved_tensors_hooks(lambda tensor: saved.append(tensor.nbytes), lambda packed: packed):
+        checkpoint(block, torch.ones(2048, 64, dtype=torch.bfloat16, requires_grad=True), use_reentrant=False)
+    llama = "llama-7b:hidden_size=64,intermediate_size=128,activation_checkpoint=blocks"
+    shallow, deep = (predict_memory(f"{llama},num_layers={depth}", 128, 2, strategy=strategy) for depth in (2, 3))
+    per_sample = (deep.kinds["activations"] - shallow.kinds["activations"]) / 64
+    assert per_sample == pytest.approx(sum(saved), rel=0.02)
+
+
+def test_megatron_spreads_experts_over_tensor_parallel_ranks():
+    pytest.importorskip("transformers")
+    by_ep, by_both = (
+        predict_memory("qwen3-30b-a3b:num_layers=1,vocab_size=256,num_experts=1024", 8, 8, strategy=strategy)
+        for strategy in ("megatron:ep=8", "megatron:ep=4,tp=2")
+    )
+    assert by_both.kinds["parameters"] == pytest.approx(by_ep.kinds["parameters"], rel=0.03)
+
+
+def test_offloading_frees_the_inputs_of_checkpointed_blocks():
+    kept, offloaded = (
+        predict_memory("gpt2:num_layers=2", 8, strategy="parallel:activation_checkpoint=full", framework=framework)
+        for framework in ("torchtune", "torchtune:offloads_activations=true")
+    )
+    assert kept.total - offloaded.total == 2 * 8 * 1024 * 768 * 2

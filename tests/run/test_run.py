@@ -1,0 +1,112 @@
+"""Tests of `Run` argument conversion, defaults and validation."""
+
+from dataclasses import FrozenInstanceError, replace
+from pathlib import Path
+
+import pytest
+import torch
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, PlacementError, StrategyError, UnknownNameError
+from geartrain.models.workloads import get_workload
+from geartrain.perf.cluster import dump_cluster, load_cluster
+from geartrain.perf.compute.models import Roofline
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_names_objects_and_paths_make_equal_runs(tmp_path):
+    path = tmp_path / "mine.toml"
+    path.write_text(dump_cluster(load_cluster("ethernet-10g")))
+    named = gt.Run(workload="alexnet", cluster="ethernet-10g", strategy="dasgd:period=8", workers=2)
+    given = gt.Run(workload=get_workload("alexnet"), cluster=path, strategy=gt.DaSGD(period=8), workers=2, batch=64)
+    assert named == given and hash(named) == hash(given)
+    assert len({gt.Run(task="digits", workers=2), gt.Run(task="digits", workers=2)}) == 1
+
+
+def test_defaults():
+    run = gt.Run(workload="alexnet", workers=4)
+    assert (run.batch, run.strategy, run.engine, run.compute) == (128, gt.DDP(), "simulated", "fitted")
+    assert gt.Run(workload="alexnet", workers=1).strategy == gt.Single()
+    assert gt.Run(task="digits", workers=2).compute == "measured"  # this machine has no data sheet
+    assert gt.Run(task="digits", workers=2, cluster="ethernet-1g").compute == "fitted"
+    assert gt.Run(task="digits", workers=2, engine="real").compute is None
+
+
+def test_run_is_immutable():
+    run = gt.Run(task="digits", cluster="ethernet-1g", workers=2)
+    with pytest.raises(FrozenInstanceError):
+        run.workers = 3
+    other = replace(run, workers=4, strategy="local_sgd", compute="constant:1 us")
+    assert repr(other) == (
+        "Run(task='digits', cluster='ethernet-1g', strategy='local_sgd', workers=4, batch=64, compute='constant:1 us')"
+    )
+
+
+class Small(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer, self.example_input_array = torch.nn.Linear(8, 4), torch.zeros(1, 8)
+
+    def forward(self, rows):
+        return self.layer(rows)
+
+
+def test_module_is_accepted_as_workload():
+    run = gt.Run(workload=Small(), cluster="ethernet-1g", workers=2)
+    assert (run.workload.name, run.workload.num_parameters) == ("Small", 36)
+    assert run.predict().bytes_per_rank == 36 * 4
+
+
+@pytest.mark.parametrize(
+    ("given", "error", "message"),
+    [
+        ({"workers": 2}, ConfigurationError, "give either task or workload"),
+        ({"workers": 2, "task": "digits", "workload": "vgg16"}, ConfigurationError, "give either task or workload"),
+        ({"workers": 0, "task": "digits"}, ConfigurationError, "workers=0: a run needs at least 1 worker"),
+        (
+            {"workers": "two", "task": "digits"},
+            ConfigurationError,
+            "workers is 'two', of type str; give an integer",
+        ),
+        ({"workers": 2, "task": "digits", "batch": 0}, ConfigurationError, "batch=0: a step needs at least 1 sample"),
+        ({"workers": 2, "task": "digits", "cluster": 5}, ConfigurationError, "cluster is 5, of type int; give a name"),
+        ({"workers": 2, "task": "digits", "strategy": 5}, ConfigurationError, "strategy is 5, of type int"),
+        ({"workers": 2, "task": 5}, ConfigurationError, "task is 5, of type int"),
+        ({"workers": 2, "workload": 5}, ConfigurationError, "workload is 5, of type int"),
+        ({"workers": 2, "workload": "vgg16", "compute": 5}, ConfigurationError, "compute is 5, of type int"),
+        ({"workers": 2, "task": "vgg16"}, ConfigurationError, 'give workload="vgg16" instead of task="vgg16"'),
+        ({"workers": 2, "workload": "resnet5O"}, UnknownNameError, "did you mean 'resnet50'"),
+        ({"workers": 2, "task": "digits", "engine": "rael"}, UnknownNameError, "did you mean 'real'"),
+        ({"workers": 2, "workload": "vgg16", "compute": "magic"}, UnknownNameError, "compute model"),
+        ({"workers": 2, "workload": "vgg16", "compute": "measured"}, ConfigurationError, "'measured' needs a task"),
+        ({"workers": 2, "workload": "vgg16", "engine": "real"}, ConfigurationError, "shapes and no numbers"),
+        ({"workers": 2, "task": "digits", "engine": "emulated"}, ConfigurationError, "give cluster, e.g. ethernet-1g"),
+        (
+            {"workers": 2, "task": "digits", "engine": "real", "cluster": "ethernet-1g"},
+            ConfigurationError,
+            "runs on this machine, not on 'ethernet-1g'",
+        ),
+        (
+            {"workers": 2, "task": "digits", "engine": "real", "compute": "roofline"},
+            ConfigurationError,
+            "compute estimates compute time in simulations",
+        ),
+    ],
+)
+def test_invalid_arguments_raise(given, error, message):
+    with pytest.raises(error) as caught:
+        gt.Run(**given)
+    assert message in str(caught.value)
+
+
+def test_infeasible_prediction_raises():
+    with pytest.raises(PlacementError):
+        gt.Run(workload="alexnet", cluster=ROOT / "examples/clusters/two-sites.toml", workers=1000).predict()
+    with pytest.raises(StrategyError, match="trains in one process"):
+        gt.Run(workload="alexnet", cluster="ethernet-1g", strategy="single", workers=2).predict()
+
+
+def test_compute_may_be_an_object():
+    half = gt.Run(workload="alexnet", cluster="ethernet-1g", workers=1, compute=Roofline(0.5)).predict()
+    assert half.spec.compute_model == Roofline(0.5)

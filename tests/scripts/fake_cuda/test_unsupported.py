@@ -1,0 +1,45 @@
+"""Tests that unsupported CUDA features report the source line and a workaround."""
+
+import pytest
+import torch
+
+from geartrain.common.errors import ScriptError
+from geartrain.scripts.fake_cuda.unsupported import suggest_workaround
+from tests.scripts.fake_cuda.child_process import with_fake_gpus
+
+
+@pytest.mark.multi
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize(
+    ("ask", "words"),
+    [
+        (lambda: torch.nested.nested_tensor([torch.ones(2)], device="cuda") * 2, ["old layout", "torch.jagged"]),
+        (lambda: torch.cuda.ExternalStream(7), ["another CUDA library", "torch.cuda.Stream()"]),
+    ],
+)
+def test_unsupported_feature_reports_line_and_workaround(ask, words):
+    def work(rank):
+        with pytest.raises(ScriptError) as caught:
+            ask()
+        return str(caught.value)
+
+    text = with_fake_gpus(work)
+    for word in [*words, "test_unsupported.py:", "change:"]:
+        assert word in text, text
+
+
+@pytest.mark.parametrize(
+    ("said", "words"),
+    [
+        ("ModuleNotFoundError: No module named 'flash_attn'", "scaled_dot_product_attention"),
+        ("ModuleNotFoundError: No module named 'triton'", "own operations"),
+        ("RuntimeError: 0 active drivers ([]). There should only be one.", "own operations"),
+        ("OSError: CUDA_HOME environment variable is not set.", "kernels in CUDA"),
+        ("RuntimeError: Expected all tensors to be on the same device, cuda:0 and cpu!", ""),
+        ("ModuleNotFoundError: No module named 'flask'", ""),
+    ],
+)
+def test_custom_kernel_error_suggests_workaround(said, words):
+    text = suggest_workaround(said)
+    assert words in text
+    assert bool(text) == bool(words)

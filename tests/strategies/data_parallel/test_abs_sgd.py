@@ -1,0 +1,258 @@
+"""Tests of ABS-SGD: its update rule, adaptive batch sizes and cost model."""
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+
+from geartrain.common.errors import GeartrainError, StrategyError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
+from geartrain.perf.cluster.overrides import NodeOverride, Overrides
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.strategies import parse
+from geartrain.strategies.data_parallel.abs_sgd import ABSSGD
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.definition import Task
+from geartrain.training.trainer import Trainer
+from tests.conformance.harness import train
+from tests.conformance.tasks import InfiniteLossTask, IntegerGradTask
+
+ENGINE = SimulatedEngine(compute=DEFAULT_COMPUTE)
+
+
+def cluster(rate="400 Mbit/s", speeds=()):
+    """Devices of 2 GFLOP/s; the first of them at the speeds given."""
+    device = Device(name="slow", flops={"fp32": 2e9, "fp64": 2e9}, memory=2**33, memory_bandwidth=1e12, source="chosen")
+    return Cluster(
+        name="bench",
+        source="chosen",
+        nodes=(NodeGroup(count=8, device=device),),
+        topology=Star(link=LinkSpec(bandwidth=rate, latency="50 us")),
+        overrides=Overrides(nodes=tuple(NodeOverride(node=i, speed=s) for i, s in enumerate(speeds) if s != 1)),
+    )
+
+
+@dataclass(frozen=True)
+class QuadraticTask(Task):
+    """curvature/2 |x - b|^2 with the sample b: the gradient is curvature * (x - b)."""
+
+    curvature: float = 1.0
+    rate: float = 0.25
+    name = "bowl"
+    source = "made for tests"
+
+    def build_model(self, seed):
+        model = nn.Module()
+        model.x = nn.Parameter(torch.ones(3, dtype=torch.float64))
+        return model
+
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=self.rate)
+
+    def batch_loss(self, model, batch):
+        return self.curvature / 2 * (model.x - batch.inputs).square().sum(1).mean()
+
+    def batches(self, rank, num_workers, batch, seed):
+        return CountingBatches(rank, batch)
+
+
+class CountingBatches:
+    """Batches in which every element of worker r's sample k is r + (k/8 mod 2)."""
+
+    def __init__(self, rank, batch):
+        self.rank, self.batch, self.next = rank, batch, 0
+
+    def take(self, num_samples=None):
+        first = torch.arange(self.next, self.next + num_samples, dtype=torch.float64) / 8 % 2 + self.rank
+        self.next += num_samples
+        inputs = first[:, None].expand(-1, 3)
+        return Batch.pair(inputs, inputs, num_samples / self.batch)
+
+    def state_dict(self):
+        return {"next": self.next}
+
+    def load_state_dict(self, state):
+        self.next = state["next"]
+
+
+def run_rounds(strategy, task, workers, steps, place):
+    """Samples of each worker in each round, and x after each round, on every worker."""
+
+    def main(ctx):
+        worker = strategy.bind(ctx, task)
+        batches = task.batches(ctx.rank, ctx.num_workers, 8, 0)
+        points, samples = [worker.model.x.detach().clone()], []
+        for step in range(steps):
+            ctx.mark_step(step, "begin")
+            samples.append(worker.step(batches).samples)
+            ctx.mark_step(step, "end", loss=0.0, samples=samples[-1])
+            points.append(worker.model.x.detach().clone())
+        worker.finish()
+        points.append(worker.model.x.detach().clone())
+        worker.close()
+        return samples, points
+
+    return ENGINE.run(main, place, workers=workers)
+
+
+def mean_gradients(task, counts, points):
+    """The mean gradient over the union of all workers' samples in each round, at the weights of that round."""
+    taken, found = [0] * len(counts), []
+    for t in range(len(counts[0])):
+        rows = []
+        for rank, count in enumerate(counts):
+            numbers = torch.arange(taken[rank], taken[rank] + count[t], dtype=torch.float64) / 8 % 2 + rank
+            rows += [task.curvature * (points[t] - number) for number in numbers]
+            taken[rank] += count[t]
+        found.append(torch.stack(rows).mean(0))
+    return found
+
+
+@pytest.mark.parametrize("speeds", [(), (0.5,)])
+def test_update_is_previous_rounds_mean_gradient(speeds):
+    task = QuadraticTask()
+    strategy = ABSSGD(microbatch_size=2, max_microbatches=5, lr_scale=1.0)
+    record = run_rounds(strategy, task, 3, 6, cluster("10 Mbit/s", speeds))
+    counts, points = [result[0] for result in record.results], record.results[0][1]
+    for result in record.results:
+        assert all(map(torch.equal, result[1], points)), "the same weights on all workers"
+    gradients = mean_gradients(task, counts, points)
+    torch.testing.assert_close(points[1], points[0])  # nothing to apply yet
+    for t in range(1, 6):
+        torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1])
+    torch.testing.assert_close(points[7], points[6] - task.rate * gradients[5])  # nothing is dropped at the end
+
+
+def test_one_worker_with_one_microbatch_is_delayed_sgd():
+    task = QuadraticTask()
+    points = run_rounds(ABSSGD(microbatch_size=4, max_microbatches=1, lr_scale=1.0), task, 1, 5, cluster()).results[0][
+        1
+    ]
+    gradients = mean_gradients(task, [[4] * 5], points)
+    for t in range(1, 5):
+        torch.testing.assert_close(points[t + 1], points[t] - task.rate * gradients[t - 1], rtol=0, atol=1e-15)
+
+
+def count_samples(strategy, place, workers=4, steps=8):
+    training = Trainer(strategy=strategy, task=Digits(), steps=steps, batch=64, evaluate=False)
+    record = ENGINE.run(training, place, workers=workers)
+    return record, [sum(step.values["samples"] for step in log.steps[2:]) for log in record.logs]
+
+
+def test_sample_counts_are_proportional_to_speed():
+    _, samples = count_samples(ABSSGD(microbatch_size=4, max_microbatches=64), cluster())
+    assert len(set(samples)) == 1
+    _, (slow, *fast) = count_samples(ABSSGD(microbatch_size=4, max_microbatches=64), cluster(speeds=(0.5,)))
+    assert len(set(fast)) == 1 and fast[0] / slow == pytest.approx(2, abs=0.35)
+
+
+def test_default_round_has_at_most_twice_the_global_batch():
+    slow_network = cluster("1 Mbit/s")
+    record, samples = count_samples(ABSSGD(), slow_network, steps=3)
+    assert sum(samples) == 2 * 64
+    last_step = record.logs[0].steps[-1]
+    predicted = ABSSGD().cost(task_workload(Digits()), Placement(slow_network, 4), 64)
+    assert predicted.step_time == pytest.approx(last_step.end - last_step.begin, rel=0.02)
+
+
+def test_unequal_workers_hardly_wait():
+    """The devices have speeds 1, 1 and 0.5."""
+    for micro_batch, most in ((1, 0.03), (4, 0.12)):
+        record, _ = count_samples(
+            ABSSGD(microbatch_size=micro_batch, max_microbatches=512), cluster(speeds=(0.5,)), workers=3
+        )
+        for rank in compute_run_time_breakdown(record).ranks:
+            idle = sum(step.times.wait + step.times.exposed_communication for step in rank.steps[2:])
+            assert idle <= most * sum(step.times.time for step in rank.steps[2:])
+
+
+def test_one_step_delay_halves_stable_learning_rate():
+    def end(rate):
+        points = run_rounds(
+            ABSSGD(microbatch_size=2, max_microbatches=1, lr_scale=1.0), QuadraticTask(rate=rate), 1, 80, cluster()
+        ).results[0][1]
+        return (points[-1] - 1).abs().max().item()
+
+    assert end(0.9) < 2 and end(1.1) > 10
+
+
+class PlainDigits(Digits):
+    """Digits without momentum, which works poorly with stale gradients."""
+
+    def build_optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), lr=0.2)
+
+
+def test_reaches_target_loss_before_synchronous():
+    place = cluster(rate="200 Mbit/s", speeds=(0.5,))
+
+    def time_to(strategy, steps):
+        record = ENGINE.run(
+            Trainer(strategy=strategy, task=PlainDigits(), steps=steps, batch=64, evaluate=False), place, workers=4
+        )
+        losses = [sum(log.steps[t].values["loss"] for log in record.logs) / 4 for t in range(steps)]
+        means = [sum(losses[t - 4 : t + 1]) / 5 for t in range(4, steps)]
+        assert min(means) < 1.8, min(means)
+        return max(log.steps[4 + next(t for t, mean in enumerate(means) if mean < 1.8)].end for log in record.logs)
+
+    assert time_to(ABSSGD(microbatch_size=8, lr_scale=1.0), 100) < time_to(parse("ddp:overlap=false"), 100)
+
+
+def test_rounds_reach_target_batch():
+    place = cluster("10 Gbit/s")
+    record, _ = count_samples(ABSSGD(microbatch_size=2, target_batch=40), place)
+    for t in range(8):
+        assert sum(log.steps[t].values["samples"] for log in record.logs) >= 40
+    record, samples = count_samples(ABSSGD(microbatch_size=2, max_microbatches=3, target_batch=1000), place)
+    assert samples == [6 * 6] * 4, "nobody computes more than it may, and nobody waits for ever"
+
+
+def test_cost_model_is_close_to_simulation():
+    place, strategy = cluster("100 Mbit/s"), ABSSGD(microbatch_size=4)
+    record, _ = count_samples(strategy, place)
+    steps = record.logs[0].steps
+    measured = (steps[-1].end - steps[1].end) / (len(steps) - 2)
+    form = strategy.cost(task_workload(Digits()), Placement(place, 4), 64)
+    assert form.step_time == pytest.approx(measured, rel=0.1)
+
+
+def test_nonfinite_loss_and_invalid_options_raise():
+    training = Trainer(
+        strategy=ABSSGD(microbatch_size=2, max_microbatches=2), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6
+    )
+    with pytest.raises(GeartrainError, match="worker 1 became inf"):
+        ENGINE.run(training, cluster(), workers=3)
+    with pytest.raises(StrategyError, match="max_microbatches"):
+        ABSSGD(min_microbatches=3, max_microbatches=2)
+    for rate in (0.0, -0.5, float("nan")):
+        with pytest.raises(StrategyError, match=f"lr_scale={rate}.*give"):
+            ABSSGD(lr_scale=rate)
+
+    class Half(IntegerGradTask):
+        def build_model(self, seed):
+            return super().build_model(seed).half()
+
+    with pytest.raises(StrategyError, match="train in float32"):
+        train(ENGINE, ABSSGD(), Half(), 2)
+
+
+def test_workers_agree_with_unused_frozen_and_tied_parameters():
+    results = train(ENGINE, ABSSGD(microbatch_size=2, max_microbatches=2), IntegerGradTask(awkward=True), 3)
+    assert all(map(torch.equal, results[0]["weights"], results[2]["weights"]))
+    assert not torch.equal(results[0]["weights"][0], IntegerGradTask(awkward=True).build_model(0).tensors[0])
+
+
+@pytest.mark.multi
+def test_loss_decreases_on_real_processes():
+    from geartrain.engines.real.engine import RealEngine
+
+    training = Trainer(strategy=ABSSGD(microbatch_size=8, max_microbatches=4), task=Digits(), steps=60, batch=64)
+    record = RealEngine().run(training, cluster(), workers=2)
+    first, second = record.results[:2]
+    assert first["losses"][-1] < first["losses"][0] and len(second["losses"]) == 60

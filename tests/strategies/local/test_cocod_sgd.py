@@ -1,0 +1,163 @@
+"""Tests of CoCoD-SGD (IJCAI 2019, arXiv 1906.12043): identities, timing and convergence."""
+
+import pytest
+import torch
+
+from geartrain.common.errors import StrategyError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.models import DEFAULT_COMPUTE
+from geartrain.perf.step_cost import Traffic
+from geartrain.strategies import parse
+from geartrain.strategies.local.cocod_sgd import split_proportionally
+from geartrain.training.trainer import Trainer
+from tests.conformance.harness import StepRunner, sent_per_step
+from tests.conformance.tasks import CurveFitTask
+from tests.strategies.non_iid import SortedDigits, train
+from tests.strategies.quadratic import Quadratic, history, plain_trajectory
+from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, wait_times, workload
+
+UNEQUAL = Quadratic(weights=(1 / 6, 2 / 6, 3 / 6))
+EXACT = {"rtol": 1e-13, "atol": 1e-13}
+
+
+@pytest.mark.parametrize(("period", "task"), [(4, UNEQUAL), (1, UNEQUAL), (3, Quadratic())])
+def test_model_is_earlier_average_plus_local_steps(period, task):
+    run = history(f"cocod_sgd:period={period}", task, 4 * period + 2)
+    for t in range(period, 4 * period + 2):
+        since = (t // period - 1) * period
+        for worker, x in enumerate(run.x):
+            own = sum(run.gradient(worker, step) for step in range(since, t))
+            torch.testing.assert_close(x[t], run.mean(since) - task.rate * own, **EXACT)
+
+
+def test_weighted_mean_model_follows_sgd():
+    run = history("cocod_sgd:period=4", UNEQUAL, 18)
+    for t in range(18):
+        torch.testing.assert_close(run.mean(t + 1), run.mean(t) - UNEQUAL.rate * run.mean_gradient(t), **EXACT)
+    assert all(torch.equal(end, run.end[0]) for end in run.end)
+    torch.testing.assert_close(run.end[0], run.mean(18), **EXACT)
+
+
+def test_period_one_averages_with_one_step_delay():
+    run, ddp = history("cocod_sgd:period=1", UNEQUAL, 6), history("ddp", UNEQUAL, 6)
+    for t in range(1, 7):
+        for worker, x in enumerate(run.x):
+            late = run.mean(t - 1) - UNEQUAL.rate * run.gradient(worker, t - 1)
+            torch.testing.assert_close(x[t], late, **EXACT)
+    assert not torch.allclose(run.x[0][6], ddp.x[0][6], atol=1e-3)
+
+
+def test_one_worker_equals_plain_sgd():
+    task = Quadratic(weights=(1.0,))
+    assert all(map(torch.equal, history("cocod_sgd:period=2", task, 9).x[0], plain_trajectory(task, 9)))
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_identical_data_equals_one_worker(workers):
+    task = Quadratic(weights=(1 / workers,) * workers, same=True)
+    run = history("cocod_sgd:period=3", task, 10)
+    for x in run.x:
+        assert all(map(torch.equal, x, plain_trajectory(task, 10)))
+
+
+@pytest.mark.parametrize("ratio", [0.5, 3.0, 6.0])
+def test_round_time_is_max_of_compute_and_all_reduce(ratio):
+    place = cluster(ratio)
+    t_c = local_step_time(place)
+    assert round_time("cocod_sgd:period=4", place) == pytest.approx(max(4.0, ratio) * t_c, rel=1e-3)
+    assert round_time("local_sgd:period=4", place) == pytest.approx((4 + ratio) * t_c, rel=1e-3)
+    assert round_time("ddp:overlap=false", place) == pytest.approx((1 + ratio) * t_c, rel=1e-3)
+
+
+@pytest.mark.slow
+def test_matches_local_sgd_on_iid_data_and_degrades_on_sorted_data():
+    """With momentum 0.9 and models up to two periods apart: within 0.1 of a loss that fell from 2.3."""
+    _, late = train("cocod_sgd:period=4", Digits())
+    _, at_once = train("local_sgd:period=4", Digits())
+    assert sum(late[-20:]) / 20 == pytest.approx(sum(at_once[-20:]) / 20, abs=0.1)
+    lost = {}
+    for period in (4, 16):
+        apart = [
+            train(f"{name}:period={period}", SortedDigits(), steps=80)[0]["accuracy"]
+            for name in ("local_sgd", "cocod_sgd")
+        ]
+        lost[period] = apart[0] - apart[1]
+    assert lost[16] > lost[4] + 0.2
+
+
+HALF_SPEED = [{"node": 0, "speed": 0.5}]
+
+
+def test_proportional_batches_remove_waiting():
+    """One of two workers at half speed: the other one waits half of its time, unless it takes twice as much."""
+    slow, t_c = cluster(0.5, 2, HALF_SPEED), local_step_time(cluster(0.5, 2), 2)
+    still = wait_times("cocod_sgd:period=4", slow, 2)
+    # The copies that are merged and sent take a thousandth of a step.
+    assert still[0] == 0 and still[1] == pytest.approx((2 - 1) * 4 * t_c - 0.5 * t_c, rel=1e-3)
+    equal, dealt = (run(f"cocod_sgd:period=4,sampling={sampling}") for sampling in ("equal", "proportional"))
+    assert [log.steps[-1].values["samples"] for log in equal.logs] == [32, 32]
+    assert [log.steps[0].values["samples"] for log in dealt.logs] == [32, 32]  # measured in the first period
+    samples = [log.steps[-1].values["samples"] for log in dealt.logs]
+    assert sum(samples) == 64 and samples[0] < samples[1]
+
+
+def run(text, steps=12):
+    half = load_cluster("ethernet-10g").model_validate(
+        {**load_cluster("ethernet-10g").model_dump(), "overrides": {"nodes": HALF_SPEED}}
+    )
+    training = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=64)
+    return SimulatedEngine(DEFAULT_COMPUTE).run(training, half, workers=2)
+
+
+def test_proportional_split_uses_largest_remainder():
+    assert split_proportionally(64, [1.0, 2.0]) == [21, 43]
+    assert split_proportionally(10, [1.0, 1.0, 1.0]) == [4, 3, 3]
+    assert split_proportionally(4, [1e-9, 1.0, 1e-9]) == [1, 2, 1]  # every worker gets a sample
+
+
+def test_proportional_sampling_resumes_exactly():
+    strategy, task = parse("cocod_sgd:period=2,sampling=proportional"), CurveFitTask()
+    for before in (1, 3):
+        whole = simulated(StepRunner(strategy, task, 6, 8))
+        saved = simulated(StepRunner(strategy, task, before, 8))
+        rest = simulated(StepRunner(strategy, task, 6 - before, 8, tuple(result["state"] for result in saved)))
+        for one, two, full in zip(saved, rest, whole, strict=True):
+            assert one["losses"] + two["losses"] == full["losses"]
+            assert all(map(torch.equal, two["weights"], full["weights"]))
+
+
+def simulated(main):
+    return SimulatedEngine(DEFAULT_COMPUTE).run(main, load_cluster("ethernet-10g"), workers=2).results
+
+
+def test_proportional_sampling_costs_one_all_gather():
+    def sent(sampling):
+        main = StepRunner(parse(f"cocod_sgd:period=2,sampling={sampling}"), CurveFitTask(), 6, 8)
+        return SimulatedEngine(DEFAULT_COMPUTE).run(main, load_cluster("ethernet-10g"), workers=2)
+
+    dealt, equal = sent("proportional"), sent("equal")
+    assert [op.size for op in dealt.logs[0].ops if op.kind == "all_gather"] == [32]
+    # 44 parameters, one message to the other worker, every second step.
+    assert sent_per_step(dealt, 6, 2) == sent_per_step(equal, 6, 2) == [Traffic(nbytes=4 * 44 / 2, messages=1 / 2)] * 2
+
+
+def test_proportional_sampling_rejects_attach_and_meta_tensors():
+    strategy = parse("cocod_sgd:sampling=proportional")
+    with pytest.raises(StrategyError, match="loads its own data"):
+        strategy.attach(None, None)
+    with pytest.raises(StrategyError, match="needs real training"):
+        SimulatedEngine().run(
+            StepRunner(strategy, CurveFitTask(), 1, 8), load_cluster("ethernet-10g"), workers=2, meta=True
+        )
+
+
+def test_cost_model_uses_proportional_batch_sizes():
+    place = Placement(cluster(0.5, 2, HALF_SPEED), 2)
+    equal, dealt = (
+        parse(f"cocod_sgd:sampling={sampling}").cost(workload(), place, BATCH) for sampling in ("equal", "proportional")
+    )
+    # 64 samples at speeds 1 and 2: 21 and 43 in place of 32 and 32; the slower one decides, at half speed.
+    assert dealt.compute / equal.compute == pytest.approx(43 / 64, rel=0.05)

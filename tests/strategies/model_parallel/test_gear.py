@@ -1,0 +1,561 @@
+"""Tests of gear training (arXiv 1806.03925), as defined by this project."""
+
+import copy
+from itertools import pairwise, product
+
+import pytest
+import torch
+
+from geartrain.common.errors import NonFiniteLossError, StrategyError
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.digits import Digits
+from geartrain.models.tracing.tracer import task_workload
+from geartrain.models.workloads import get_workload
+from geartrain.papers.studies.gear import two_gear_cycle_time
+from geartrain.papers.validation.predicted_metrics import resolve_cluster
+from geartrain.perf.cluster.files import load_cluster
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.models import ConstantCompute, Roofline
+from geartrain.perf.step_cost import Traffic
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.gear.schedule import MultiratePipelineSchedule
+from geartrain.training.task.batch import Batch
+from geartrain.training.trainer import Trainer
+from tests.conformance.cases import real_engine
+from tests.conformance.harness import CLUSTER, StepRunner, plain_loop, predicted_traffic, run, sent_per_step, train
+from tests.conformance.tasks import CurveFitTask, SequentialIntegerGradTask
+from tests.distributed.parallel.reference import Recipe, assert_all_close
+from tests.strategies.mlp_task import MLPTask
+
+ENGINE = SimulatedEngine(Roofline(1e-3))
+EXACT = {"rtol": 1e-12, "atol": 1e-13}
+BATCH = 8
+LOSS_BYTES = 24
+
+
+def weights(text, task, workers=2, *, steps=3, batch=BATCH):
+    return train(ENGINE, parse(text), task, workers, steps=steps, batch=batch)[0]["weights"]
+
+
+def same(left, right):
+    return len(left) == len(right) and all(map(torch.equal, left, right))
+
+
+def close(left, right):
+    assert len(left) == len(right)
+    for mine, other in zip(left, right, strict=True):
+        torch.testing.assert_close(mine, other, **EXACT)
+
+
+def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=False, train_bottom=True):
+    """Train two gears in one process with two optimizers, following the pseudo-code directly."""
+    model = task.build_model(0)
+    bottom, top = model.part0, model.part1
+    slow, fast = (top, bottom) if slow_top else (bottom, top)
+    opt_slow, opt_fast = task.build_optimizer(slow), task.build_optimizer(fast)
+    batches = task.batches(0, 1, batch, seed=3)
+    for _ in range(steps):
+        whole, old = batches.take(), copy.deepcopy(bottom)
+        rows = list(zip(whole.inputs.chunk(ratio), whole.targets.chunk(ratio), strict=True))
+        opt_slow.zero_grad()
+        features = []
+        for x, y in rows:
+            opt_fast.zero_grad()
+            # A fast bottom lets all micro-batches through at the parameters that it had when the revolution began.
+            h = (old if slow_top else bottom)(x)
+            features.append(h.detach())
+            loss = task.batch_loss(top, Batch.pair(h, y, 1.0))
+            if slow_top:
+                old.zero_grad()
+                (loss / ratio).backward()
+                for p, q in zip(bottom.parameters(), old.parameters(), strict=True):
+                    p.grad = ratio * q.grad
+                opt_fast.step()
+            else:
+                loss.backward()
+                opt_fast.step()
+        if slow_top:
+            opt_slow.step()
+        elif train_bottom:
+            for p in bottom.parameters():
+                p.grad /= ratio
+            opt_slow.step()
+        for _ in range(replay):
+            for h, (_, y) in zip(features, rows, strict=True):
+                opt_fast.zero_grad()
+                task.batch_loss(top, Batch.pair(h, y, 1.0)).backward()
+                opt_fast.step()
+    return [p.detach() for p in model.parameters()]
+
+
+# Core properties
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.parametrize(
+    ("text", "workers"),
+    [
+        ("gear:speeds=1-1", 1),
+        ("gear:speeds=1-1", 2),
+        ("gear:gears=3,speeds=1-1-1", 3),
+        ("gear:gears=3,speeds=1-1-1", 2),
+    ],
+)
+def test_equal_speeds_equal_plain_sgd(text, workers, momentum):
+    for task in (MLPTask((2, 1, 1), momentum=momentum), Digits()):
+        assert same(weights(text, task, workers), plain_loop(task, steps=3, batch=BATCH))
+
+
+def test_equal_speeds_equal_plain_adam():
+    task = CurveFitTask()
+    assert same(weights("gear:split_points=2,speeds=1-1", task), plain_loop(task, steps=3, batch=BATCH))
+
+
+def test_updates_follow_speeds_and_send_each_microbatch_once():
+    def main(ctx):
+        worker, batches = parse("gear:speeds=1-4").bind(ctx, MLPTask()), MLPTask().batches(0, 1, BATCH, 0)
+        return [(result.updates, result.samples) for result in (worker.step(batches) for _ in range(3))]
+
+    record = ENGINE.run(main, CLUSTER, workers=2)
+    assert list(record.results) == [[(1, BATCH)] * 3, [(4, BATCH)] * 3]
+    activations = 2 * 3 * 8  # two samples of three float64 features
+    for log, nbytes in zip(record.logs, (activations, activations + LOSS_BYTES), strict=True):
+        assert [op.nbytes for op in log.ops if "send" in op.kind] == [nbytes] * 12
+
+
+def test_frozen_top_gives_bottom_one_full_batch_step():
+    task = MLPTask()
+    ours, model = weights("gear:speeds=1-0", task, steps=1), task.build_model(0)
+    task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
+    task.build_optimizer(model.part0).step()
+    assert same(ours, [p.detach() for p in model.parameters()])
+
+
+def test_zero_lr_top_gives_bottom_mean_microbatch_gradient():
+    """The top gear updates four times with a learning rate of zero, instead of having speed 0."""
+    task = MLPTask()
+    ours, model = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1), task.build_model(0)
+    task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
+    task.build_optimizer(model.part0).step()
+    close(ours, [p.detach() for p in model.parameters()])
+
+
+class FrozenTopTask(MLPTask):
+    """The last part, which has a tensor more than the others, has a rate of zero."""
+
+    def build_optimizer(self, model):
+        groups = [{"params": model.part0.parameters()}, {"params": model.part1.parameters(), "lr": 0.0}]
+        return torch.optim.SGD(groups, lr=self.rate)
+
+
+def test_frozen_bottom_trains_head_on_fixed_features():
+    task = MLPTask()
+    ours = weights("gear:speeds=0-4", task)
+    assert same(ours, reference_loop(task, 4, train_bottom=False))
+    assert same(ours[:2], list(task.build_model(0).part0.parameters()))
+
+
+def test_bottom_gradient_matches_finite_differences():
+    task, ratio = MLPTask(rate=0.1), 4
+    ours, model = weights("gear:speeds=1-4", task, steps=1), task.build_model(0)
+    whole = task.batches(0, 1, BATCH, 3).take()
+    rows = list(zip(whole.inputs.chunk(ratio), whole.targets.chunk(ratio), strict=True))
+    tops = []
+    optimizer = task.build_optimizer(model.part1)
+    for x, y in rows:
+        tops.append(copy.deepcopy(model.part1).requires_grad_(False))
+        optimizer.zero_grad()
+        task.batch_loss(model.part1, Batch.pair(model.part0(x).detach(), y, 1.0)).backward()
+        optimizer.step()
+
+    def mean_loss():
+        losses = [
+            task.batch_loss(top, Batch.pair(model.part0(x), y, 1.0)) for top, (x, y) in zip(tops, rows, strict=True)
+        ]
+        return sum(losses) / ratio
+
+    weight = model.part0[0].weight
+    (exact,) = torch.autograd.grad(mean_loss(), weight)
+    applied = (weight.detach() - ours[0]) / task.rate
+    torch.testing.assert_close(applied, exact, rtol=1e-10, atol=1e-12)
+    with torch.no_grad():
+        step, found = 1e-6, []
+        for sign in (1, -1):
+            weight[1, 2] += sign * step
+            found.append(mean_loss().item())
+            weight[1, 2] -= sign * step
+    assert applied[1, 2].item() == pytest.approx((found[0] - found[1]) / (2 * step), rel=1e-6)
+
+
+@pytest.mark.extended
+def test_digits_accuracy_matches_sgd():
+    def accuracy(text, workers):
+        training = Trainer(strategy=parse(text), task=Digits(), steps=100, batch=64)
+        return SimulatedEngine().run(training, CLUSTER, workers=workers).results[0]["metric"]["accuracy"]
+
+    plain = accuracy("single", 1)
+    for ratio in (2, 8):  # 1 is plain SGD to the bit
+        assert accuracy(f"gear:split_points=hidden,speeds=1-{ratio}", 2) >= plain - 0.02
+
+
+# Time and bytes
+
+DEEP = MLPTask((8, 2), width=128, dtype=torch.float32, samples=256)
+"""The bottom computes four times as much as the top, as nearly as a last layer of one output lets it."""
+
+
+SLOW = Roofline(0.002)  # arithmetic takes longer than memory everywhere, so that layers add up
+
+
+def fast_cluster(rate="100 GB/s"):
+    return resolve_cluster({"base": "ethernet-10g", "topology": {"link": {"latency": "0 us", "bandwidth": rate}}})
+
+
+def timed(text, workers, cluster):
+    """Simulate on meta tensors. Return the steady-state step time, the predicted time and the record."""
+    strategy, model = parse(text), SLOW
+    training = Trainer(strategy=strategy, task=DEEP, steps=7, batch=256, evaluate=False)
+    record = run(SimulatedEngine(model), training, workers, meta=True, cluster=cluster)
+    ends = [max(log.steps[index].end for log in record.logs) for index in (-2, -1)]
+    cost = strategy.cost(task_workload(DEEP), Placement(cluster, workers), 256, model)
+    return ends[1] - ends[0], cost.step_time, record
+
+
+def test_balanced_speeds_with_replay_keep_both_gears_busy():
+    ratio, _, record = timed("gear:speeds=1-4,replay=3", 2, fast_cluster())
+    for rank, log in zip(compute_run_time_breakdown(record).ranks, record.logs, strict=True):
+        span = log.steps[-1].end - log.steps[-4].begin
+        assert sum(step.times.compute for step in rank.steps[-4:]) >= 0.9 * span
+    lock_step, _, _ = timed("gear:speeds=1-1", 2, fast_cluster())
+    assert ratio < lock_step
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("text", "workers"),
+    [
+        ("gear:speeds=1-1", 1),
+        ("gear:speeds=1-1", 2),
+        ("gear:speeds=1-4", 2),
+        ("gear:speeds=4-1", 2),
+        ("gear:speeds=4-1,stash=false", 2),
+        ("gear:speeds=0-2", 2),
+        ("gear:speeds=1-4,replay=3", 2),
+        ("gear:speeds=1-4,workers=4-1", 5),
+    ],
+)
+def test_cost_model_matches_simulation(text, workers):
+    seconds, closed, _ = timed(text, workers, fast_cluster())
+    assert closed == pytest.approx(seconds, rel=0.01)
+
+
+def test_step_time_is_within_two_gear_bound():
+    seconds, _, _ = timed("gear:speeds=1-4", 2, fast_cluster())
+    work = task_workload(DEEP)
+    layers = [sum(getattr(layer, name) for layer in work.layers[:16]) for name in ("forward_flop", "backward_flop")]
+    assert two_gear_cycle_time(forward=1, backward=2, top=0.75, ratio=4) == 1 + 12 + 2
+    rate = 64 / (SLOW.efficiency * Placement(fast_cluster(), 2).device(0).peak_flops_for_dtype("fp32"))
+    forward, backward = (flop * rate for flop in layers)
+    top = (forward + backward) / 4
+    assert seconds <= two_gear_cycle_time(forward=forward, backward=backward, top=top, ratio=4) * 1.01
+
+
+@pytest.mark.parametrize(("text", "workers"), [("gear:speeds=0-3", 2), ("gear:speeds=1-3,workers=2-3", 5)])
+def test_traffic_matches_cost_model(text, workers):
+    """A frozen bottom gear receives no gradients, and rows go only to the workers that handle them."""
+    main = StepRunner(parse(text), SequentialIntegerGradTask(), steps=3, batch=8)
+    record = run(ENGINE, main, workers)
+    assert sent_per_step(record, 3) == list(predicted_traffic(parse(text), SequentialIntegerGradTask(), workers))
+    sent = predicted_traffic(parse("gear:speeds=1-4"), MLPTask(), 2)
+    assert sent == tuple(Traffic(nbytes=BATCH * 3 * 8 + extra, messages=4) for extra in (0, 4 * LOSS_BYTES))
+
+
+# Speeds, replay, stash
+
+
+@pytest.mark.parametrize("ratio", [2, 4, 8])
+@pytest.mark.parametrize("replay", [0, 2])
+@pytest.mark.parametrize("workers", [1, 2])
+def test_slow_bottom_with_replay_matches_reference(ratio, replay, workers):
+    task = MLPTask(momentum=0.5)
+    close(weights(f"gear:speeds=1-{ratio},replay={replay}", task, workers), reference_loop(task, ratio, replay=replay))
+
+
+def test_fast_bottom_with_stash_uses_weights_from_step_start():
+    task = MLPTask((2, 1), momentum=0.5)
+    close(weights("gear:speeds=4-1", task), reference_loop(task, 4, slow_top=True))
+
+
+def test_without_stash_distributed_run_equals_single_worker():
+    """A gear holds back micro-batches until it has updated, as if none were in flight."""
+    task = MLPTask((1, 1, 1), momentum=0.5)
+    for speeds in ("4-1-2", "2-4-1", "3-1-3"):
+        text = f"gear:gears=3,speeds={speeds},stash=false"
+        assert same(weights(text, task, 3), weights(text, task, 1))
+    assert not same(weights("gear:gears=3,speeds=4-1-2", task, 3), weights("gear:gears=3,speeds=4-1-2", task, 1))
+
+
+@pytest.mark.parametrize(("workers", "counts"), [("3-2", (3, 2)), ("1-4", (1, 4)), ("2-2", (2, 2))])
+@pytest.mark.parametrize("speeds", ["1-1", "1-3", "2-1"])
+def test_data_parallel_gear_matches_one_worker_per_gear(workers, counts, speeds):
+    task = MLPTask(momentum=0.5)
+    ours = weights(f"gear:speeds={speeds},workers={workers}", task, sum(counts))
+    close(ours, weights(f"gear:speeds={speeds}", task, 2))
+
+
+def test_small_batch_reduces_microbatch_count():
+    task = MLPTask()
+    close(weights("gear:speeds=1-8", task, batch=4), reference_loop(task, 4, batch=4))
+    for speed, due in ((3, (2, 5, 8)), (10**12, tuple(range(1, 9)))):
+        assert MultiratePipelineSchedule(ranks=((0,),), speeds=(speed,)).optimizer_step_boundaries(0, 8) == due
+
+
+def test_linear_scaling_multiplies_the_rate_of_the_slow_gear():
+    for scale in (2, 3):
+        slow, scaled = (
+            weights("gear:speeds=1-4", MLPTask(), steps=1),
+            weights(f"gear:speeds=1-4,max_scale={scale}", MLPTask(), steps=1),
+        )
+        start = list(MLPTask().build_model(0).part0.parameters())
+        close(
+            [scale * (a - b) for a, b in zip(slow, start, strict=False)],
+            [a - b for a, b in zip(scaled, start, strict=False)],
+        )
+        assert same(slow[2:], scaled[2:])
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_tied_llama_with_padding_and_clipping_matches_plain_loop_with_three_optimizers(workers):
+    recipe = Recipe.of("llama", batch=8, tie_word_embeddings=True)
+    model = recipe.task().build_model(0)
+    first, tied = list(model.model.layers[0].parameters()), [model.lm_head.weight]
+    last = [*model.model.layers[1:].parameters(), model.model.norm.weight]
+
+    def update(parameters, tokens):
+        for parameter in parameters:
+            parameter.grad /= tokens
+        torch.nn.utils.clip_grad_norm_(parameters, 0.5)
+        optimizer = torch.optim.SGD(parameters, lr=0.1)
+        optimizer.step()
+        optimizer.zero_grad()
+
+    for step in range(recipe.steps):
+        total = 0
+        for start in (8 * step, 8 * step + 4):
+            loss, tokens = recipe.loss(model, recipe.collate(recipe.samples[start : start + 4]))
+            (loss * tokens).backward()
+            update(last, tokens)
+            total += tokens
+        update(first, total)
+        update(tied, total)
+    options = {"optimizer": lambda model: torch.optim.SGD(model.parameters(), lr=0.1), "lr_scheduler": None}
+    assert_all_close(
+        recipe.train("gear:split_points=model.layers.1,speeds=1-2", workers, **options), model.state_dict()
+    )
+
+
+# Planning
+
+
+def test_default_gets_faster_with_more_workers_on_a_fast_network():
+    workload, cluster = get_workload("resnet50"), load_cluster("ethernet-100g")
+    times = [parse("gear").cost(workload, Placement(cluster, n), 128, Roofline(0.1)).step_time for n in (1, 2, 4, 8)]
+    assert all(more < 0.75 * fewer for fewer, more in pairwise(times))
+
+
+@pytest.mark.parametrize("cluster", ["ethernet-1g", "ethernet-100g"])
+def test_default_is_within_five_percent_of_exhaustive_search(cluster):
+    workload = get_workload("alexnet")
+    arguments = (workload, Placement(load_cluster(cluster), 4), 256, Roofline(0.5))
+    best = min(
+        parse(f"gear:split_points={block.modules[0]},speeds=1-{ratio},workers={workers}").cost(*arguments).step_time
+        for block, ratio, workers in product(workload.blocks[1:], (1, 2, 4, 8), ("1-3", "2-2", "3-1"))
+    )
+    assert parse("gear").cost(*arguments).step_time <= 1.05 * best
+
+
+def test_planning_keeps_given_options_and_round_trips():
+    arguments = (task_workload(DEEP), Placement(fast_cluster(), 5), 256, SLOW)
+    resolved = parse("gear:speeds=1-4").resolve_options(*arguments)
+    assert str(resolved) == "gear:split_points=part1,speeds=1-4,workers=4-1"
+    assert parse(str(resolved)).resolve_options(*arguments) == resolved
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ("gear:split_points=a+b", "name the first module of each gear"),
+        ("gear:speeds=1-2-3", "an integer for each of the 2 gears"),
+        ("gear:speeds=0-0", "nothing is ever updated"),
+        ("gear:speeds=1-0,replay=1", "learns nothing from replay"),
+        ("gear:workers=0-2", "leaves a gear without workers"),
+        ("gear:gears=3,mode=free", "defined for two gears"),
+        ("gear:max_in_flight=1", "only to mode=free"),
+        ("gear:max_staleness=0", "only to mode=free"),
+        ("gear:gears=1", "too small"),
+    ],
+)
+def test_invalid_options_raise(text, told):
+    with pytest.raises(StrategyError, match=told):
+        parse(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "task", "workers", "told"),
+    [
+        ("gear:split_points=head", MLPTask(), 2, "in order, among part1"),
+        ("gear:gears=3", MLPTask(), 3, "into 3 stages"),
+        ("gear:workers=2-2", MLPTask(), 3, "adds up to 4"),
+        ("gear:mode=free", MLPTask(), 3, "needs exactly 2 workers"),
+    ],
+)
+def test_incompatible_model_or_worker_count_raises(text, task, workers, told):
+    with pytest.raises(StrategyError, match=told):
+        parse(text).cost(task_workload(task), Placement(CLUSTER, workers), BATCH)
+
+
+# Free-running
+
+
+def test_free_mode_with_one_in_flight_equals_plain_loop():
+    for task in (MLPTask(momentum=0.5), Digits()):
+        free = weights("gear:mode=free,speeds=1-1,max_staleness=0,max_in_flight=1", task)
+        assert same(free, plain_loop(task, steps=3, batch=BATCH))
+
+
+@pytest.mark.parametrize("speeds", ["1-1", "2-3", "3-2", "1-4", "0-3", "1-5", "20-20"])
+def test_free_mode_with_one_in_flight_matches_meshed_without_stash(speeds):
+    """Also where speeds do not divide, where micro-batches differ in size, and where there are fewer than updates."""
+    task = MLPTask(momentum=0.5)
+    meshed = weights(f"gear:stash=false,speeds={speeds}", task)
+    close(weights(f"gear:mode=free,max_in_flight=1,speeds={speeds}", task), meshed)
+
+
+FREE = "gear:mode=free,speeds=1-4,replay=2"
+
+
+def mean_sent(record, steps):
+    """Return each rank's traffic per step, including messages that are received after its last step."""
+    sends = [[op.nbytes for op in log.ops if "send" in op.kind] for log in record.logs]
+    return [Traffic(nbytes=sum(sizes) / steps, messages=len(sizes) / steps) for sizes in sends]
+
+
+def test_free_mode_is_deterministic_and_matches_predicted_traffic():
+    main = StepRunner(parse(FREE), MLPTask(), steps=6, batch=BATCH)
+    first, second = run(ENGINE, main, 2), run(ENGINE, main, 2)
+    assert first.logs == second.logs
+    assert mean_sent(first, 6) == list(predicted_traffic(parse(FREE), MLPTask(), 2))
+
+
+def test_free_mode_is_faster_than_meshed():
+    def seconds(text):
+        record = run(ENGINE, StepRunner(parse(text), MLPTask((4, 4), width=64), steps=8, batch=64), 2)
+        return max(log.steps[-1].end for log in record.logs)
+
+    assert seconds("gear:mode=free,speeds=1-1") < 0.75 * seconds("gear:speeds=1-1")
+
+
+def test_free_gears_learn_digits_and_replay_while_they_wait():
+    training = Trainer(
+        strategy=parse("gear:mode=free,split_points=hidden,speeds=1-2,replay=1"), task=Digits(), steps=70, batch=64
+    )
+    record = ENGINE.run(training, CLUSTER, workers=2)
+    assert record.results[0]["metric"]["accuracy"] > 0.8
+    assert sum(step.values["replays"] for step in record.logs[1].steps) > 0
+
+
+def test_free_mode_without_stash_uses_current_weights():
+    task = MLPTask((2, 1), momentum=0.5)
+    losses = train(ENGINE, parse("gear:mode=free,speeds=2-4,stash=false"), task, 2, steps=20)[1]["losses"]
+    assert losses[-1] < losses[0] / 2
+    assert losses != train(ENGINE, parse("gear:mode=free,speeds=2-4"), task, 2, steps=20)[1]["losses"]
+
+
+def test_free_mode_drops_stale_activations_and_bounds_update_ratio():
+    task = MLPTask((1, 6), width=32, momentum=0.5)
+    strategy = parse("gear:mode=free,speeds=4-4,max_staleness=0,replay=9,max_in_flight=4")
+
+    def main(ctx):
+        worker = strategy.bind(ctx, task)
+        batches = task.batches(0, 1, 16, 0)
+        results = [worker.step(batches) for _ in range(12)]
+        worker.finish()
+        return results
+
+    bottom, top = SimulatedEngine(ConstantCompute(1e-4)).run(main, CLUSTER, workers=2).results
+    assert sum(result.values["lost"] for result in top) > 0
+    assert {result.staleness for result in top} == {0}
+    turns = [sum(result.updates for result in results) for results in (bottom, top)]
+    assert turns[0] / 2 <= turns[1] <= 2 * (turns[0] + 4)  # up to four answers are in flight at the end
+
+
+def test_free_mode_resumes_exactly():
+    task, strategy = MLPTask(momentum=0.5), parse(FREE)
+    states = {}
+
+    def main(ctx, state=None):
+        worker, batches = strategy.bind(ctx, task), task.batches(0, 1, BATCH, 0)
+        if state:
+            worker.load_state_dict(state[ctx.rank][0])
+            batches.load_state_dict(state[ctx.rank][1])
+        else:
+            for _ in range(3):
+                worker.step(batches)
+            worker.apply_pending_updates()
+            worker.pause()
+            states[ctx.rank] = copy.deepcopy((worker.state_dict(), batches.state_dict()))
+        torch.distributed.barrier(group=ctx.workers)
+        losses = [worker.step(batches).loss for _ in range(4)]
+        worker.finish()
+        worker.gather_full_model()
+        return losses, [p.detach().clone() for p in worker.model.parameters()]
+
+    whole = ENGINE.run(main, CLUSTER, workers=2).results
+    rest = ENGINE.run(lambda ctx: main(ctx, states), CLUSTER, workers=2).results
+    for mine, other in zip(whole, rest, strict=True):
+        assert mine[0] == other[0]
+        assert same(mine[1], other[1])
+
+
+@pytest.mark.parametrize("text", ["gear", "gear:speeds=1-2,replay=1", "gear:mode=free", "gear:workers=2-1"])
+def test_nonfinite_loss_stops_all_gears(text):
+    ends, workers = {}, 3 if "workers" in text else 2
+    training = Trainer(strategy=parse(text), task=MLPTask(explode=20), steps=8, batch=BATCH)
+
+    def main(ctx):
+        try:
+            ends[ctx.rank] = training(ctx)
+        except NonFiniteLossError as error:
+            ends[ctx.rank] = error
+
+    ENGINE.run(main, CLUSTER, workers=workers)
+    top = ends.pop(workers - 1)
+    assert isinstance(top, NonFiniteLossError)
+    for result in ends.values():
+        assert isinstance(result, NonFiniteLossError)
+        assert text == "gear:mode=free" or result.step == top.step
+
+
+# Real processes
+
+
+@pytest.mark.multi
+def test_real_run_matches_simulation_and_predicted_traffic():
+    """With zero compute time, the simulated top gear's last send would count towards the next step."""
+    strategy, task = parse("gear:gears=3,speeds=1-2-4"), SequentialIntegerGradTask()
+    main = StepRunner(strategy, task, steps=3, batch=8)
+    record, simulated = run(real_engine(), main, 3), run(ENGINE, main, 3)
+    for mine, other in zip(record.results, simulated.results, strict=True):
+        assert same(mine["weights"], other["weights"])
+    assert sent_per_step(record, 3) == list(predicted_traffic(strategy, task, 3))
+
+
+@pytest.mark.multi
+def test_real_free_gears_learn():
+    training = Trainer(strategy=parse(FREE), task=MLPTask(), steps=20, batch=BATCH)
+    record = real_engine().run(training, CLUSTER, workers=2)
+    losses = [loss for loss in record.results[1]["losses"] if loss is not None]  # a step without samples has none
+    assert losses[-1] < losses[0]
+    assert mean_sent(record, 20) == list(predicted_traffic(parse(FREE), MLPTask(), 2))
